@@ -130,7 +130,9 @@ class KeyRouter:
         for database, owner in owners.databases.items():
             table = self.tables.setdefault(database, self._new_table(owner))
             if database:
-                table.set_owners({}, owner, ready, ())
+                # It has no named keyspaces, so no key is in doubt once the stored catalogue has opened it.
+                is_open = not any(each.has_log or each.closed_reason for each in owner.groups)
+                table.set_owners({}, owner, ready or is_open, ())
             else:
                 table.set_owners(owners.named, owner, ready, [name for name in missing if name[:1] != b":"])
         return not same

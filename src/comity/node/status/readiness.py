@@ -53,6 +53,8 @@ class Readiness:
         owners = {name.decode(): owner for name, owner in self.router.tables[0].owners.items()}
         for database, name in databases.existing(catalogue).items():
             owners[name] = self.router.tables[database].default_owner
+        if self.config.charters_only:
+            owners = {group.name: group for group in self.router.byzantine_replicas.values()}
         obstacle = self._node_obstacle()
         return {
             name: Availability(False, False, obstacle) if obstacle else self._availability(owner.groups)
@@ -62,7 +64,7 @@ class Readiness:
     def _availability(self, shards: Sequence[GroupHandle]) -> Availability:
         disk, state = self.reconciler.disk, self.access.gate.state
         reads, writes = self._obstacle(shards, writes=False), self._obstacle(shards, writes=True)
-        # Probes ignore the rest. A node without clients might never learn that its backend is back.
+        # Readiness probes ignore the rest.
         if any(isinstance(group, ExternalGroup) and group.core.last_error for group in shards):
             reads = writes = "the last call to the external backend failed"
         if disk.write_rejection_reason:
@@ -100,7 +102,7 @@ class Readiness:
     def _accepts_clients(self) -> bool:
         reconciler = self.reconciler
         return (
-            not self._node_obstacle()
+            not (self._node_obstacle() or self.config.charters_only)
             and (reconciler.metadata.ready or reconciler.stored.is_in_use)
             and reconciler.cluster_version.is_negotiated()
         )
@@ -112,7 +114,7 @@ class Readiness:
             return "the node is stopping"
         if not context.serving or context.bootstrapping:
             return "the node is starting"
-        if self.config.is_dormant or self.peers.removed:
+        if self.config.is_stopped_for_repair or self.peers.removed:
             return "the node is not an active member of the cluster"
         if self.audit.write_error and self.audit.rejects_commands:
             return "the audit log cannot be written"

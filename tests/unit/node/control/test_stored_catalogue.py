@@ -175,3 +175,23 @@ def test_stored_users_apply() -> None:
     assert site.received(3, client).startswith(OK + VALUE + b"-NOPERM")
     assert site.ask(3, "AUTH reader wrong").startswith(b"-")
     assert site.ask(3, "GET plain").startswith(b"-CLUSTERDOWN")
+
+
+def test_lone_node_serves_all_keys_of_a_leaderless_database() -> None:
+    site = Site()
+    site.elect()
+    for command in (("SET", "user:1", "v"), ("KEYSPACE", "ALTER", ":db1", "REPLICATION", "gossip")):
+        site.send(1, site.connect(1), ("SELECT", 1), command)
+        site.run(2000)
+    site.restart_alone()
+    client = site.connect(3)
+    site.send(3, client, ("SELECT", 1), ("GET", "user:1"), ("SET", "user:2", "v"), ("DBSIZE",))
+    site.run(100)
+    assert site.received(3, client) == OK + VALUE + OK + b":2\r\n"
+
+
+def test_crash_does_not_undo_a_write_block() -> None:
+    site = Site().create("gossip")
+    assert site.ask(1, "COMITY.WRITES BLOCK") == OK
+    site.restart_alone()
+    assert site.ask(3, "SET k:a w").startswith(b"-READONLY")

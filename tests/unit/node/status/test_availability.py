@@ -6,10 +6,13 @@ import json
 from collections.abc import Callable
 
 import pytest
+from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
 
 from comity.node.commands.node import status_text
 from comity.observe.metrics import render
+from comity.protocols.engine.contract import Rejected
+from comity.simulator.runtime.external_backend import SimulatedEngine
 
 pytestmark = pytest.mark.slow
 
@@ -87,3 +90,34 @@ def test_alert_fires_without_a_majority_is_resent_after_a_failure_and_resolves()
     cluster.run(10_000)
     assert firing == [True, True, False]
     assert not host.cluster_status.to_json()["alerts"]
+
+
+@pytest.mark.parametrize("charters_only", [False, True])
+def test_byzantine_keyspace_is_available_while_signed_requests_succeed(charters_only: bool) -> None:
+    cluster = ByzantineCluster()
+    cluster.charters_only = charters_only
+    cluster.restart_all()
+    cluster.run(1000)
+    for node, works in ((4, True), (3, False)):
+        cluster.kill(node)
+        cluster.run(3000)
+        assert bool(cluster.order("SET vault:a 1")) == works
+        shown = cluster.hosts[1].readiness.availability()
+        assert (shown["vault"].writes, "default" in shown) == (works, not charters_only)
+
+
+@pytest.mark.parametrize("expiry", [False, True])
+def test_idle_node_learns_that_its_backend_is_back(expiry: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise Rejected("out of order")
+
+    monkeypatch.setattr(SimulatedEngine, "abilities", SimulatedEngine.abilities._replace(expiry=expiry))
+    cluster = cluster_with("KEYSPACE CREATE k REPLICATION engine URL simulated://backend")
+    assert works_for_all_keys(cluster, "k", "GET")
+    cluster.run(3000)
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.foreign, "read", fail)
+        assert not works_for_all_keys(cluster, "k", "GET")
+        assert cluster.hosts[1].readiness.availability()["k"].is_faulty
+    cluster.run(3000)
+    assert not cluster.hosts[1].readiness.availability()["k"].is_faulty

@@ -20,7 +20,7 @@ POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 
 class ExpirySweeper:
     """A background task that scans the external backend repeatedly and deletes expired keys, unless the
-    backend expires keys itself.
+    backend expires keys itself. After a failure it scans any backend, to learn when that is back.
 
     It speeds up while at least a tenth of the rows in a page have expired. Each node starts at a random
     position.
@@ -36,16 +36,19 @@ class ExpirySweeper:
         core, start, space = self.core, self._next_row_key, self.core.space
         if self.context.now_ns < self.deadline_ns:
             return
-        if self.group.internal_operations or self.group.closed_reason or not self.group.can_migrate:
+        is_needless = core.abilities is not None and core.abilities.expiry and not core.last_error
+        if (
+            is_needless
+            or self.group.internal_operations
+            or self.group.closed_reason
+            or not self.group.can_migrate
+        ):
             self._pause()
             return
         self.deadline_ns = NEVER
-        if core.abilities is None or not core.abilities.expiry:
-            core.ask(
-                lambda engine: engine.scan(space, start, end_of(VALUES), PAGE_ROWS),
-                self._on_page,
-                self._pause,
-            )
+        core.ask(
+            lambda engine: engine.scan(space, start, end_of(VALUES), PAGE_ROWS), self._on_page, self._pause
+        )
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
