@@ -232,7 +232,7 @@ class AccessControl:
         """Return whether a command is allowed without an ACL lease: either the node answers it itself and its
         flags exempt it, or its keyspace stays available during a network partition.
         """
-        if info.kind == LOCAL:
+        if info.kind == LOCAL and info.name != "comity.siblings":
             command = info.command
             entry = (find_subcommand(command, args[1]) if args[1:] else None) or command
             exempt = "no_auth" in command.flags or "no_acl_lease" in entry.flags

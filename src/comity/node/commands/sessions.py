@@ -71,7 +71,11 @@ class SessionCommands(Commands):
                 return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MAX_QUORUM}")
             inner, quorums = inner[3:], found
         info = self.admission.command_index.find(inner[0])
-        if info is None or (info.kind == LOCAL and not (info.is_search and "readonly" in info.command.flags)):
+        if info is None or not (
+            info.kind != LOCAL
+            or info.name == "comity.siblings"
+            or (info.is_search and "readonly" in info.command.flags)
+        ):
             return resp.error("ERR COMITY.AT requires a command that accesses keys")
         before = (connection.session.level, connection.session.read_quorum, connection.session.write_quorum)
         connection.session.level, (connection.session.read_quorum, connection.session.write_quorum) = (

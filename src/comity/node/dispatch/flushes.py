@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import WITH_LEADERLESS_FLUSHES
+from comity.formats.versions import WITH_LEADERLESS_FLUSHES, WITH_SIBLING_CONTEXTS
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
@@ -23,6 +23,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.sub_requests import parse_scan_page
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.keyed.key_walks import ANY_STORED
 from comity.node.groups.keyed.requests import error_of
 from comity.node.runtime.errors import MOVED
 from comity.store.compat import replies
@@ -138,7 +139,10 @@ class BatchedFlush:
         retry_flush(self.clients, self.router, self.request, self._emptied)
 
     def _scan(self, cursor: bytes) -> None:
-        self._send([[b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]], self._on_page, pinned=True)
+        group, scan = self._remaining[0], [b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]
+        if group.protocol.name == "quorum" and group.context.format >= WITH_SIBLING_CONTEXTS:
+            scan += [b"TYPE", ANY_STORED]
+        self._send([scan], self._on_page, pinned=True)
 
     def _on_page(self, replies: list[bytes]) -> None:
         """Delete those keys of a SCAN reply that the current group still owns."""
@@ -170,6 +174,7 @@ class BatchedFlush:
         connection = self.scatter_gather.sub_request(self.request, group, commands, []).connection
         # The permission to flush includes listing and deleting.
         connection.act_for_node(group.guarantees.levels)
+        connection.session.contexts = {}  # A flush also deletes the siblings that its client has not read.
         connection.select(self.router.database_of(group.number))
         if pinned:
             connection.pin(group.key)

@@ -174,3 +174,58 @@ def test_fallback_node_does_not_make_a_key_absent():
     cluster.cut = set()
     cluster.run(2000)
     assert client(cluster, 4)(f"MGET {near} {far}") == [None, None]
+
+
+@pytest.mark.parametrize("options", ["", "REPLICAS 2 NODES 2,3 PARTITION hash SHARDS 2"])
+@pytest.mark.slow
+def test_flush_removes_unread_siblings_and_those_behind_a_tombstone(options):
+    cluster = start("")
+    first, second = client(cluster), client(cluster)
+    assert (first("SELECT 1"), second("SELECT 1"), first("SET plain 1")) == ("OK",) * 3
+    change(cluster, f"ALTER :db1 REPLICATION quorum {SIBLINGS} {options}")
+    first("MGET unread deleted expired")
+    second("MSET unread 1 deleted 1 expired 1")
+    first("DEL deleted")
+    first("SET expired 2 PX 1")
+    cluster.run(10)
+    assert sorted(first("KEYS *")) == ["plain", "unread"]
+    assert first("FLUSHDB") == "OK"
+    assert [first(f"COMITY.SIBLINGS {key}") for key in ("plain", "unread", "deleted", "expired")] == [[]] * 4
+
+
+@pytest.mark.parametrize("newest", ["DEL k:{}", "SET k:{} small"])
+@pytest.mark.slow
+def test_older_siblings_count_towards_maxmemory(newest):
+    cluster = start(SIBLINGS, count=1)
+    for at in range(20):
+        write_concurrently(cluster, f"SET k:{at} {'x' * 10_000}", newest.format(at))
+    call = client(cluster)
+    assert call("CONFIG SET k:maxmemory-policy allkeys-lru k:maxmemory 100000") == "OK"
+    cluster.run(5000)
+    assert 5 <= sum(bool(call(f"COMITY.SIBLINGS k:{at}")) for at in range(20)) <= 10
+
+
+@pytest.mark.parametrize("read", ["GETRANGE k:a 0 -1", "COMITY.AT eventual QUORUM 1 1 COMITY.SIBLINGS k:a"])
+@pytest.mark.slow
+def test_write_after_another_kind_of_read_keeps_a_concurrent_value(read):
+    cluster = start(SIBLINGS, count=1)
+    call = client(cluster)
+    call("SET k:a 1")
+    call(read)
+    client(cluster)("SET k:a 2")
+    call("SET k:a 3")
+    assert call("COMITY.SIBLINGS k:a") == ["3", "2"]
+
+
+@pytest.mark.slow
+def test_siblings_need_an_acl_lease_only_where_get_does():
+    cluster = start(f"{SIBLINGS} OPTION r 1 OPTION w 1")
+    change(cluster, f"CREATE strict REPLICATION quorum {SIBLINGS}")
+    call = client(cluster)
+    assert (call("ACL SETUSER shop on >password"), call("SET k:a 1")) == ("OK", "OK")
+    cluster.kill(2)
+    cluster.kill(3)
+    cluster.run(5000)
+    assert call("COMITY.SIBLINGS k:a") == ["1"]
+    assert "check permissions" in str(call("COMITY.SIBLINGS strict:a"))
+    assert str(call("COMITY.SIBLINGS")).startswith(("ERR wrong number", "CLUSTERDOWN"))

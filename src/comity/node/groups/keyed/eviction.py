@@ -144,11 +144,13 @@ class LeaderlessEviction:
                 following = place
                 break
             read_bytes, last = read_bytes + len(cell), place
-            value = (
-                replica.core.client_value(cell) if name[:1] == CLIENT and not is_probe_key(name[1:]) else None
-            )
+            if name[:1] != CLIENT or is_probe_key(key := name[1:]):
+                continue
+            value = replica.core.client_value(cell)
             if value is not None and replica.semantics.exists(value, replica.context.wall_ms):
-                found[name[1:]] = weight_of(name[1:], value) + replica.semantics.paged_bytes(value)
+                found[key] = weight_of(key, value) + replica.semantics.paged_bytes(value)
+            for older in replica.older_siblings(cell):
+                found[key] = found.get(key, 0) + weight_of(key, older)
         self._counted_bytes += sum(found.values())
         return found, following
 

@@ -45,6 +45,8 @@ class KeyedReplica(Protocol):
 
     def error_of(self, outcome: Outcome) -> bytes: ...
 
+    def older_siblings(self, cell: bytes) -> list[bytes]: ...
+
 
 class DirectReplica(KeyedReplica, Protocol):
     """The further members that `DirectOperations` uses to record its requests like all others."""

@@ -12,6 +12,8 @@ from comity.store.compat.glob import matcher
 from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, HASH_SPACE_SIZE, MAX_EXACT_COUNT, MAX_REPLY_BYTES
 
 RANDOMKEY_PAGE_RECORDS = 16
+ANY_STORED = b"comity-stored"
+"""The TYPE with which a flush scans: keys of all types, even those whose newest sibling is gone."""
 
 
 class KeyWalk:
@@ -29,6 +31,7 @@ class KeyWalk:
         self.records_per_page = PAGE_RECORDS
         """The number of stored records that each replica examines for one page."""
         self.pattern, self.type_name = b"*", b""
+        self.includes_expired = False
         self.page_request_id = 0
         """The request ID of the page being collected, or 0 between pages."""
         self.epoch = 0
@@ -59,6 +62,8 @@ class KeyWalk:
             self._cursor = options.cursor
             self.position, self.records_per_page = options.cursor.position, min(options.count, PAGE_RECORDS)
             self.pattern, self.type_name = options.pattern, options.type_name
+            if self.type_name == ANY_STORED:
+                self.type_name, self.includes_expired = b"", True
             self._scan_count = options.count
         elif self.name == "randomkey":
             self.position, self.records_per_page, self._may_wrap_around = (

@@ -164,7 +164,8 @@ class Listings:
             waits = any(node not in walk.pages and node not in self._unresponsive for node in self._peers())
             if waits or not self._covers_every_key(walk) or walk.client_request.level != EVENTUAL:
                 return
-        reply = walk.on_page(*merge_pages(walk.pages.values(), self.context.wall_ms))
+        now_ms = 0 if walk.includes_expired else self.context.wall_ms
+        reply = walk.on_page(*merge_pages(walk.pages.values(), now_ms))
         walk.page_request_id, walk.pages, walk.last_progress_ns = 0, {}, self.context.now_ns
         walk.deadline_ns = self.context.now_ns + 1  # The next page waits for another turn.
         if reply is not None:
@@ -184,6 +185,8 @@ class Listings:
         value = self.group.core.client_value(cell)
         version = (0, 0) if self._versioned_core is None else self._versioned_core.version(cell)
         type_name, expires_ms = (b"", 0) if value is None else self.group.semantics.describe(value)
+        if value is None and self.group.older_siblings(cell):
+            type_name, expires_ms = b"string", 1  # As with an expired value, only a flush lists the key.
         return ListedKey(place, key, version, type_name, expires_ms)
 
     def on_request(self, peer: int, request: PageRequest) -> None:

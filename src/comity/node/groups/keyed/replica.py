@@ -518,6 +518,10 @@ class KeyedReplica(KeyedReplicaBase):
         """Return the error reply for an operation that did not succeed."""
         return self._rejection_reply(outcome) if isinstance(outcome, Refused) else INDETERMINATE
 
+    def older_siblings(self, cell: bytes) -> list[bytes]:
+        """Return the values in a stored record that only COMITY.SIBLINGS shows."""
+        return self.siblings.older_values(cell) if self.siblings else []
+
     def export_key(
         self,
         key: bytes,

@@ -18,7 +18,7 @@ from comity.store.commands.migration import decode_give_reply, encode_give_reply
 from comity.store.commands.siblings import GET_SIBLINGS, SET_SIBLINGS
 from comity.store.leaderless.registers import client_data
 
-VALUE_READS = frozenset({b"GET", b"MGET", GET_SIBLINGS})
+VALUE_READS = frozenset({b"GET", b"MGET", b"GETRANGE", b"SUBSTR", b"DUMP", GET_SIBLINGS})
 """The commands after which a client knows a value. EXISTS or TTL must not let it overwrite one."""
 
 
@@ -62,6 +62,10 @@ class SiblingOperations:
         """Return what a copy of a key needs after the commands for its newest value; see `split_siblings`."""
         older = self._unexpired(values[1:])
         return [[SET_SIBLINGS, key, values[0] or b"", *older]] if older else []
+
+    def older_values(self, cell: bytes) -> list[bytes]:
+        """Return the unexpired values in a stored record that GET does not show."""
+        return self._unexpired(self.core.merged_values([cell])[1:])
 
     def _unexpired(self, values: Sequence[bytes | None]) -> list[bytes]:
         exists, now_ms = self.group.semantics.exists, self.group.context.wall_ms
