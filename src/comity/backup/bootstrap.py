@@ -239,7 +239,7 @@ async def _load_batch(driver: AsyncioDriver, group: GroupHandle, commands: list[
     them fails.
     """
     if is_lattice(group.protocol):
-        commands = [each for args in commands for each in as_element_commands(args)]
+        commands = [each for args in commands for each in as_element_commands(args, any_size=True)]
     replies: list[bytes] = []
     answered = asyncio.Event()
 

@@ -88,10 +88,12 @@ def copy_events(change: KeyChange) -> list[str]:
     return change.events("restore" if as_string(change.now[0] or change.before[0]) is None else SET_EVENT)
 
 
-def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
+def as_element_commands(args: list[bytes], *, any_size: bool = False) -> list[list[bytes]]:
     """Convert COMITY.TAKE into ordinary commands that a gossip keyspace supports. Others pass through.
 
-    Raise `CommandError` for a value that gossip keyspaces cannot hold.
+    Raise `CommandError` for a value that gossip keyspaces cannot hold. With `any_size` (format 11),
+    the elements stay in a COMITY.TAKE, which ignores the size limit of a collection. That is for copies from
+    gossip, where concurrent adds can exceed the limit.
     """
     if args[0] != IMPORT_PART:
         return [args]
@@ -106,7 +108,10 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
     commands = [[b"DEL", key]] if part.first else []
     places = [place for number, some, _ in part.trees if not number for place in some]
     values = [value for number, _, some in part.trees if not number for value in some]
-    if places:
+    if any_size:
+        elements = Part(part.kind, None, False, [(0, places, values)])
+        commands.append([IMPORT_PART, key, b"0", _encode(elements)])
+    elif places:
         commands.append(add(key, places, values))
     return [*commands, [b"PEXPIREAT", key, args[2]]] if args[2] != b"0" else commands
 

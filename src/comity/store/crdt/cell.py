@@ -106,6 +106,30 @@ def decode(state: bytes | None) -> dict[int, Entry]:
         raise ValueError(f"not a lattice value: {error}") from None
 
 
+def removal_of(state: bytes) -> dict[int, Entry]:
+    """Return the delta that removes all writes of a valid encoded state."""
+    return {
+        entry.node: Entry(entry.node, entry.last, entry.total, entry.last, entry.total)
+        for entry in _decoder.decode(state)
+        if entry.floor < entry.last
+    }
+
+
+def tombstone_after(state: bytes, delta: Entries) -> bytes | None:
+    """Return the encoded join of a valid encoded state and a delta, or None unless all its writes are
+    removed.
+    """
+    joined = {**delta}
+    for entry in _decoder.decode(state):
+        other = joined.get(entry.node)
+        if other is None or other.floor < entry.last:
+            joined[entry.node] = entry if other is None else join_entries(entry, other)
+    for entry in joined.values():
+        if entry.floor < entry.last:
+            return None
+    return encode(joined)
+
+
 def validate_entries(found: list[Entry]) -> dict[int, Entry]:
     """Return entries by node ID. Raise `ValueError` if one violates the position or timestamp invariants."""
     entries = {found[0].node: found[0]} if len(found) == 1 else {entry.node: entry for entry in found}

@@ -69,7 +69,11 @@ def encode(cells: Cells) -> bytes:
     """Encode a state canonically, so that equal states have equal bytes."""
     if len(cells) == 1 and OWN_CELL_NAME in cells:
         return cell.encode(cells[OWN_CELL_NAME])
-    return _encode({name: [cells[name][node] for node in sorted(cells[name])] for name in sorted(cells)})
+    lists = {
+        name: [*entries.values()] if len(entries) == 1 else [entries[node] for node in sorted(entries)]
+        for name, entries in cells.items()
+    }
+    return _encode({name: lists[name] for name in sorted(lists)})
 
 
 def decode(state: bytes | None) -> Cells:
@@ -138,7 +142,7 @@ def count_tombstones(cells: Cells) -> tuple[int, int]:
     for entries in cells.values():
         everything += len(entries)
         for entry in entries.values():
-            if entry.register is None and not entry.alive:
+            if entry.register is None and (entry.floor == entry.last or not entry.alive):
                 dead += 1
     return dead, everything - dead
 

@@ -30,12 +30,14 @@ class Changes:
     element) gets a `Change` on first access.
     """
 
-    __slots__ = ("_change_by_cell", "_write_context", "cells", "now_ms")
+    __slots__ = ("_change_by_cell", "_write_context", "cells", "is_copy", "now_ms")
 
     def __init__(self, cells: Cells, node: int, counter: int, stamp: int, now_ms: int) -> None:
         self.cells = cells
         """The key's CRDT state before any of these writes."""
         self.now_ms = now_ms
+        self.is_copy = False
+        """Whether the writes copy elements from another gossip group, so that no size limit applies."""
         self._write_context = (node, counter, stamp, now_ms)
         self._change_by_cell: dict[bytes, Change] = {}
 

@@ -9,9 +9,10 @@ from typing import Any, cast
 
 from xxhash import xxh3_64_intdigest
 
+from comity.formats.resp import OK
 from comity.formats.versions import FIRST, WITH_SHORT_CURSORS
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_command, wrong_arity
-from comity.store.commands.migration import EXPORT_KEY
+from comity.store.commands.migration import EXPORT_KEY, IMPORT_PART, as_element_commands
 from comity.store.compat import replies
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.crdt.cells import ENTRY_BYTES, NO_ROWS, OWN_CELL_NAME
@@ -129,7 +130,12 @@ def rejection(name: bytes, args: Sequence[bytes] = ()) -> tuple[str, str] | None
         options = set(takewhile(_ZADD_OPTIONS.__contains__, map(bytes.upper, args[2:]))) - {b"CH"}
         if options:
             return _FLOAT_SUM_REASON if b"INCR" in options else _CONDITIONAL_REASON, "use no option but CH"
-    if name in _WRITES or name in ADD_HANDLERS or name in _REMOVES or name in (EXPORT_KEY, b"PFCOUNT"):
+    if (
+        name in _WRITES
+        or name in ADD_HANDLERS
+        or name in _REMOVES
+        or name in (EXPORT_KEY, IMPORT_PART, b"PFCOUNT")
+    ):
         return None
     entry = TABLE.get(name)
     found = _UNSUPPORTED_COMMANDS.get(name)
@@ -215,6 +221,8 @@ class CrdtContext:
         try:
             if name in _RANGE_REMOVES:
                 return self._remove_range(_RANGE_REMOVES[name], args)
+            if name == IMPORT_PART:
+                return self._copy_elements(args)
             if write is None:
                 return entry.apply(cast(CommandContext, self), args)
             if name in ADD_HANDLERS and self.state_bytes is not None:
@@ -231,6 +239,10 @@ class CrdtContext:
         finally:
             if name not in _READS:
                 self._cached_visible_value = None
+
+    def _copy_elements(self, args: list[bytes]) -> bytes:
+        self.changes.is_copy, self.state_bytes = True, None
+        return next((reply for reply in map(self.run, as_element_commands(args)) if reply[:1] == b"-"), OK)
 
     def _remove_range(self, by: bytes, args: list[bytes]) -> bytes:
         order, start, stop = find_ranks(cast(CommandContext, self), by, *args[1:])

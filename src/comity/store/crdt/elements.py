@@ -64,7 +64,8 @@ def _check_size(changes: Changes, kind: Kind, added: Mapping[bytes, bytes]) -> N
 def _put(changes: Changes, kind: Kind, elements: list[bytes], values: list[bytes]) -> list[bytes | None]:
     """Write elements, and return the previous value of each, or None."""
     _prepare_add(changes, kind)
-    _check_size(changes, kind, dict(zip(elements, values, strict=True)))
+    if not changes.is_copy:
+        _check_size(changes, kind, dict(zip(elements, values, strict=True)))
     before = []
     for element, data in zip(elements, values, strict=True):
         change = changes.change_for(element_cell_name(kind, element))

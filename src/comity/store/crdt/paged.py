@@ -21,13 +21,22 @@ from msgspec.structs import replace
 
 from comity.store.crdt import cell
 from comity.store.crdt.cell import Entries
-from comity.store.crdt.cells import OWN_CELL_NAME, Cells, element_bytes, element_cell_name
-from comity.store.crdt.changes import Changes
+from comity.store.crdt.cells import OWN_CELL_NAME, Cells, count_tombstones, element_bytes, element_cell_name
+from comity.store.crdt.changes import Change, Changes
 from comity.store.types.elements import HASH_BYTES, member_key
 from comity.store.types.sorted_sets.order import score_of
 from comity.store.values.logged_rows import LoggedRows
-from comity.store.values.tree import Tree
-from comity.store.values.value import HASH, KINDS, SORTED_SET, Kind, Value, decode_collection, new_value
+from comity.store.values.tree import Tree, is_dense
+from comity.store.values.value import (
+    HASH,
+    KINDS,
+    REBUILD_RATIO,
+    SORTED_SET,
+    Kind,
+    Value,
+    decode_collection,
+    new_value,
+)
 
 PAGED = b"\xc1"
 """The first byte of a paged state. msgpack never uses it, so no valid delta begins with it."""
@@ -76,6 +85,10 @@ def header_of(state: bytes) -> Header:
 def _place_of(name: bytes) -> bytes:
     """Return the tree key of a cell: the element's `member_key`, and then the type number."""
     return member_key(name[1:]) + name[:1]
+
+
+def _name_at(place: bytes) -> bytes:
+    return place[-1:] + place[HASH_BYTES:-1]
 
 
 def _with_value(entries: Entries, value: bytes) -> Entries:
@@ -160,10 +173,22 @@ class PagedCells(Mapping[bytes, Entries]):
             for place, stored in zip(*span, strict=True):
                 if last and size >= max_bytes and not place.startswith(last):
                     return found, int.from_bytes(place[:SLICE_BYTES])
-                entries = found[place[-1:] + place[HASH_BYTES:-1]] = self._decode_cell(place, stored)
+                entries = found[_name_at(place)] = self._decode_cell(place, stored)
                 size += len(place) + len(stored) + len(cell.lasting_string(entries) or b"")
                 last = place[:SLICE_BYTES]
         return found, 0
+
+    def removal(self) -> Cells:
+        """Return the delta that removes all elements, without reading their values."""
+        tree = self._index.trees[0]
+        if not is_dense(len(self), len(tree)):
+            return {name: cell.removal_of(tree.get(_place_of(name))) for name in self if name}
+        return {
+            _name_at(place): delta
+            for span in tree.spans()
+            for place, stored in zip(*span, strict=True)
+            if (delta := cell.removal_of(stored))
+        }
 
     # -- writing
 
@@ -173,6 +198,8 @@ class PagedCells(Mapping[bytes, Entries]):
         header.edits += 1
         if OWN_CELL_NAME in delta:
             header.own = cell.encode(cell.join(header.own_cell, delta[OWN_CELL_NAME]))
+        if len(delta) > self.rows.max_inline_entries and self._removes_most(delta):
+            delta = self._rebuild_without(delta)
         arrived = {_place_of(name): entries for name, entries in delta.items() if name != OWN_CELL_NAME}
         known = self._index.trees[0].lookup(sorted(arrived))
         stored: dict[bytes, bytes] = {}
@@ -195,6 +222,43 @@ class PagedCells(Mapping[bytes, Entries]):
         for number, some in edits.items():
             self._edit_value(self.value(number), some)
         return self._edit_index(stored, tombstones)
+
+    def _removes_most(self, delta: Cells) -> bool:
+        """Return whether a delta seems to remove so much that the trees are best built anew."""
+        dead, alive = count_tombstones(delta)
+        removed = min(dead, len(delta) - alive)
+        return is_dense(removed, len(self._index.trees[0])) and removed >= REBUILD_RATIO * (
+            len(self) - removed
+        )
+
+    def _rebuild_without(self, delta: Cells) -> Cells:
+        """Apply a delta's removals of live elements in one pass, and return the rest of the delta."""
+        header, index, rest = self.header, self._index, dict(delta)
+        places, stored = index.trees[0].span_keys(), index.trees[0].span_values()
+        earlier = dict(zip(index.trees[1].span_keys(), index.trees[1].span_values(), strict=True))
+        dead: list[bytes] = []
+        kept: dict[int, list[_Edit]] = {}
+        for at, place in enumerate(places):
+            if place in earlier:
+                dead.append(place)
+            elif (name := _name_at(place)) in rest and (
+                after := cell.tombstone_after(stored[at], rest[name])
+            ):
+                stored[at] = after
+                dead.append(place)
+                del rest[name]
+            else:
+                data = cell.content(self._decode_cell(place, stored[at]))
+                kept.setdefault(place[-1], []).append((place[:-1], None, data))
+        self.erase()
+        header.index, header.values, header.live_bytes, header.largest_bytes = b"", {}, 0, 0
+        self._values.clear()
+        del self._index
+        self._index.fill((places, stored), (dead, [earlier.get(place, header.edits) for place in dead]))
+        self.rows.growth_bytes += self._index.rows.content_bytes
+        for number, some in kept.items():
+            self._edit_value(self.value(number), some)
+        return rest
 
     def _edit_value(self, value: Value, edits: list[_Edit]) -> None:
         header, held_bytes = self.header, value.rows.content_bytes
@@ -247,13 +311,29 @@ class PagedCells(Mapping[bytes, Entries]):
 class PagedChanges(Changes):
     """Pending writes to a paged key. It answers from the header what `Changes` finds by reading all cells."""
 
-    __slots__ = ()
     cells: PagedCells
+    _cleared: PagedCells | None = None
+    """The stored cells, once all their elements are removed. `cells` then has no elements."""
+
+    def change_for(self, name: bytes) -> Change:
+        if self._cleared is not None and name and name not in self._change_by_cell:
+            change = self._change_by_cell[name] = Change(self._cleared.get(name, {}), *self._write_context)
+            change.remove()
+        return super().change_for(name)
+
+    def remove_elements(self) -> None:
+        if self.cells.header.values:
+            self._cleared, self.cells = self.cells, PagedCells(self.cells.rows, Header(self.cells.header.own))
+        super().remove_elements()
+
+    def delta(self) -> Cells:
+        return super().delta() if self._cleared is None else {**self._cleared.removal(), **super().delta()}
 
     def _edits(self) -> list[tuple[bytes, bytes | None, bytes | None]]:
         """Return (cell name, old value, new value) for each element that the operation has accessed."""
+        has_old = self._cleared is None
         return [
-            (name, cell.content(change.original_entries), cell.content(change.entries))
+            (name, cell.content(change.original_entries) if has_old else None, cell.content(change.entries))
             for name, change in self._change_by_cell.items()
             if name != OWN_CELL_NAME
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Any
 
 from comity.formats.resp import OK, bulk
@@ -12,7 +13,7 @@ from comity.store.crdt.changes import Change, Changes
 from comity.store.crdt.commands import CrdtContext
 from comity.store.crdt.paged import PAGED, SLICE_BYTES, Header, PagedCells, PagedChanges, header_of
 from comity.store.limits import ENCODING_LIMITS
-from comity.store.payloads.reclaim import Marker, Reclaim
+from comity.store.payloads.reclaim import UNFINISHED, Marker, Reclaim
 from comity.store.values.logged_rows import LoggedRows
 
 MAX_CACHE_BYTES, CACHED_STATE_OVERHEAD_BYTES = 128 << 10, 128
@@ -25,6 +26,8 @@ MAX_TOMBSTONES = 8
 """A live key may keep this many tombstones, because collecting them rewrites its whole state."""
 MAX_INLINE_BYTES = 1024
 """A collection with a larger encoded state is paged."""
+MAX_RECLAIMED_ELEMENTS = 1024
+"""The most elements that one `Reclaim` removes from a paged key."""
 CELL_COST = 10
 """Writing or merging a cell takes about as long as this many elements of a keyspace with a log."""
 _OWN_CELL_ONLY = frozenset({cells.OWN_CELL_NAME})
@@ -57,6 +60,16 @@ def _changes(found: cells.Cells, node: int, counter: int, stamp: int, now_ms: in
     return (PagedChanges if type(found) is PagedCells else Changes)(found, node, counter, stamp, now_ms)
 
 
+def _reclaim(changes: Changes) -> bytes:
+    """Remove an expired key, or some elements of a large one. Its expiry time stays, and hides the others."""
+    if type(changes.cells) is not PagedCells or len(changes.cells) <= MAX_RECLAIMED_ELEMENTS + 1:
+        changes.remove()
+        return OK
+    for name in islice(filter(None, changes.cells), MAX_RECLAIMED_ELEMENTS):
+        changes.change_for(name).remove()
+    return UNFINISHED
+
+
 class CrdtSemantics:
     """Implements `replica.keyed.PagedLatticeSemantics` with the Redis commands.
 
@@ -77,6 +90,8 @@ class CrdtSemantics:
         self._cache: dict[bytes, cells.Cells] = {}
         """A cache of recently decoded states, which must not be modified."""
         self._cache_bytes = 0
+        self._large_delta: tuple[bytes, cells.Cells] | None = None
+        """The last delta that was made or checked and is too large for the cache. It is reused once."""
         self._random_counter = 0
         """The random numbers drawn so far, so that reads in one millisecond choose differently."""
         self.made_deadline = False
@@ -111,9 +126,14 @@ class CrdtSemantics:
         else:
             reply = OK
             if state is not None and 0 < self.deadline(state) <= payload.before_ms:
-                changes.remove()
-        delta = changes.delta()
-        return (self._encode(delta) if delta else None), reply
+                reply = _reclaim(changes)
+        if not (delta := changes.delta()):
+            return None, reply
+        self._expect(len(delta))
+        encoded = self._encode(delta)
+        if type(found) is PagedCells and len(encoded) > MAX_CACHED_STATE_BYTES:
+            self._large_delta = encoded, delta
+        return encoded, reply
 
     def read(self, payload: Payload, state: bytes | None, now_ms: int) -> bytes:
         """Return the reply of read-only commands on `state`."""
@@ -149,6 +169,9 @@ class CrdtSemantics:
                 return self._paged(header_of(state))
             if len(state) > MAX_CACHED_STATE_BYTES:
                 self._expect(cells.large_cell_count(state))
+                last, self._large_delta = self._large_delta, None
+                if last is not None and last[0] is state:
+                    return last[1]
             found = cells.decode(state)
             self._cache_state(state, found)
         return found
@@ -188,10 +211,13 @@ class CrdtSemantics:
         """Raise `ValueError` if a state contains a write beyond the version vector `seen`."""
         if state[:1] == PAGED:
             raise ValueError("not a lattice value: a paged state")
-        for entries in self._decode(state).values():
+        found = self._decode(state)
+        for entries in found.values():
             for node, entry in entries.items():
                 if entry.last > 2 * seen.get(node, 0):
                     raise ValueError(f"not a lattice value: a write of node {node} that was never made")
+        if len(state) > MAX_CACHED_STATE_BYTES and len(found) > 1 and self._may_page():
+            self._large_delta = state, found
 
     def origins(self, state: bytes) -> set[int]:
         """Return the nodes whose writes, live or removed, a state contains."""

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+UNFINISHED = b"+UNFINISHED\r\n"
+"""The reply to a `Reclaim` that has removed only a part of the expired data."""
+
 
 class Reclaim(msgspec.Struct, frozen=True):
     """An operation that removes a key, or its hash fields, if they expired at or before `before_ms`.

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from tests.support.backup_cluster import image_contents
 from tests.support.backup_setup import start_backup
 from tests.unit.node.groups.test_leaderless_maintenance import Nodes
 
 from comity.protocols.gossip.states import States
-from comity.store.crdt.paged import header_of
+from comity.store.commands import migration
+from comity.store.crdt import elements, semantics
+from comity.store.crdt.paged import PagedCells, header_of
 
 pytestmark = pytest.mark.slow
 
@@ -125,3 +129,42 @@ def test_backup_follows_the_edits_of_a_collection():
         name = backup.moment()
     sizes = {key: len(value.trees[0]) for key, value in image_contents(backup.image(name)).items()}
     assert sizes == {b"k:set": 250, b"k:hash": 300, b"k:zset": 300}
+
+
+def test_expired_collection_is_reclaimed_in_steps(monkeypatch):
+    sizes, merge = [], PagedCells.merge
+    nodes = Nodes("gossip", count=2)
+    nodes.ask(1, "SADD", "k:set", *range(1000))
+    converge(nodes)
+    monkeypatch.setattr(semantics, "MAX_RECLAIMED_ELEMENTS", 25)
+    monkeypatch.setattr(PagedCells, "merge", lambda key, delta: sizes.append(len(delta)) or merge(key, delta))
+    nodes.ask(1, "PEXPIRE", "k:set", 5)
+    nodes.until(lambda: max(sizes) > 1)
+    assert [nodes.ask(node, "SCARD", "k:set") for node in nodes.hosts] == [0, 0]
+    nodes.until(lambda: not any(nodes.replica(node).key_size(b"k:set") for node in nodes.hosts))
+    assert max(sizes) <= 26
+
+
+def test_set_that_concurrent_adds_made_too_large_can_be_resharded(monkeypatch):
+    def alter(change):
+        nodes.ask(1, "KEYSPACE", "ALTER", "k", *change.split())
+        nodes.wait(1000)
+        nodes.until(lambda: all(row[3] == b"active" for row in nodes.ask(1, "KEYSPACE", "LIST")))
+        assert members(nodes, 1) == list(range(100, 300))
+        assert nodes.ask(1, "TTL", "k:set") > 0
+        return json.loads(nodes.ask(1, "KEYSPACE", "INFO", "k"))
+
+    monkeypatch.setattr(elements, "MAX_COLLECTION_BYTES", 100 * 35)
+    monkeypatch.setattr(migration, "PART_BYTES", 1000)
+    nodes = Nodes("gossip")
+    nodes.isolate(2)
+    for node in 1, 2:
+        assert nodes.ask(node, "SADD", "k:set", *range(100 * node, 100 * node + 100)) == 100
+    nodes.ask(1, "EXPIRE", "k:set", 9000)
+    nodes.cut = set()
+    converge(nodes)
+    assert len(alter("PARTITION hash SHARDS 2 REPLICAS 1 NODES 3")["shards"]) == 2
+    assert "would exceed" in str(nodes.ask(1, "SADD", "k:set", 0))
+    assert "unknown command" in str(nodes.ask(1, migration.IMPORT_PART, "k:set", 0, ""))
+    assert alter("REPLICATION raft")["replication"] == "raft"
+    assert "key 'k:set' cannot be copied" in alter("REPLICATION gossip")["trouble"]

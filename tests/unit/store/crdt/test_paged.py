@@ -9,10 +9,12 @@ import pytest
 
 from comity.formats.versions import WITH_PAGED_CRDTS
 from comity.store.crdt import CrdtSemantics, elements, payload_of, semantics
+from comity.store.crdt.paged import header_of
 from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.leaderless.keyed_store import KeyedStore
 from comity.store.limits import StoreLimits
+from comity.store.values.tree import Tree
 
 WHOLE = CrdtSemantics()
 READS = "TYPE k;PTTL k;GET k;SMEMBERS k;SCARD k;HGETALL k;HGET k 7;ZRANGE k 0 -1 WITHSCORES;ZRANK k 7"
@@ -158,3 +160,22 @@ def test_paged_state_is_not_accepted_from_a_peer():
     replica.do(f"SADD k {members(0, 100)}")
     with pytest.raises(ValueError, match="not a lattice value"):
         replica.crdt.check_seen(replica.state, {1: 1})
+
+
+@pytest.mark.parametrize("command", ["DEL k", "SET k v PX 1", "PEXPIRE k 0", "DEL k;HINCRBY k 1 1;HGETALL k"])
+def test_deletion_reads_no_values_and_keeps_concurrent_writes(command, monkeypatch):
+    one, two = Replica(1), Replica(2)
+    one.do(f"HSET k {members(0, 200)};HINCRBY k count 5")
+    two.merge_from(one)
+    two.do("HINCRBY k count 2;HSET k 00000000 new")
+    lookups, get = [], Tree.get
+    monkeypatch.setattr(Tree, "get", lambda tree, key: lookups.append(key) or get(tree, key))
+    one.do(command)
+    two.absorb(one.whole)
+    assert len(lookups) < 10
+    two.restart()
+    two.do(READS)
+    assert two.crdt.read_slices(two.state, 0, inf)[0] == two.whole
+    if command == "DEL k":
+        assert two.do("HLEN k;HGET k count") == b":2\r\n$1\r\n2\r\n"
+        assert header_of(two.state).live_bytes == 2 * 32 + len("count2" + "00000000new")

@@ -16,7 +16,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_PAGED_CRDTS
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, Migration
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import is_external, is_lattice
@@ -499,8 +499,11 @@ class MigrationWorker:
         if number in self.blind_write_targets:
             commands = [_blind_delete(args[1]) if args[0] == b"DEL" else args for args in commands]
         if is_lattice(group.protocol):
+            any_size = is_lattice(self.source.group.protocol) and self.context.format >= WITH_PAGED_CRDTS
             try:
-                commands = [each for args in commands for each in as_element_commands(args)]
+                commands = [
+                    each for args in commands for each in as_element_commands(args, any_size=any_size)
+                ]
             except CommandError as error:
                 self.fatal_error = error.text[4:].decode("utf-8", "replace")
                 return

@@ -27,7 +27,7 @@ from comity.replica import NEVER, Answered, KeyOperation, Outcome, ReplicaError
 from comity.replica.upkeep import StabilityCore, TrimmingCore
 from comity.store.leaderless.keyed_store import CLIENT, Put
 from comity.store.leaderless.registers import Registers
-from comity.store.payloads.reclaim import Marker, Reclaim
+from comity.store.payloads.reclaim import UNFINISHED, Marker, Reclaim
 from comity.units import MILLISECOND_NS
 
 MARGIN_MS = 2000
@@ -295,7 +295,12 @@ class ExpiryReclaimer:
         """
         del self._in_flight_sizes[key]
         cell = self.group.machine.peek(CLIENT + key)
-        if cell is not None and (deadline_ms := self._record_deadline_ms(cell)):
+        if cell is None or not (deadline_ms := self._record_deadline_ms(cell)):
+            return
+        if isinstance(outcome, Answered) and outcome.reply == UNFINISHED:
+            self.index.add(key, max(deadline_ms, self._stable_ms))
+            self.deadline_ns = min(self.deadline_ns, self.context.now_ns + BUSY_INTERVAL_NS)
+        else:
             self.index.add(key, max(deadline_ms, self.context.wall_ms - MARGIN_MS + STAGGER_MS))
             self._schedule_step()
 

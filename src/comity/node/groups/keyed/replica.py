@@ -60,7 +60,7 @@ from comity.replica import (
 from comity.replica.core import SharedBuffer
 from comity.replica.upkeep import CollectingCore, SiblingCore
 from comity.store.command_table import keys_of, wrong_arity
-from comity.store.commands.migration import EXPORT_KEY
+from comity.store.commands.migration import EXPORT_KEY, IMPORT_PART
 from comity.store.commands.siblings import SET_SIBLINGS
 from comity.store.crdt.paged import PAGED
 from comity.store.leaderless import scan
@@ -226,7 +226,7 @@ class KeyedReplica(KeyedReplicaBase):
         Cluster format version 1 allowed keys of any length and, in gossip keyspaces, strings as large as a
         request.
         """
-        if error == KEY_TOO_LONG:
+        if error == KEY_TOO_LONG or (self.semantics.kind == "lattice" and args[0] == IMPORT_PART):
             return True
         string = self.semantics.kind == "lattice" and args[0] == b"SET"
         return string and len(args[2]) <= FORMAT_1_REQUEST_BYTES
