@@ -149,6 +149,7 @@ def _merge_keyed_replicas(image: Image, number: int, replicas: Sequence[Replica]
     machine = image.machines[number] = StateMachine(number, engine, answers_for=NO_ORIGIN)
     keyed = [replica for replica in replicas if isinstance(replica, KeyedReplica)]
     for replica in reversed(keyed):
+        replica.core.merge_all_keys()
         for _, name, cell in replica.machine.peek_walk():
             if name[:1] == CLIENT:
                 key, value, more = name[1:], replica.core.client_value(cell), []

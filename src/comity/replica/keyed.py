@@ -204,6 +204,14 @@ class PagedLatticeSemantics(LatticeSemantics, Protocol):
 class KeyedCore(BaseCore):
     """The replication state machine of one replica in a protocol without a shared log."""
 
+    @property
+    def has_unmerged_keys(self) -> bool:
+        """Whether clients can read writes that a walk over the stored keys does not find yet."""
+        return False
+
+    def merge_all_keys(self) -> None:
+        """Put those writes into the stored keys at once, for a tool that has opened a stopped node."""
+
     def unready_reason(self) -> str:
         """Return why this replica's own state keeps it from serving, as in "is catching up", or ""."""
         return ""

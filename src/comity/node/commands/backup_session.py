@@ -254,9 +254,12 @@ class BackupSession:
         return list(changes.keys) if changes is not None and before == request.number - 1 else None
 
     def _scan_keys(self, request: backup_messages.ScanKeys) -> backup_messages.KeyPage:
-        cells = self._local_replica(request.group, KeyedReplica).machine.peek_walk(
-            int.from_bytes(request.position, "big")
-        )
+        group = self._local_replica(request.group, KeyedReplica)
+        if group.core.has_unmerged_keys:
+            raise CommandError(
+                b"ERR this replica cannot list its keys until its resync ends; try again later"
+            )
+        cells = group.machine.peek_walk(int.from_bytes(request.position, "big"))
         found: list[tuple[bytes, bytes]] = []
         last, size = -1, 0
         for scanned, (position, name, cell) in enumerate(cells):

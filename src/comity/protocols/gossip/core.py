@@ -11,7 +11,7 @@ from comity.protocols.gossip.buffer import CausalBuffer
 from comity.protocols.gossip.clock import Clock
 from comity.protocols.gossip.exchange import Exchange
 from comity.protocols.gossip.log import DeltaLogs
-from comity.protocols.gossip.membership import Membership, Peer
+from comity.protocols.gossip.membership import Membership, Peer, may_hide_absence
 from comity.protocols.gossip.messages import Cells as Part
 from comity.protocols.gossip.messages import Gossip
 from comity.protocols.gossip.options import GossipOptions
@@ -291,12 +291,14 @@ class GossipCore(RegisterCore):
         if not membership.is_member:
             self.bootstrap_deadline_ns = NEVER
             return
+        skipped = may_hide_absence(before, view)
         if membership.must_reset():
             self.reset_replica(now_ns)
         elif metadata.joined:
             # We may have been absent from a view that we never saw. Stop serving until a peer rules that out.
-            skipped = before.epoch and view.epoch > before.epoch + 1
             membership.confirmed = (membership.confirmed and not skipped) or not membership.peers
+        elif metadata.transfer and (skipped or self.node not in before.everyone()):
+            self.reset_replica(now_ns)  # The chunks so far may have keys whose tombstones were collected.
         elif view.epoch == 1 or not membership.peers:
             # No other replica can have any state to fetch.
             self.bootstrap()
@@ -365,8 +367,8 @@ class GossipCore(RegisterCore):
         elif membership.may_found():
             # Every replica is new, so there is no state to fetch.
             self.bootstrap()
-        elif membership.all_peers_in_view() and membership.is_senior(peer):
-            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns  # The peer will salvage its keys.
+        elif membership.is_senior(peer):
+            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns  # The peer may salvage its keys.
 
     @property
     def current(self) -> View:
@@ -429,6 +431,13 @@ class GossipCore(RegisterCore):
     def is_staging(self) -> bool:
         """Whether a staged transfer is being fetched or merged."""
         return self.incoming.staged is not None or self.staging.is_merging
+
+    @property
+    def has_unmerged_keys(self) -> bool:
+        return self.staging.is_merging
+
+    def merge_all_keys(self) -> None:
+        self.staging.merge_all()
 
     def begin_transfer(self, now_ns: int, *, wipe: bool, goal: Counts | None = None) -> None:
         """Start fetching the full state. With `wipe` it replaces the local state instead of merging

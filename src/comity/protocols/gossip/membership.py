@@ -18,6 +18,13 @@ from comity.replica import NodeId, View
 from comity.replica.pipeline import Pipeline
 
 
+def may_hide_absence(before: View, view: View) -> bool:
+    """Return True if a node of both views may have been absent from one between them."""
+    if view.epoch == before.epoch + 2:  # The outgoing nodes were in the previous view.
+        return not set(before.everyone()) & set(view.everyone()) <= set(view.outgoing)
+    return view.epoch > before.epoch + 2
+
+
 class Peer:
     """The last known state of another replica, and what to send it at the end of the turn."""
 
@@ -85,11 +92,15 @@ class Membership:
         self.reset_peers()
 
     def adopt(self, view: View) -> None:
-        """Switch to a newer view, and record its new nodes as admitted in its epoch."""
+        """Switch to a newer view, and record the admission of its new nodes.
+
+        If views were skipped, a peer may have joined in the first of them. A later epoch would reset it.
+        """
         before = self.metadata.view
         if before.epoch:
-            came = [node for node in view.everyone() if node not in before.everyone()]
-            self.metadata.admitted.update(dict.fromkeys(came, view.epoch))
+            for node in view.everyone():
+                if node not in before.everyone():
+                    self.metadata.admitted[node] = view.epoch if node == self.node else before.epoch + 1
         self.metadata.view = view
         self.reset_peers()
 

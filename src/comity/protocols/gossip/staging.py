@@ -90,6 +90,12 @@ class Staging:
             self._last_step_turn = self._disk.turn
         self.schedule(now_ns)
 
+    def merge_all(self) -> None:
+        """Merge all committed parts now, regardless of the storage budget."""
+        if self.is_merging:
+            for number in range(self.record.first_used, self.record.end):
+                self._take(number)
+
     def merge_key(self, key: bytes) -> bool:
         """Merge the committed parts of a key. Return False if this turn's storage budget is spent."""
         while not self._disk.cells.full:

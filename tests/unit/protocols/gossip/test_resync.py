@@ -48,7 +48,7 @@ def converged(cluster: Cluster) -> dict[bytes, bytes]:
     for number in members:
         assert not cluster[number].unready_reason()
         assert cluster.digest(number) == cluster.digest(members[0])
-        assert {key[:1] for _, key, _ in cluster.nodes[number].disk.walk()} == {b"k", b"m"}
+        assert {key[:1] for _, key, _ in cluster.nodes[number].disk.walk()} <= {b"k", b"m"}
     return cluster.digest(members[0])
 
 
@@ -130,3 +130,84 @@ def test_transfers_stay_causal_across_the_finalize(seed: int) -> None:
 @pytest.mark.slow
 def test_transfer_restarts_soon_if_its_source_skips_ahead_by_a_transfer_of_its_own() -> None:
     FaultRun(16, **PLANS["removals"], options=TINY, length_ms=1000).verify()
+
+
+def test_replica_that_skips_a_view_does_not_reset_a_node_added_in_it() -> None:
+    cluster = Cluster(1, 3, TINY)
+    cluster.run(100 * MS)
+    cluster.crash(3)
+    cluster.add(4)
+    cluster.issue_view(View(2, (1, 3, 4), outgoing=(1, 2, 3)), but=(3,))
+    assert cluster.run(1000 * MS, lambda: cluster[4].membership.ready)
+    cluster.partition((1, 2), (3, 4))
+    assert isinstance(cluster.do(4, "SET", "new", "kept"), Answered)
+    cluster.issue_view(View(3, (1, 3, 4), outgoing=(1, 3)))
+    cluster.restart(3)
+    cluster.run(500 * MS)
+    cluster.partition()
+    assert converged(cluster) == {b"new": b"kept"}
+
+
+@pytest.mark.parametrize(
+    ("epoch", "outgoing", "serves"),
+    [(3, (1, 3), True), (3, (1,), False), (3, (3,), False), (4, (1, 3), False)],
+)
+def test_replica_serves_alone_after_a_skipped_view_that_can_hide_no_absence(
+    epoch: int, outgoing: tuple[int, ...], serves: bool
+) -> None:
+    cluster = Cluster(1, 3, TINY)
+    cluster.isolate(3)
+    cluster.deliver_view(3, View(epoch, (1, 3), outgoing=outgoing))
+    assert isinstance(cluster.do(3, "SET", "new", "kept"), Answered) == serves
+
+
+@pytest.mark.parametrize("saw_removal", [False, True])
+@pytest.mark.parametrize("seed", range(3))
+def test_readmitted_replica_waits_for_a_better_one_and_revives_nothing(saw_removal: bool, seed: int) -> None:
+    cluster = Cluster(seed, 1, TINY)
+    cluster.do(1, "SET", "deleted", "v")
+    for number in (2, 3):  # The only replica moves twice, and then back.
+        cluster.add(number)
+        for view in View(2 * number - 2, (number,), outgoing=(number - 1,)), View(2 * number - 1, (number,)):
+            cluster.issue_view(view, but=(1,) if view.epoch > 2 + saw_removal else ())
+            cluster.run(500 * MS)
+    cluster.do(3, "DEL", "deleted")
+    cluster.do(3, "SET", "new", "kept")
+    cluster.isolate(3)
+    cluster.issue_view(View(6, (1, 3), outgoing=(3,)))
+    cluster.run(5000 * MS)
+    assert cluster[1].unready_reason()
+    cluster.partition()
+    assert converged(cluster) == {b"new": b"kept"}
+
+
+@pytest.mark.parametrize("saw_removal", [False, True])
+def test_replica_removed_during_its_first_transfer_revives_nothing(saw_removal: bool) -> None:
+    cluster = Cluster(1, 1, TINY)
+    for key in range(KEYS):
+        cluster.do(1, "SET", f"key{key}", "v")
+    cluster.add(2)
+    cluster.issue_view(View(2, (1, 2), outgoing=(1,)))
+    while not cluster.digest(2):
+        cluster.step()
+    cluster.isolate(2)
+    cluster.issue_view(View(3, (1,)), but=() if saw_removal else (2,))
+    for key in range(KEYS):
+        cluster.do(1, "DEL", f"key{key}")
+    assert cluster[2].incoming.receiving
+    cluster.issue_view(View(4, (1, 2), outgoing=(1,)))
+    cluster.partition()
+    assert converged(cluster) == {}
+
+
+def test_new_replica_does_not_empty_those_whose_salvage_waits_for_an_unreachable_one() -> None:
+    cluster = in_transfer(staged=False)
+    cluster.crash(3)
+    for number in (1, 2):
+        cluster[number].reset_replica(cluster.now_ns)
+    cluster.add(4)
+    cluster.isolate(2)
+    cluster.issue_view(View(2, (1, 2, 4)), but=(3,))
+    cluster.run(5000 * MS)
+    cluster.partition()
+    assert converged(cluster).get(b"old") == b"kept"

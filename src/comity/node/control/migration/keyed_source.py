@@ -69,8 +69,7 @@ class DirtyKeyFeed:
         changed = len(keys)
         if self._scan_position is not None and len(keys) < MAX_PAGE_KEYS:
             keys += self._scan()
-        status = group.core.status()
-        has_unlisted_keys = status.get("hints") or status.get("resync") == "merging"
+        has_unlisted_keys = group.core.status().get("hints") or group.core.has_unmerged_keys
         quiesced = group.idle and context.catalogue_version >= since and not has_unlisted_keys
         more = bool(self.dirty_keys) or self._scan_position is not None
         self.last_response = DirtyKeysResponse(
