@@ -117,7 +117,10 @@ class RegisterSemantics(Protocol):
         """
 
     def blind(self, payload: Any) -> bool:
-        """Return True if `payload` is a blind write: its result and reply do not depend on the old value."""
+        """Return True if `payload` is a blind write: its result and reply do not depend on the old value.
+
+        Its arguments are not checked. If `change` replies with an error, the old value must be kept.
+        """
 
 
 class LatticeSemantics(Protocol):

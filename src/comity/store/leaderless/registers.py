@@ -54,8 +54,6 @@ TOO_LARGE = (
 )
 
 _OTHER_KEY = b"ERR a leaderless keyspace executes each command on one key"
-_LATEST_MS = 1 << 44
-"""Later than any clock. A TTL that does not overflow at this time does not overflow now."""
 _OFFSET_DIGITS = 10
 _MAX_VALUE_BYTES = 1 << 62
 
@@ -249,14 +247,10 @@ class Registers:
 
     def blind(self, payload: Payload) -> bool:
         """Return True if the operation is a blind write: neither the new value nor the reply depends on the
-        old value. A command with an invalid argument is not blind, because it keeps that value.
+        old value.
         """
         commands = payload[1]
-        if len(commands) == 1 and len(commands[0]) == 3:
-            return _is_blind(commands[0])
-        return all(map(_is_blind, commands)) and self.change(payload, None, _LATEST_MS)[1] == OK * len(
-            commands
-        )
+        return _is_blind(commands[0]) if len(commands) == 1 else all(map(_is_blind, commands))
 
 
 def _fast_path(
