@@ -18,6 +18,9 @@ from comity.store.types.write_options import READING_SET_OPTIONS
 KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
 """Multi-key commands that can be executed as independent single-key commands."""
 
+_SPLIT_AMONG_SHARDS = (KEY_BY_KEY - {"MSET"}) | {"JSON.MGET"}
+"""Multi-key commands that a sharded keyspace splits before a replica sees them."""
+
 _OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
 """Commands that can change a key regardless of its value. Only these writes are safe without atomic
 read-modify-write, and SET only without a condition, GET or KEEPTTL.
@@ -27,6 +30,8 @@ _RECOMMENDABLE_MODES = ("raft", "paxos", "chain", "primary-backup")
 
 _ONE_KEY = "only one key at a time, because a multi-key command would not be atomic"
 _EACH_KEY = "with several keys, the command runs separately for each key and is not atomic"
+_EACH_KEY_IF_SHARDED = f"only one key at a time, unless the keyspace has several shards; then, {_EACH_KEY}"
+_EACH_KEY_IN_ONE_SHARD = f"{_EACH_KEY}; the keys must be in one shard"
 _SEVERAL_KEYS = "it accesses several keys, and this mode replicates each key separately"
 _READ_MODIFY_WRITE = "it depends on the current value, so one of two concurrent updates would be lost"
 
@@ -64,10 +69,11 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
         if reason := rejection(protocol, level, entry, _simplest_call(entry)):
             refused.setdefault(reason, []).append(entry.title)
             continue
+        is_split = entry.title in _SPLIT_AMONG_SHARDS
         if entry.title in KEY_BY_KEY and level != LINEARIZABLE:
-            limited.setdefault(_EACH_KEY, []).append(entry.title)
+            limited.setdefault(_EACH_KEY if is_split else _EACH_KEY_IN_ONE_SHARD, []).append(entry.title)
         elif entry.last_key != entry.first_key or entry.flags & {"stores", "reads_any_key"}:
-            limited.setdefault(_ONE_KEY, []).append(entry.title)
+            limited.setdefault(_EACH_KEY_IF_SHARDED if is_split else _ONE_KEY, []).append(entry.title)
         else:
             possible.append(entry.title)
         for reason, options in _rejected_options(protocol, level, entry).items():

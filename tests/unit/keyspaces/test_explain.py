@@ -162,12 +162,13 @@ def test_per_key_command_list_matches_command_table() -> None:
 
 
 def test_linearizable_paxos_limits_multi_key_commands_to_one_key() -> None:
-    (limited,) = possible_commands(PROTOCOLS["paxos"], "linearizable").limited
-    assert {"MGET", "MSET", "DEL", "BLPOP", "XREAD", "SUNION"} <= set(limited[1])
-    assert "one key at a time" in limited[0]
+    limited = dict(possible_commands(PROTOCOLS["paxos"], "linearizable").limited)
+    assert {"MGET", "MSET", "DEL", "BLPOP", "XREAD", "SUNION"} <= set().union(*limited.values())
+    assert all("one key at a time" in reason for reason in limited)
     weaker = dict(possible_commands(PROTOCOLS["paxos"], "session").limited)
     assert [names for reason, names in weaker.items() if "one key at a time" not in reason] == [
-        ("MGET", "MSET", "DEL", "UNLINK", "EXISTS", "TOUCH")
+        ("MGET", "DEL", "UNLINK", "EXISTS", "TOUCH"),
+        ("MSET",),
     ]
 
 

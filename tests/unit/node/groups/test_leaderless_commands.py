@@ -199,3 +199,17 @@ def test_migrated_hyperloglog_can_be_counted(mode):
     keyspace.cluster.run(2000)
     assert REJECTED.match(keyspace(["PFADD", "vault:p", "c"]))
     assert keyspace(["PFCOUNT", "vault:p"]) == b":2\r\n"
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize(
+    ("mode", "level"), [("paxos", "linearizable"), ("quorum", "session"), ("gossip", "causal")]
+)
+def test_explain_says_which_commands_accept_several_keys(mode, level, shards):
+    keyspace = Keyspace(f"{mode} CONSISTENCY {level} SHARDS {shards}")
+    keys = [f"vault:{number}" for number in range(12)]
+    for reason, names in possible_commands(load()[mode], level).limited:
+        accepts = "for each key" in reason and ("unless" if shards == 1 else "in one shard") not in reason
+        for name in names:
+            reply = keyspace([name, *keys, *["$"] * (name == "JSON.MGET")])
+            assert (reply[:1] != b"-") == accepts, (name, reason, reply)
