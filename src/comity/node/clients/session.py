@@ -73,8 +73,8 @@ class Session(msgspec.Struct, eq=False):
     """If the session comes from a node that routes keys differently, the index that the metadata log had
     there. See `KeyRouter.is_behind`.
     """
-    is_one_command: bool = False
-    """Whether the commands are the parts of a multi-key command, and so have no order."""
+    is_unordered: bool = False
+    """Whether linearizable commands on different keys need no order, like the parts of one command."""
 
     def fork(self) -> Session:
         """Return the session for a part of a command. It shares the positions, so the part advances them."""

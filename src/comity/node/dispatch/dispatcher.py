@@ -29,6 +29,7 @@ from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.sub_requests import is_splittable
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import is_proxied_write
+from comity.node.groups.pipeline_order import batch_limit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import (
     DISK_STALLED,
@@ -207,7 +208,9 @@ class Dispatcher:
                     self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:
                     pacing, limit = self.clients.pacing, self.context.bounds.batch_commands
-                    is_paced = not pacing.is_light(connection) and group.is_paced(info.kind, level)
+                    is_paced = not pacing.is_light(connection) and group.is_paced(
+                        connection, info.kind, level
+                    )
                     if is_paced and not (limit := min(limit, pacing.allowance(connection, group.key))):
                         return None
                     now_ns = self.context.now_ns
@@ -328,6 +331,8 @@ class Dispatcher:
             info.calls += len(commands)
             request.is_uniform = True
         else:
+            if not group.has_log and request.level == LINEARIZABLE:
+                limit = batch_limit(connection, limit)
             queue.popleft()
             info.calls += 1
             reads = 0

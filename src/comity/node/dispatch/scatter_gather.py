@@ -36,6 +36,7 @@ from comity.node.groups.base import GroupGuarantees, GroupHandle, RemoteGroup
 from comity.node.groups.internal_requests import anonymous_session, size_of
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
+from comity.node.groups.pipeline_order import MAX_SERIAL_STEPS, is_unordered
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
@@ -249,6 +250,7 @@ class ScatterGather(GroupHandle):
             connection.queue,
         )
         infos, estimated = [], 0
+        steps: dict[GroupHandle, int] = {}
         for args in islice(queue, self.context.bounds.batch_commands):
             info = self.admission.batchable_command(connection, args)
             if info is None or not info.first_key or info.kind not in (LOG, READ):
@@ -256,6 +258,10 @@ class ScatterGather(GroupHandle):
             group = table.route_command(info, args)
             if group.closed_reason or group.frozen or (level or group.level) != LINEARIZABLE:
                 return
+            if not group.has_log:
+                steps[group] = steps.get(group, 0) + 1
+                if steps[group] > MAX_SERIAL_STEPS and not is_unordered(connection):
+                    return
             infos.append(info)
             if estimated or info.kind != infos[0].kind:
                 if not all(estimate.add(table, infos[at], queue[at]) for at in range(estimated, len(infos))):
@@ -295,7 +301,7 @@ class ScatterGather(GroupHandle):
                 continue
             commands = [[name, *chosen, *rest]] if group.has_log else [[name, key, *rest] for key in chosen]
             parts.append(self.sub_request(request, group, commands, positions))
-            parts[-1].connection.session.is_one_command = True
+            parts[-1].connection.session.is_unordered = True
         return parts
 
     def _split_by_range(self, request: ClientRequest) -> list[SubRequest]:

@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from comity.formats.versions import WITH_RELAY_PROGRESS
 from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -24,6 +25,7 @@ from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.peers import Peers
+from comity.node.groups.pipeline_order import is_unordered
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
@@ -168,10 +170,22 @@ class GroupProxy(RemoteGroup):
             inflight.swap_epoch,
             inflight.ticket,
         )
-        if run.session.contexts and not self.has_log:
-            relay = messages.RelayWithContexts(**asdict(relay), contexts=self._contexts_of(run))
+        if not self.has_log:
+            relay = self._for_leaderless_group(relay, run)
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.dirty_groups[self.key] = None
+
+    def _for_leaderless_group(self, relay: messages.Relay, request: ClientRequest) -> messages.Relay:
+        unordered = (
+            request.count > 1
+            and relay.level == LINEARIZABLE
+            and self.context.format >= WITH_RELAY_PROGRESS
+            and is_unordered(request.connection)
+        )
+        if not (unordered or request.session.contexts):
+            return relay
+        contexts = self._contexts_of(request)
+        return messages.RelayWithContexts(**asdict(relay), contexts=contexts, is_unordered=unordered)
 
     def _contexts_of(self, request: ClientRequest) -> Contexts:
         known = request.session.contexts

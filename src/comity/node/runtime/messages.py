@@ -334,9 +334,11 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RelayWithContexts(Relay, frozen=True):
-    """A `Relay` with the `Session.contexts` of its keys. Since cluster format 11."""
+    """A `Relay` to a leaderless group, with the `Session.contexts` of its keys. Since cluster format 11."""
 
     contexts: dict[bytes, tuple[int, bytes]] = {}
+    is_unordered: bool = False
+    """See `Session.is_unordered`."""
 
 
 class RelayedWithContexts(Relayed, frozen=True):

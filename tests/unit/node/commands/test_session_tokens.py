@@ -44,11 +44,16 @@ def after_missed_change(create: str, change: str) -> Cluster:
     cluster.run(1000)
     cluster.cut = {(1, 3), (2, 3), (3, 1), (3, 2)}
     cluster.run(3000)
+    finish_change(cluster, change)
+    return cluster
+
+
+def finish_change(cluster: Cluster, change: str) -> None:
     assert cluster.call(1, tuple(change.split()), within_ms=20_000) == OK
     for _ in range(100):
         cluster.run(500)
         if not cluster.hosts[1].metadata_group.catalogue.desired:
-            return cluster
+            return
     raise AssertionError("the change did not finish")
 
 
@@ -78,6 +83,7 @@ def resume(cluster: Cluster, token: bytes) -> int:
         ("KEYSPACE CREATE k REPLICATION paxos", RESHARD),
         ("KEYSPACE CREATE k REPLICATION gossip", f"{RESHARD} FORCE"),
         ("SET other 1", RAFT),
+        ("SET other 1", "SWAPDB 0 1"),
     ],
 )
 def test_session_waits_at_a_node_that_missed_a_change_of_owner(create: str, change: str) -> None:
@@ -131,3 +137,20 @@ def test_session_continues_at_a_node_that_missed_only_a_setting() -> None:
     cluster.send(3, connection, GET)
     cluster.run(10)
     assert cluster.received(3, connection) == OLD
+
+
+@pytest.mark.slow
+def test_session_waits_at_a_gateway_that_missed_a_reshard_with_its_replica() -> None:
+    cluster = settled_cluster(Cluster(5))
+    assert cluster.call(1, (*RAFT.split(), "REPLICAS", 3, "NODES", "1,2,4"), within_ms=3000) == OK
+    assert cluster.call(1, ("SET", "k:a", "old"), within_ms=3000) == OK
+    cluster.cut = {link for far in (3, 4) for near in (1, 2, 5) for link in ((far, near), (near, far))}
+    cluster.run(3000)
+    finish_change(cluster, RESHARD)
+    connection = resume(cluster, token_after(cluster, 1, ("SET", "k:a", "new")))
+    cluster.send(3, connection, ("COMITY.AT", "eventual", *GET), GET)
+    cluster.run(500)
+    assert cluster.received(3, connection) == OLD
+    cluster.cut.clear()
+    cluster.run(4000)
+    assert cluster.received(3, connection) == NEW

@@ -5,24 +5,31 @@ from __future__ import annotations
 import random
 
 import pytest
+from tests.support.delayed_cluster import DelayedCluster
+from tests.support.memory_client import Client
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats import resp
+from comity.formats.versions import SUPPORTED, WITH_RELAY_PROGRESS, Formats
+from comity.version import TOOL_LIBRARY
 
 OK = b"+OK\r\n"
+ENGINE = "engine URL simulated://engine"
+KEYS = [f"k:{number}" for number in range(300)]
+WRITES = [f"SET {key} v" for key in KEYS]
 
 
-def cluster_with(mode: str) -> Cluster:
-    cluster = settled_cluster(Cluster(3))
-    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", mode, "REPLICAS", 2, "NODES", "1,2")
+def cluster_with(mode: str, cluster: Cluster | None = None) -> Cluster:
+    cluster = cluster or settled_cluster(Cluster(3))
+    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", *mode.split(), "REPLICAS", 2, "NODES", "1,2")
     assert cluster.call(1, args, within_ms=3000) == OK
     cluster.run(1000)
     return cluster
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["quorum", "paxos", "gossip"])
+@pytest.mark.parametrize("mode", ["quorum", "paxos", "gossip", ENGINE])
 def test_pipeline_replies_as_if_its_commands_were_sent_one_by_one(mode: str) -> None:
     cluster, draw = cluster_with(mode), random.Random(1)
     for level in cluster.hosts[1].router.by_name[b"k"].guarantees.levels:
@@ -71,3 +78,72 @@ def test_eventual_gossip_read_stays_behind_a_write_that_waits_for_its_session() 
     cluster.cut.clear()
     cluster.run(3000)
     assert cluster.received(2, second) == OK * 3 + resp.bulk(b"2")
+
+
+def test_engine_writes_a_key_only_after_the_previous_one() -> None:
+    cluster, calls = cluster_with(ENGINE), []
+    writer, reader, call_backend = Client(cluster), Client(cluster, 2), cluster.call_backend
+    assert writer("GET k:0") is None
+    cluster.call_backend = lambda node, call: calls.append(call) if node == 1 else call_backend(node, call)
+    writer.send("SET k:0 v NX", "SET k:1 v")
+    seen = set()
+    while calls:
+        call_backend(1, calls.pop())
+        cluster.turn(1)
+        seen.add(tuple(reader.pipeline("EXISTS k:0", "EXISTS k:1")))
+    assert seen == {(0, 0), (1, 0), (1, 1)}
+
+
+def with_distant_replica(mode: str, formats: Formats = SUPPORTED) -> Cluster:
+    """Return a cluster in which a write takes 40 ms, so that `WRITES` outlast the request deadline."""
+    cluster = DelayedCluster(3, formats=formats)
+    cluster.elect()
+    cluster.run(500)
+    cluster_with(mode, cluster)
+    cluster.distant, cluster.one_way_ms = (2,), 10
+    return cluster
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mode", "node"), [("quorum", 1), ("paxos", 3), ("paxos SHARDS 2", 1)])
+def test_long_pipeline_succeeds_without_a_long_silence(mode: str, node: int) -> None:
+    client, replies = Client(with_distant_replica(mode), node), []
+    client.send(*WRITES)
+    while len(replies) < len(WRITES) and (more := client.receive(within_ms=2000)):
+        replies += more
+    assert replies == [b"OK"] * len(WRITES)
+
+
+@pytest.mark.slow
+def test_proxy_that_gets_no_notices_of_progress_does_not_time_out() -> None:
+    cluster = with_distant_replica("paxos", Formats(SUPPORTED.oldest, WITH_RELAY_PROGRESS - 1))
+    cluster.one_way_ms = 100
+    assert Client(cluster, 3).pipeline(*WRITES[:30], within_ms=6000) == [b"OK"] * 30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [1, 3])
+def test_multi_key_commands_and_tools_do_not_wait_for_each_key(node: int) -> None:
+    client = Client(with_distant_replica("paxos SHARDS 2"), node)
+    assert client.pipeline(["EXISTS", *KEYS], within_ms=200) == [0]
+    client(f"CLIENT SETINFO LIB-NAME {TOOL_LIBRARY}")
+    assert client.pipeline(*WRITES, within_ms=200) == [b"OK"] * len(WRITES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mode", "node"), [("paxos", 1), ("paxos", 3), ("quorum SHARDS 2", 1)])
+def test_long_pipeline_waits_for_one_deadline_without_a_quorum(mode: str, node: int) -> None:
+    cluster = cluster_with(mode)
+    cluster.cut = {(1, 2), (2, 1)}
+    replies = Client(cluster, node).pipeline(*WRITES, within_ms=6000)
+    assert [reply.split()[0] for reply in replies] == ["CLUSTERDOWN"] * len(WRITES)
+
+
+@pytest.mark.slow
+def test_ordered_pipelines_of_several_clients_run_side_by_side() -> None:
+    cluster = with_distant_replica("quorum")
+    clients = [Client(cluster) for _ in range(20)]
+    for number, client in enumerate(clients):
+        client.send(*(f"SET {key}.{number} v" for key in KEYS[:128]))
+    cluster.run(128 * 40 + 200)
+    assert {cluster.received(1, client.connection) for client in clients} == {OK * 128}

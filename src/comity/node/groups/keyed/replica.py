@@ -19,8 +19,8 @@ from comity.formats import resp
 from comity.formats.requests import SINGLE_BYTES
 from comity.keyspaces import command_support
 from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.clients.own_traffic import is_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
@@ -34,6 +34,7 @@ from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, Lan
 from comity.node.groups.keyed.siblings import SiblingOperations
 from comity.node.groups.keyed.write_throttle import WriteThrottle
 from comity.node.groups.local import KeyedReplicaBase
+from comity.node.groups.pipeline_order import is_serial, is_unordered
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.disk_reads import Fetch
@@ -320,8 +321,10 @@ class KeyedReplica(KeyedReplicaBase):
         self.admission_epoch = STALE_EPOCH
         self.context.dirty_groups[self.key] = None
 
-    def is_paced(self, kind: int, level: str) -> bool:
-        """Pace all pipelines but those whose operations always run one at a time anyway."""
+    def is_paced(self, connection: Connection, kind: int, level: str) -> bool:
+        """Pace all pipelines but those whose operations run one at a time anyway."""
+        if level == LINEARIZABLE:
+            return not is_serial(connection)
         return not (level in ORDERED_LEVELS and self.semantics.kind == "register")
 
     def _may_begin(self, request: ClientRequest) -> bool:
@@ -823,15 +826,11 @@ class KeyedReplica(KeyedReplicaBase):
 def _orders_keys(request: ClientRequest) -> bool:
     """Return whether a request's operations must take effect in order even if their keys differ.
 
-    Migrations, evictions and tools such as `comity import` handle independent keys in bulk, and need not pay
-    a round trip for each.
+    Migrations and evictions handle independent keys.
     """
     if request.level != LINEARIZABLE:
         return request.level in ORDERED_LEVELS
-    is_own = (
-        request.is_internal or request.finish is not None or any(map(is_tool, request.connection.origins()))
-    )
-    return not (is_own or request.session.is_one_command)
+    return not (request.is_internal or request.finish is not None or is_unordered(request.connection))
 
 
 def _throttled_keys(request: ClientRequest) -> int:

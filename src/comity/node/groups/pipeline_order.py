@@ -1,0 +1,36 @@
+"""The rules for linearizable pipelines in leaderless groups, where each key waits for the previous one."""
+
+from __future__ import annotations
+
+from itertools import groupby, islice
+
+from comity.node.clients.connection import Connection
+from comity.node.clients.own_traffic import is_tool
+
+MAX_SERIAL_STEPS = 32
+"""How many operations of one request may run one after another. A request is answered as a whole, and
+clients give up after a few seconds without a reply.
+"""
+
+
+def is_unordered(connection: Connection) -> bool:
+    """Return whether a connection's linearizable commands on different keys may run in parallel.
+
+    Tools such as `comity import` handle independent keys in bulk, and need not pay a round trip for each.
+    """
+    return connection.session.is_unordered or any(map(is_tool, connection.origins()))
+
+
+def batch_limit(connection: Connection, limit: int) -> int:
+    """Return how many of the first `limit` queued commands may form one request. Repeats of a command on one
+    key count once, because an atomic protocol runs them together.
+    """
+    if is_unordered(connection):
+        return limit
+    steps = groupby(islice(connection.queue, limit), lambda args: args[:2])
+    return sum(len(list(step)) for _, step in islice(steps, MAX_SERIAL_STEPS))
+
+
+def is_serial(connection: Connection) -> bool:
+    """Return whether a connection's next request is short and ordered. Its duration then shows no queue."""
+    return not is_unordered(connection) and batch_limit(connection, MAX_SERIAL_STEPS + 1) <= MAX_SERIAL_STEPS
