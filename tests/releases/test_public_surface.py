@@ -11,6 +11,8 @@ from tests.releases.old_sources import RELEASES
 from tests.releases.surface import command_line, emitted_names, live_node, python_names, settings, signatures
 from tests.releases.surface.differences import unexplained
 
+from comity.observe.metrics import ERROR_CODES
+
 BASELINES = {
     path.stem: json.loads(path.read_text())
     for path in sorted((Path(__file__).parent / "surface" / "baselines").glob("*.json"))
@@ -73,6 +75,10 @@ def test_page_lists_every_public_python_name():
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_every_python_name_on_the_page_exists():
     assert [path for path in listed_python_names() if not python_names.exists(path)] == []
+
+
+def test_search_for_error_codes_finds_every_public_one():
+    assert emitted_names.error_codes() == set(ERROR_CODES)
 
 
 def test_page_lists_every_error_code_log_event_and_route():

@@ -10,8 +10,8 @@ from fnmatch import fnmatchcase
 from tests.releases.sources import CHECKOUT, callee, literals, module_names, nodes, text_of
 
 _TOOLS = re.compile(r"comity\.(checkers|client|console|cli|course|explorer|lab|simulator|workbench)\b")
-_INTERNAL_ERRORS = {"CHANGED", "CONFLICT", "FORGOTTEN", "LOCKED", "REFUSED", "REPLAY", "TOLD"}
-"""Replies from one node to another, which clients do not see."""
+_INTERNAL_ERRORS = {"CHANGED", "CLOSED", "CONFLICT", "FORGOTTEN", "LOCKED", "REFUSED", "REPLAY", "TOLD"}
+"""Replies between nodes, which clients do not see, and the exception of a closed embedded store."""
 _LOG_FUNCTIONS = ("note", "log_event")
 _OTHER_NOTES = re.compile(r"audit|spans|spikes|latency|traces|tracing|detectors")
 """Receivers and modules whose `note` does not write to the log."""
@@ -22,11 +22,14 @@ def _server_modules():
 
 
 def error_codes():
-    """The first word of each error reply: a `-CODE text` literal, or `CODE text` given to an error."""
+    """The first word of each error reply: a `-CODE text` literal, `CODE text` given to an error, or
+    `CODE text` that says that nothing was done.
+    """
     codes = set()
     for module in _server_modules():
         for text in literals(module):
             codes.update(re.findall(r"^-([A-Z]{3,}) ", text))
+            codes.update(re.findall(r"^([A-Z]{3,}) .*: nothing was done", text))
         for call in nodes(module, ast.Call):
             if re.search(r"^(error|Denial|CommandError|ScriptError)$", callee(call)):
                 for text in (text for each in call.args for text in _possible_texts(module, each)):
@@ -54,6 +57,8 @@ def _possible_texts(module, node):
             ]
         case ast.BinOp(op=ast.Mod()):
             return _possible_texts(module, node.left)
+        case ast.Call(func=ast.Attribute(value=text, attr="encode"), args=[]):
+            return _possible_texts(module, text)
         case ast.JoinedStr():
             return ["".join(text_of(each) or "*" for each in node.values)]
         case ast.Name(name):
