@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from comity.checkers import Recorder
 from comity.keyspaces.options import LEVELS
+from comity.node.control.stored_catalogue import LEADER_WAIT_NS
 from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import LINEARIZABLE, SeededRng
 from comity.simulator.byzantine.simulation import ByzantineSimulation
@@ -26,13 +27,14 @@ from comity.simulator.modes.checks import SIBLINGS, Ledger, record_history
 from comity.simulator.modes.client import SessionClient
 from comity.simulator.modes.plan import LASTING_MS, ROUND_MS
 from comity.simulator.rounds.client import GeneratedClient
+from comity.simulator.runtime.network import LINK_TIMEOUT_NS
 from comity.simulator.settings import Case, Fault, Round, Session
 from comity.simulator.simulation import Result, Simulation
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 POLL_NS = 50 * MILLISECOND_NS
-GRACE_NS = 5 * SECOND_NS
-"""The time, beyond the promised failover, in which a node must notice dead links and serve again."""
+GRACE_NS = 2 * LINK_TIMEOUT_NS + LEADER_WAIT_NS
+"""Added to the promised failover: a node notices dead links, and after a restart looks for a leader."""
 CLOCK_SKEW_NS = 300 * MILLISECOND_NS
 """A rest is longer than the skew of the clocks, so that later writes have later timestamps."""
 CHANGE_NS = 4 * SECOND_NS
