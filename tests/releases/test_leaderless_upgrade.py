@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
 from tests.releases.old_sources import LAST, LAST_FORMAT, ROOT
@@ -16,6 +19,7 @@ from tools.fixtures import workload
 from tools.fixtures.connections import SocketConnection, error_code
 
 from comity.formats.versions import SUPPORTED
+from comity.version import TOOL_LIBRARY
 
 SIZE = 60
 REGISTERS = ("quorum", "siblings")
@@ -72,6 +76,7 @@ class Window:
         assert dict(zip(fields[::2], fields[1::2], strict=True)) == expected
         assert call("PEXPIRETIME", "gossip:hash") == workload.YEAR_2100_MS
         assert set(call("SMEMBERS", "gossip:idle")) == set(map(str, range(500)))
+        call("CLIENT", "SETINFO", "LIB-NAME", TOOL_LIBRARY)  # Its pipelines read their keys in parallel.
         for keyspace in REGISTERS:
             values = connection.pipeline([("GET", f"{keyspace}:{each}") for each in range(self.steps)])
             assert values == [None] * (self.steps - SIZE) + live
@@ -83,6 +88,8 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
     archive = subprocess.run(["git", "archive", LAST, "src"], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     released = {"PYTHONPATH": str(tmp_path / "src"), "PYTHONDONTWRITEBYTECODE": ""}
+    compile_once = [sys.executable, "-c", "import comity.server.driver"]
+    subprocess.run(compile_once, env=os.environ | released, check=True)
     nodes = one, two, three = Nodes(tmp_path, 3).all
     window = Window()
 
@@ -91,7 +98,8 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
             return window.check(connection)
 
     def converge():
-        until("the data", lambda: all(map(has_all_data, nodes)), retry_on=AssertionError, pause_s=0.3)
+        for node in nodes:
+            until("the data", partial(has_all_data, node), retry_on=AssertionError, pause_s=0.3)
 
     def restart(node, environment, writer):
         with window.writing_at(writer):

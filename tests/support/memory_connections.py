@@ -6,6 +6,7 @@ import redis
 from tests.support.memory_client import Client
 
 from comity.ops.transfer import servers, target_links
+from comity.version import TOOL_LIBRARY
 
 
 class MemoryConnections:
@@ -25,7 +26,9 @@ class MemoryConnections:
                     outer.on_send(self.node, commands)
                 if self.node in outer.stopped:
                     raise redis.ConnectionError("connection reset")
-                self.client = self.client or Client(cluster, self.node, self.database)
+                if self.client is None:
+                    self.client = Client(cluster, self.node, self.database)
+                    self.client(f"CLIENT SETINFO LIB-NAME {TOOL_LIBRARY}")
                 self.client.send(*commands)
 
             def receive(self, count):

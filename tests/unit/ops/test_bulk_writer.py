@@ -16,7 +16,7 @@ from tests.support.memory_connections import MemoryConnections
 from comity.ops.backup import differences, live_target
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.source import Changes
-from comity.ops.transfer import equality
+from comity.ops.transfer import equality, target_limits
 from comity.ops.transfer import target as target_module
 from comity.ops.transfer.target import Target
 from comity.store.types import element_transfer
@@ -243,3 +243,20 @@ def test_restore_fails_if_its_keys_are_evicted(monkeypatch, source):
     assert Client(cluster)("CONFIG SET maxmemory 1mb maxmemory-policy allkeys-lru") == OK
     with pytest.raises(live_target.BackupError, match="evicted"):
         restoring(cluster, source, monkeypatch)
+
+
+@pytest.mark.parametrize("replica", [1, 2], ids=["local", "proxied"])
+def test_only_a_restore_may_exceed_the_size_limit_of_a_gossip_set(monkeypatch, source, small_parts, replica):
+    monkeypatch.setattr("comity.store.crdt.elements.MAX_COLLECTION_BYTES", 1000)
+    monkeypatch.setitem(target_limits.MAX_VALUE_BYTES_BY_MODE, "gossip", 1000)
+    MemoryConnections(cluster := started(2), monkeypatch)
+    client = Client(cluster)
+    assert client(f"KEYSPACE CREATE k REPLICATION gossip REPLICAS 1 NODES {replica}") == OK
+    source.write("SADD", "k:s", *NUMBERS.split())
+    with connected(cluster) as target:
+        target.put_cell(0, b"k:s", source.store.database(0).cell(b"k:s"))
+        target.flush()
+        assert [key for _, key, _ in target.report.rejections()] == [b"k:s"]
+    restoring(cluster, source, monkeypatch)
+    assert client("SCARD k:s") == 60
+    assert "would exceed" in str(client("SADD k:s more"))

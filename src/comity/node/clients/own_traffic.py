@@ -49,6 +49,11 @@ def is_tool(connection: Connection) -> bool:
     return connection.options.library.get(b"LIB-NAME") == TOOL_LIB_NAME
 
 
+def acts_for_tool(connection: Connection) -> bool:
+    """Return whether a connection is that of a tool, or sends commands on behalf of one."""
+    return any(map(is_tool, connection.origins()))
+
+
 def sender_of(connection: Connection, args: Sequence[bytes]) -> str:
     """Return who sent a command. `args` may be empty if the command is not known any more."""
     name = args[0].upper() if args else b""

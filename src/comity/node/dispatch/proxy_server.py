@@ -15,6 +15,7 @@ from comity.node.auth.acl import NO_PERMISSIONS
 from comity.node.clients.client_state import Input, Login, Tracing
 from comity.node.clients.command_info import LOG, READ, without_once
 from comity.node.clients.connection import UNUSED_PARSER, Connection
+from comity.node.clients.own_traffic import TOOL_LIB_NAME
 from comity.node.clients.probe_traffic import accesses_probe_key
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
@@ -96,6 +97,8 @@ class ProxyServer(Commands):
             self.router.apply_postponed()
         relayed = ProxiedRequest(peer, number, relay)
         connection = self._create_connection(relayed)
+        if relay.from_tool:
+            connection.options.library[b"LIB-NAME"] = TOOL_LIB_NAME
         if relay.contexts:
             connection.session.remember_contexts(relay.contexts)
         if relay.is_unordered or self.context.format < WITH_RELAY_PROGRESS:

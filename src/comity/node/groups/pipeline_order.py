@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import groupby, islice
 
 from comity.node.clients.connection import Connection
-from comity.node.clients.own_traffic import is_tool
+from comity.node.clients.own_traffic import acts_for_tool
 
 MAX_SERIAL_STEPS = 32
 """How many operations of one request may run one after another. A request is answered as a whole, and
@@ -18,7 +18,7 @@ def is_unordered(connection: Connection) -> bool:
 
     Tools such as `comity import` handle independent keys in bulk, and need not pay a round trip for each.
     """
-    return connection.session.is_unordered or any(map(is_tool, connection.origins()))
+    return connection.session.is_unordered or acts_for_tool(connection)
 
 
 def batch_limit(connection: Connection, limit: int) -> int:

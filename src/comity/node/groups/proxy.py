@@ -14,10 +14,11 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from comity.formats.versions import WITH_RELAY_PROGRESS
-from comity.keyspaces.options import AnyProtocol
+from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS
+from comity.keyspaces.options import AnyProtocol, is_lattice
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Contexts, Session, context_id
 from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, GroupHandle, RemoteGroup
@@ -176,6 +177,12 @@ class GroupProxy(RemoteGroup):
         context.dirty_groups[self.key] = None
 
     def _for_leaderless_group(self, relay: messages.Relay, request: ClientRequest) -> messages.Relay:
+        if (
+            is_lattice(self.protocol)
+            and self.context.format >= WITH_PAGED_CRDTS
+            and acts_for_tool(request.connection)
+        ):
+            return messages.RelayWithContexts(**asdict(relay), from_tool=True)
         unordered = (
             request.count > 1
             and relay.level == LINEARIZABLE

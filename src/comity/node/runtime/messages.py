@@ -339,6 +339,8 @@ class RelayWithContexts(Relay, frozen=True):
     contexts: dict[bytes, tuple[int, bytes]] = {}
     is_unordered: bool = False
     """See `Session.is_unordered`."""
+    from_tool: bool = False
+    """Whether one of comity's tools sent these commands to a gossip keyspace."""
 
 
 class RelayedWithContexts(Relayed, frozen=True):

@@ -90,7 +90,7 @@ class Target:
         self._links = TargetLinks(
             [options] if isinstance(options, Mapping) else options, master_name, waiting, pins
         )
-        self.limits = TargetLimits(self._links)
+        self.limits = TargetLimits(self._links, restoring=restoring)
         self._writer = PipelinedWriter(self._links, self.limits, fences_all=restoring or waiting is not None)
         self.unfinished = self._writer.unfinished
         self.stored_rejections = StoredRejections(self._writer.lists)
@@ -622,7 +622,7 @@ class Target:
         size, is_partial = 0, False
         for group in _groups(self._replacing(key, 0 if is_staged else expires_ms, commands)):
             for command in group:
-                size += sum(map(len, command[2:]))
+                size += sum(map(len, command[2:])) + self.limits.overhead_bytes(keyspace, command)
                 error = error or self.limits.objection(keyspace, command, size)
             if not error and is_staged:
                 error = self._error_in(self._staging.add(group))

@@ -10,6 +10,7 @@ from comity.formats.resp import as_mapping
 from comity.ops.transfer.connection import Command, is_error, is_unknown_command
 from comity.ops.transfer.older_streams import older_stream
 from comity.ops.transfer.target_links import TargetLinks
+from comity.store.crdt.cells import ENTRY_BYTES
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.types.registry import TYPE_BY_COMMAND, TYPES, open_payload
 
@@ -38,8 +39,8 @@ def _feature(command: Command) -> str:
 class TargetLimits:
     """The limits and keyspaces of the destination, as it reports them."""
 
-    def __init__(self, links: TargetLinks) -> None:
-        self._links = links
+    def __init__(self, links: TargetLinks, *, restoring: bool = False) -> None:
+        self._links, self._is_restoring = links, restoring
         self.is_comity = links.servers.is_comity
         self.argument_bytes = self._number_setting(b"proto-max-bulk-len") or MAX_STRING_BYTES
         """The size limit of one argument (`proto-max-bulk-len`)."""
@@ -143,6 +144,12 @@ class TargetLimits:
         """Return whether a keyspace is known to execute MSET without a transaction across shards."""
         return keyspace in self._with_one_log
 
+    def overhead_bytes(self, keyspace: bytes, command: Command) -> int:
+        """Return what a command adds to the size of a value, besides its arguments."""
+        if self._modes.get(keyspace) != "gossip":
+            return 0
+        return ENTRY_BYTES * ((len(command) - 2) // (1 if command[0] == b"SADD" else 2))
+
     def objection(self, keyspace: bytes, command: Command, value_bytes: int) -> str:
         """Return why a keyspace cannot take a command that brings a value to `value_bytes`, or ""."""
         if keyspace in self._closed:
@@ -155,6 +162,8 @@ class TargetLimits:
         max_bytes = MAX_VALUE_BYTES_BY_MODE.get(mode, value_bytes)
         if mode == "gossip" and max(map(len, command)) > MAX_GOSSIP_STRING_BYTES:
             max_bytes = MAX_GOSSIP_STRING_BYTES
+        elif mode == "gossip" and self._is_restoring:
+            max_bytes = value_bytes  # Concurrent adds can exceed the limit.
         if value_bytes > max_bytes:
             return f"value too large: the limit in a {mode} keyspace is {max_bytes:,} bytes"
         if mode in ("paxos", "engine") and command[0] in TYPE_BY_COMMAND:

@@ -37,7 +37,7 @@ class Changes:
         """The key's CRDT state before any of these writes."""
         self.now_ms = now_ms
         self.is_copy = False
-        """Whether the writes copy elements from another gossip group, so that no size limit applies."""
+        """Whether the writes copy a collection from elsewhere, so that no size limit applies."""
         self._write_context = (node, counter, stamp, now_ms)
         self._change_by_cell: dict[bytes, Change] = {}
 

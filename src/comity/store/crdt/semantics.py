@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from comity.formats.resp import OK, bulk
 from comity.formats.versions import SUPPORTED, WITH_PAGED_CRDTS
@@ -37,6 +37,17 @@ Payload = tuple[int, Sequence[list[bytes]]]
 
 Only the resulting deltas are replicated. A payload stays on the receiving node, so it is never encoded.
 """
+COPYING_COMMANDS = frozenset({b"SADD", b"HSET", b"ZADD"})
+"""The commands with which comity's tools rebuild a collection."""
+
+
+class CopyPayload(NamedTuple):
+    """A `Payload` of one of comity's tools, which apply the size limit of a collection themselves. A restore
+    must exceed it if concurrent adds did.
+    """
+
+    protocol: int
+    commands: Sequence[list[bytes]]
 
 
 def payload_of(protocol: int, commands: Sequence[list[bytes]]) -> Payload:
@@ -118,6 +129,7 @@ class CrdtSemantics:
         changes = _changes(found, node, counter, stamp, now_ms)
         if isinstance(payload, tuple):
             self._expect(sum(map(len, payload[1])))
+            changes.is_copy = type(payload) is CopyPayload
             held_bytes = None if self._may_page() else len(state or b"")
             reply = self._run(changes, payload, held_bytes, writable=True)
         elif isinstance(payload, Marker):

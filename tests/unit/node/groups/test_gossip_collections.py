@@ -7,7 +7,7 @@ import json
 import pytest
 from tests.support.backup_cluster import image_contents
 from tests.support.backup_setup import start_backup
-from tests.unit.node.groups.test_leaderless_maintenance import Nodes
+from tests.support.leaderless_nodes import Nodes
 
 from comity.protocols.gossip.states import States
 from comity.store.commands import migration

@@ -11,10 +11,12 @@ from operator import itemgetter
 
 from comity.keyspaces.command_support import rejection
 from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.keyed.interface import DirectReplica
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.replica import LINEARIZABLE, Answered, KeyOperation, Outcome
+from comity.store.crdt.semantics import COPYING_COMMANDS
 from comity.store.leaderless.semantics import MAX_KEY_BYTES
 
 PADDING_COMMANDS = frozenset({"setrange", "setbit"})
@@ -55,6 +57,8 @@ class DirectOperations:
         writes = "write" in info.command.flags
         must_check = group.access_tracker is not None or context.clock_unchecked or group.jobs.disk_is_behind
         max_output_bytes = 0 if must_check or group.throttle.allowances else group.bounds.register_bytes
+        if info.command.name in COPYING_COMMANDS and any(acts_for_tool(each.connection) for each in requests):
+            max_output_bytes = 0  # Only the general path makes a `CopyPayload`.
         number, min_token, next_id = group.number, group.min_read_token(), context.next_request_id
         payload, execute, on_outcome = group.semantics.payload, group.core.execute, self._on_outcome
         for request in requests:

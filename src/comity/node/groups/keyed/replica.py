@@ -21,6 +21,7 @@ from comity.keyspaces import command_support
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
@@ -64,6 +65,7 @@ from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY, IMPORT_PART
 from comity.store.commands.siblings import SET_SIBLINGS
 from comity.store.crdt.paged import PAGED
+from comity.store.crdt.semantics import COPYING_COMMANDS, CopyPayload
 from comity.store.leaderless import scan
 from comity.store.leaderless.keyed_store import CLIENT, KeyedStore
 from comity.store.leaderless.registers import padded_length
@@ -410,9 +412,17 @@ class KeyedReplica(KeyedReplicaBase):
 
     def _execute(self, part: KeyedSubRequest) -> None:
         owner = part.batch
+        client = owner.client_request
+        is_copy = (
+            part.args[0] in COPYING_COMMANDS
+            and self.semantics.kind == "lattice"
+            and acts_for_tool(client.connection)
+        )
         operation = KeyOperation(
             key=part.key,
-            payload=self.semantics.payload(owner.client_request.protocol, [part.args], part.key),
+            payload=CopyPayload(client.protocol, [part.args])
+            if is_copy
+            else self.semantics.payload(client.protocol, [part.args], part.key),
             writes=part.writes,
             level=owner.level or owner.client_request.level,
             token=owner.client_request.session.tokens.get(self.number) or self.min_read_token(),
