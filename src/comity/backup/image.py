@@ -10,12 +10,14 @@ from functools import cached_property
 from itertools import chain
 
 from comity.formats.keyspace_names import label_of
+from comity.formats.versions import WITH_SIBLING_CONTEXTS
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
 from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.groups.log.byzantine import decode_block_contents
 from comity.node.runtime.backup_messages import Group
 from comity.placement import WHOLE, Shards
+from comity.protocols.quorum.arithmetic import SIBLINGS
 from comity.replica import Committed, EntryKind
 from comity.store.commands.siblings import split_siblings
 from comity.store.commands.two_phase import encode_decide
@@ -105,10 +107,21 @@ class Image:
         groups = self.shard_maps[keyspace].groups if keyspace in self.shard_maps else ()
         return {key: values for number in groups for key, values in self.siblings.get(number, {}).items()}
 
+    def uncopied_siblings(self, keyspace: str) -> list[str]:
+        """Return a warning if a keyspace may have had siblings that its nodes did not send."""
+        if self.catalogue.format >= WITH_SIBLING_CONTEXTS or not any(
+            group.options.get("conflicts") == SIBLINGS for group in self.catalogue.groups_of(keyspace)
+        ):
+            return []
+        return [
+            f"{self.label_of(keyspace)}: only the newest sibling of each key is copied from a cluster "
+            f"before format {WITH_SIBLING_CONTEXTS}"
+        ]
+
     def dropped_siblings(self, keyspace: str) -> list[str]:
         """Return a warning if a copy of a keyspace's `cells` lacks values."""
         if not (siblings := self.siblings_of(keyspace)):
-            return []
+            return self.uncopied_siblings(keyspace)
         return [
             f"{self.label_of(keyspace)}: only the newest sibling is copied, for {len(siblings):,} of its "
             f"keys, such as {repr(min(siblings)[:100])[1:]}"

@@ -9,6 +9,7 @@ from itertools import zip_longest
 import msgspec
 
 from comity.backup.image import Image
+from comity.store.leaderless import registers
 from comity.store.values.field_ttl import deadline_of
 from comity.store.values.paged_string import as_string
 
@@ -29,6 +30,9 @@ def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes,
                     until_ms = deadline_of(value, place) if value.kind.has_field_ttls else 0
                     if not 0 < until_ms <= now_ms:
                         yield key, msgspec.msgpack.encode((expires_ms, place, held, until_ms))
+    for key, values in sorted(image.siblings_of(keyspace).items()):
+        if older := [each for each in values[1:] if not 0 < registers.expires_ms(each) <= now_ms]:
+            yield key, older
 
 
 def first_difference(wanted: Image, found: Image) -> str:

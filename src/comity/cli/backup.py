@@ -338,6 +338,9 @@ def verify(
         name, image, keys, segments = verify_by_restoring(
             place, encryption_key, at, progress_bar, all_segments=everything
         )
+    for keyspace in image.shard_maps:
+        for warning in image.uncopied_siblings(keyspace):
+            typer.echo(f"warning: {warning}", err=True)
     if as_json:
         typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.matched_digests}))
     else:

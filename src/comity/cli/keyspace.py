@@ -22,8 +22,9 @@ from comity.cli.options import (
 from comity.cli.progress import pluralize
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.observe.tables import format_table
+from comity.ops.errors import CommandError
 from comity.ops.keyspace_status import format_progress, is_interactive, keyspace_statuses, poll_change
-from comity.ops.redis_connection import parse_options, url_argument
+from comity.ops.redis_connection import execute, parse_options, url_argument
 
 PROGRESS_INTERVAL_S = 10.0
 """The interval between progress lines when there is no terminal for a progress bar."""
@@ -141,6 +142,8 @@ def alter(
     words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:
         fail("keyspace", "nothing to change; pass an option such as --consistency or --shards", 2)
+    if replication or option:
+        _warn_of_siblings(name, url, replication, parse_options(option))
     execute_or_exit("keyspace", url, "KEYSPACE", "ALTER", name, *words)
     if _finish_change(name, url, wait):
         typer.echo(f"altered: {name}")
@@ -184,9 +187,32 @@ def drop(
     """
     if delete is None:
         delete = _prompt_delete_keys(name, url)
+    if not delete:
+        _warn_of_siblings(name, url, "raft", {})
     execute_or_exit("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
     if _finish_change(name, url, wait, gone=True):
         typer.echo(f"dropped: {name}")
+
+
+def _warn_of_siblings(name: str, url: str, replication: str, changes: dict[str, str]) -> None:
+    """Print a warning if a keyspace will keep fewer concurrent values under a new mode or new options."""
+    from comity.protocols.quorum.arithmetic import SIBLINGS
+    from comity.protocols.quorum.options import QuorumOptions
+
+    try:
+        options = json.loads(execute(url, "KEYSPACE", "INFO", name)).get("options", {})
+        before = options.get("max_siblings", QuorumOptions().max_siblings)
+        after = int(changes.get("max_siblings", before))
+    except (CommandError, ValueError):
+        return  # The change itself reports what is wrong.
+    if replication.lower() not in ("", "quorum") or changes.get("conflicts", SIBLINGS) != SIBLINGS:
+        after = 1
+    if options.get("conflicts") == SIBLINGS and after < before:
+        typer.echo(
+            f"warning: this change keeps at most {pluralize(after, 'value')} of each key in {name}, and "
+            "drops older siblings; the nodes log the counts as 'siblings dropped'",
+            err=True,
+        )
 
 
 def _prompt_delete_keys(name: str, url: str) -> bool:

@@ -92,7 +92,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     context: bytes = b""
     """With siblings: which versions of the key the session has read, from an earlier `SiblingsAnswered`."""
     reads_siblings: bool = False
-    """With siblings: whether the client sees all values, and not only the newest."""
+    """With siblings: whether a read shows all values, or a delete looks for them on all replicas."""
     siblings: tuple[bytes | None, ...] = ()
     """With siblings: the values to write in place of the payload's, newest first. None is a tombstone."""
 

@@ -30,6 +30,8 @@ of the index.
 Contexts = dict[bytes, tuple[int, bytes]]
 """Which siblings a connection has read: the group's ID and the core's context, by `context_id`."""
 MAX_CONTEXTS = 1024
+EVERY_SIBLING = b"*"
+"""The context of a flush, which covers the values on all replicas that respond."""
 
 
 def context_id(keyspace: str, key: bytes) -> bytes:

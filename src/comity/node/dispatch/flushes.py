@@ -16,6 +16,7 @@ from comity.formats.versions import WITH_LEADERLESS_FLUSHES, WITH_SIBLING_CONTEX
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import EVERY_SIBLING, MAX_CONTEXTS, context_id
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.destructive import DestructiveRecorder, Target, client_flush_target
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush, spare_newer_databases
@@ -106,6 +107,10 @@ def _lacks_log(group: GroupHandle) -> bool:
     return not (group.has_log or group.frozen or group.closed_reason)
 
 
+def _may_have_siblings(group: GroupHandle) -> bool:
+    return group.protocol.name == "quorum" and group.context.format >= WITH_SIBLING_CONTEXTS
+
+
 class BatchedFlush:
     """One flush in progress. It empties one group after another, and its request counts as outstanding."""
 
@@ -130,7 +135,7 @@ class BatchedFlush:
             else:
                 self._restart()
         elif self._remaining[0].has_log:
-            self._send(self.request.commands, partial(self._on_deleted, b"0"), pinned=True)
+            self._send(self.request.commands, partial(self._delete, b"0", []), pinned=True)
         else:
             self._scan(b"0")
 
@@ -140,7 +145,7 @@ class BatchedFlush:
 
     def _scan(self, cursor: bytes) -> None:
         group, scan = self._remaining[0], [b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]
-        if group.protocol.name == "quorum" and group.context.format >= WITH_SIBLING_CONTEXTS:
+        if _may_have_siblings(group):
             scan += [b"TYPE", ANY_STORED]
         self._send([scan], self._on_page, pinned=True)
 
@@ -149,14 +154,16 @@ class BatchedFlush:
         cursor, keys = parse_scan_page(replies[0])
         number = self._remaining[0].number
         deletions = [[b"DEL", key] for key in keys if self.router.still_owns(number, key)]
+        self._delete(cursor, deletions, [])
+
+    def _delete(self, cursor: bytes, deletions: list[list[bytes]], replies: list[bytes]) -> None:
+        """Send the remaining deletions of a page, given the replies to the previous ones."""
+        self._has_deleted |= bool(replies)
         if deletions:
-            self._send(deletions, partial(self._on_deleted, cursor), pinned=False)
+            rest = partial(self._delete, cursor, deletions[MAX_CONTEXTS:])
+            self._send(deletions[:MAX_CONTEXTS], rest, pinned=False)
         else:
             self._continue_at(cursor)
-
-    def _on_deleted(self, cursor: bytes, replies: list[bytes]) -> None:
-        self._has_deleted = True
-        self._continue_at(cursor)
 
     def _continue_at(self, cursor: bytes) -> None:
         """Scan on from `cursor`, or go to the next group if the cursor is 0."""
@@ -175,6 +182,9 @@ class BatchedFlush:
         # The permission to flush includes listing and deleting.
         connection.act_for_node(group.guarantees.levels)
         connection.session.contexts = {}  # A flush also deletes the siblings that its client has not read.
+        if not pinned and _may_have_siblings(group):
+            names = [context_id(group.keyspace_name, key) for _, key in commands]
+            connection.session.remember_contexts(dict.fromkeys(names, (group.number, EVERY_SIBLING)))
         connection.select(self.router.database_of(group.number))
         if pinned:
             connection.pin(group.key)

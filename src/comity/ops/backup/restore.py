@@ -271,6 +271,7 @@ def keyspace_notes(
                 f"{point.at_ms - point.since_ms} ms before the recovery point"
             )
             notes += restore_notes(name, [share for share in shares if share])
+            notes += image.uncopied_siblings(name)
         elif group.fixed and name != "default":
             was = (
                 "was a Byzantine keyspace"

@@ -39,6 +39,8 @@ class ClusterDuties(Duties):
         self._problems: list[str] = []
         self._byzantine: set[str] = set()
         """The source's Byzantine keyspaces that have been seen."""
+        self._with_siblings: set[str] = set()
+        """The keyspaces whose siblings have been reported."""
         self._copier = IndexCopier(target, owns_indexes=mirrors)
         self._indexes: Indexes | None = None
         self._retry_at_s = 0.0
@@ -53,6 +55,7 @@ class ClusterDuties(Duties):
             self._byzantine.add(name)
             if not self._target.limits.has_keyspace(name.encode()):
                 self._tell(f"warning: the keys of Byzantine keyspace '{name}' arrive as ordinary keys")
+        self._warn_of_siblings()
         wanted: Indexes = {
             (databases.database_of(catalogue, home), definition.name): definition.arguments
             for home, definition in indexes.all_indexes(catalogue)
@@ -60,6 +63,11 @@ class ClusterDuties(Duties):
         if wanted != self._indexes or time.monotonic() >= self._retry_at_s:
             self._copier.copy(wanted)
             self._indexes, self._retry_at_s = wanted, time.monotonic() + KEYSPACES_EVERY_S
+
+    def _warn_of_siblings(self) -> None:
+        for name, warning in self._source.dropped_siblings(self._with_siblings).items():
+            self._with_siblings.add(name)
+            self._tell(f"warning: {warning}")
 
     def _mirror_keyspaces(self, catalogue: Catalogue) -> None:
         names = {*catalogue.shard_maps(), *catalogue.desired}
@@ -82,10 +90,12 @@ class ClusterDuties(Duties):
         return [problem for problem in self._problems if problem not in known]
 
     def finish(self, as_of_ms: int) -> None:
-        """Compare the search indexes once more."""
+        """Compare the search indexes once more, and report the siblings that are left behind."""
         self._copier.forget()
         self._copier.copy(self._indexes or {})
         self._open(as_of_ms)
+        self._with_siblings.clear()
+        self._warn_of_siblings()
 
     def losses(self) -> dict[bytes, str]:
         """Return the definitions that were not copied, and what the recovery point may lack."""

@@ -67,9 +67,7 @@ class Coordinator:
         """The client operations that this node is coordinating, with their current phases."""
         self.repairs = Repairs(self.copies)
         resolver = copies.resolver
-        self.lanes = (
-            Lanes(self.node, resolver, self.timestamps.next) if isinstance(resolver, Siblings) else None
-        )
+        self.lanes = Lanes(copies, resolver, self.outbox) if isinstance(resolver, Siblings) else None
         self.local_replies: deque[tuple[int, int, bytes | None, bool]] = deque()
         """This node's responses to its own queries and stores, as (turn number, phase number, encoded copy,
         whether it answers a query). Like a peer's response, each counts toward a quorum only once that turn's
@@ -183,9 +181,7 @@ class Coordinator:
         operation = pending.operation
         if operation.level == LINEARIZABLE or pending.removes:
             return True
-        return self.lanes is not None and any(
-            self.node not in nodes for nodes, _ in self.preference_lists(operation.key)
-        )
+        return self.lanes is not None and not self.lanes.is_replica(operation.key)
 
     def required_reads(self, quorums: Quorums, operation: KeyOperation) -> int:
         """Return the read quorum of an operation. Above the eventual level it always overlaps every write
@@ -203,7 +199,13 @@ class Coordinator:
             RequiredQuorum(nodes, self.required_reads(q, operation))
             for nodes, q in self.preference_lists(operation.key)
         ]
-        self.phases.begin(now_ns, pending, Phase(self.timestamps.next_id(), parts, None, values))
+        phase = Phase(self.timestamps.next_id(), parts, None, values)
+        if operation.reads_siblings and operation.writes and operation.level == EVENTUAL:
+            # The delete of a flush supersedes only what it finds, so it waits for each responsive replica.
+            awaited = [node for node in phase.members() if node not in self.handoff.suspected]
+            parts[:0] = [RequiredQuorum((node,), 1) for node in awaited]
+            phase.optional_parts = len(awaited)
+        self.phases.begin(now_ns, pending, phase)
         self.send_phase(now_ns, pending)
 
     def on_answer(self, now_ns: int, node: NodeId, number: int, cell: bytes | None) -> None:
@@ -212,6 +214,8 @@ class Coordinator:
         if pending is None:
             if number in self.repairs.finished_reads:
                 self.send_read_repairs(now_ns, self.repairs.on_late_answer(node, number, cell))
+            elif self.lanes is not None and number in self.lanes.records.checks:
+                self.lanes.records.on_answer(node, number, cell)
             return
         phase = pending.phase
         place = phase.replica_for(node)
@@ -346,10 +350,10 @@ class Coordinator:
     def write_sibling(self, lanes: Lanes, pending: PendingOperation, held: Copy) -> Copy:
         """Return the copy for a write that supersedes what its session has read, or else all of `held`."""
         key, context = pending.operation.key, self.session_context(pending)
+        held = self.copies.merge(held, self.copies.get(key))
         if context is None:
             values = pending.operation.siblings or (pending.value,)
             return lanes.replace(key, held, self.stamp_after(pending, held), values)
-        held = self.copies.merge(held, self.copies.get(key))
         stamp = self.stamp_after(pending, held if held.tag > context.tag else context)
         copy, context = lanes.add(key, held, context, stamp, pending.value)
         pending.context = encode_copy(context)
@@ -456,6 +460,11 @@ class Coordinator:
         for node, place in pending.phase.fallbacks.items():
             if place not in pending.phase.answers and node not in pending.phase.blanks:
                 self.handoff.suspect(now_ns, node)
+        del pending.phase.parts[: pending.phase.optional_parts]
+        pending.phase.optional_parts = 0
+        if pending.phase.complete():
+            self.on_query_complete(now_ns, pending, pending.phase)
+            return
         self.report.count("resends")
         if pending.phase.resends is None:
             pending.phase.resends = Resends(self.in_transit, now_ns - self.options.retry_ns)

@@ -54,7 +54,7 @@ def promise(options: QuorumOptions, replicas: int) -> Guarantees:
             )
         ),
         holders=quorums.n,
-        loss=_loss(options, quorums, strongest, replicas),
+        loss=_loss(options, quorums, strongest),
         staleness=_staleness(options, quorums, strongest, replicas),
         minority=_minority(options, quorums, replicas, first),
         majority=_majority(options, quorums, first),
@@ -202,7 +202,7 @@ def _pacelc_reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> 
     )
 
 
-def _loss(options: QuorumOptions, quorums: Quorums, strongest: str, replicas: int) -> str:
+def _loss(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
     """Explain when an acknowledged write can be lost."""
     disks = (
         f"an acknowledged write survives as long as fewer than {counted(quorums.w, 'replica')} of its key "
@@ -222,11 +222,6 @@ def _loss(options: QuorumOptions, quorums: Quorums, strongest: str, replicas: in
             "oldest are dropped. A write supersedes the values that its connection has read, or all that "
             "its node finds if the connection has not read the key recently"
         )
-        if quorums.n < replicas and strongest == EVENTUAL:
-            parts.append(
-                "a node that is not a replica of a key may overwrite an earlier write of its own, if it has "
-                "forgotten that write and its read quorum misses it"
-            )
     else:
         parts.append(
             "the concurrent write with the latest timestamp overwrites the others, even if they were "

@@ -62,6 +62,8 @@ class MessageOutbox:
         self.stamps = stamps
         self.max_bytes = max_bytes
         self.batches: dict[NodeId, PeerBatch] = {}
+        self.awaited_turn = 0
+        """The number of the turn whose writes must be durable before any request is sent."""
 
     def batch_for(self, peer: NodeId) -> PeerBatch:
         """Return the current turn's batch for `peer`, creating it if needed."""
@@ -81,15 +83,16 @@ class MessageOutbox:
     def flush(self) -> None:
         """Emit each peer's batch as `Turn` messages.
 
-        Responses wait for fsync. Requests wait only if the clock's upper bound is not durable yet.
+        Responses wait for fsync. Requests wait only for the clock's upper bound and for `awaited_turn`.
         """
-        epoch, times_durable = self.placement.view.epoch, self.stamps.durable()
+        epoch = self.placement.view.epoch
+        may_send = self.stamps.durable() and self.awaited_turn <= self.stamps.disk.synced
         for peer, whole in self.batches.items():
             for box in whole.split(self.max_bytes):
                 asks, stores = box.asks, box.stores
                 # Requests carry timestamps and phase numbers. Until the clock ceiling is durable, a restart
                 # could reuse those, so the requests wait for fsync too.
-                if times_durable and (asks or stores):
+                if may_send and (asks or stores):
                     self.send(peer, Turn(epoch, asks, stores))
                     asks, stores = [], []
                 if asks or stores or box.answers or box.stored:

@@ -49,6 +49,8 @@ class Phase(msgspec.Struct):
     """Set at the first timeout."""
     blanks: tuple[NodeId, ...] = ()
     """Sloppy quorums: the fallback nodes that have answered a query without knowing the key."""
+    optional_parts: int = 0
+    """How many of the first `parts` are given up at the first timeout."""
 
     def members(self) -> list[NodeId]:
         """Return the key's replicas in all memberships, without duplicates."""

@@ -10,10 +10,14 @@ from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 
 from comity.backup.bootstrap import _restore_batches
+from comity.backup.replay import read_restore_point
 from comity.backup.salvage import _merge_keyed_replicas
-from comity.formats.versions import Formats
+from comity.backup.verify import first_difference
+from comity.cli import keyspace as keyspace_cli
+from comity.formats.versions import SUPPORTED, Formats
 from comity.node.clients import session
 from comity.node.groups.internal_requests import new_session, submit
+from comity.ops.backup.restore import keyspace_notes
 from comity.ops.export.rdb_file import Flavor, RdbFile
 from comity.ops.export.snapshot import take_snapshot
 from comity.protocols.quorum import preference
@@ -229,3 +233,128 @@ def test_siblings_need_an_acl_lease_only_where_get_does():
     assert call("COMITY.SIBLINGS k:a") == ["1"]
     assert "check permissions" in str(call("COMITY.SIBLINGS strict:a"))
     assert str(call("COMITY.SIBLINGS")).startswith(("ERR wrong number", "CLUSTERDOWN"))
+
+
+def start_database(options):
+    cluster = Cluster()
+    cluster.elect()
+    change(cluster, f"CREATE :db1 REPLICATION quorum {options}")
+    calls = {node: client(cluster, node) for node in cluster.hosts}
+    assert [call("SELECT 1") for call in calls.values()] == ["OK"] * 3
+    return cluster, calls
+
+
+def isolate(cluster, node):
+    cluster.cut = {(a, b) for a in cluster.hosts for b in cluster.hosts if (a == node) != (b == node)}
+
+
+@pytest.mark.parametrize("first_read", ["GET", "EXISTS"])
+@pytest.mark.slow
+def test_restarted_node_keeps_its_own_sibling_of_a_key_that_it_does_not_hold(first_read):
+    cluster, key = start(f"{SIBLINGS} OPTION n 2 OPTION r 1 OPTION w 1"), key_on((1, 2, 3), 2, 3)
+    for value, read, absent in (("old", first_read, 3), ("new", "GET", 2)):
+        isolate(cluster, absent)
+        cluster.kill(1)
+        cluster.start(1)
+        cluster.run(3000)
+        call = client(cluster)
+        assert not call(f"{read} {key}")
+        assert call(f"SET {key} {value}") == "OK"
+    cluster.cut = set()
+    assert call(f"COMITY.AT eventual QUORUM 2 2 COMITY.SIBLINGS {key}") == ["new", "old"]
+
+
+@pytest.mark.slow
+def test_lanes_are_stored_only_as_long_as_their_key():
+    times = dict.fromkeys(("tombstone_grace_ns", "hint_expiry_ns", "collect_ns"), 200_000_000)
+    cluster = start(f"{SIBLINGS} OPTION n 1 " + " ".join(f"OPTION {n} {ns}" for n, ns in times.items()))
+    call, machine = client(cluster), cluster.hosts[1].router.tables[0].route_key(b"k:a").machine
+    keys = [f"k:{at}" for at in range(400) if preference(b"k:%d" % at, (1, 2, 3))[0] != 1]
+    for written, deleted in ((keys[:20], keys[:10]), (keys[20:], ["k:none"])):
+        call(f"MGET {' '.join(written)}")
+        assert call(f"MSET {' v '.join(written)} v") == "OK"
+        call(f"DEL {' '.join(deleted)}")
+        cluster.run(1000)
+    assert [key for key in keys if machine.peek(b"l" + key.encode())] == keys[10:]
+
+
+@pytest.mark.parametrize(("quorums", "node"), [("r 1", 1), ("r 1", 3), ("r 2", 1)])
+@pytest.mark.slow
+def test_flush_removes_a_sibling_that_only_another_replica_has(quorums, node):
+    cluster, calls = start_database(f"REPLICAS 2 NODES 1,2 {SIBLINGS} OPTION w 1 OPTION {quorums}")
+    isolate(cluster, 2)
+    assert calls[2]("SET a hidden") == "OK"
+    cluster.run(10)
+    assert calls[1]("COMITY.AT eventual QUORUM 1 1 DEL a") == 0
+    cluster.run(10)
+    cluster.cut = set()
+    assert calls[node]("FLUSHDB") == "OK"
+    assert calls[1]("COMITY.AT eventual QUORUM 2 2 COMITY.SIBLINGS a") == []
+
+
+@pytest.mark.slow
+def test_flush_of_siblings_gives_up_on_a_silent_replica():
+    cluster, calls = start_database(f"{SIBLINGS} OPTION r 1 OPTION w 1")
+    leader = cluster.elect()
+    call = calls[leader]
+    call("SET a 1")
+    isolate(cluster, leader % 3 + 1)
+    assert (call("FLUSHDB"), call("COMITY.SIBLINGS a")) == ("OK", [])
+
+
+@pytest.mark.slow
+def test_verification_compares_unexpired_older_siblings():
+    cluster = start(SIBLINGS, count=1)
+    write_concurrently(cluster, "SET k:a 1", "SET k:a 2", "SET k:b 1 EX 60", "SET k:b 2")
+    backup = BackupHarness(cluster)
+    point = backup.moment()
+    wanted, found = backup.image(point), backup.image(point)
+    (siblings,) = found.siblings.values()
+    del siblings[b"k:b"]  # The cluster's clock is long past.
+    assert first_difference(wanted, found) == ""
+    del siblings[b"k:a"]
+    assert "k:a" in first_difference(wanted, found)
+    assert "k:a" in first_difference(found, wanted)
+
+
+@pytest.mark.slow
+def test_backup_reports_siblings_before_the_upgrade_and_copies_them_after_it(tmp_path):
+    cluster = start(f"{SIBLINGS} OPTION w 1 OPTION r 3", formats=Formats(1, 10))
+    isolate(cluster, 2)
+    assert [client(cluster, node)(f"SET k:a {node}") for node in (1, 2)] == ["OK", "OK"]
+    cluster.cut, cluster.formats = set(), SUPPORTED
+    for node in (1, 2, 3):
+        cluster.kill(node)
+        cluster.start(node)
+    cluster.run(3000)
+    assert len(client(cluster)("COMITY.SIBLINGS k:a")) == 2
+    backup = BackupHarness(cluster)
+    name = backup.moment()
+    notes = keyspace_notes(backup.image(name), read_restore_point(backup.archive, name), ["k"], {}, False)
+    assert "newest sibling" in str(notes)
+    with take_snapshot(backup.other_reader(), ["1"], tmp_path, lambda: None) as taken:
+        assert "newest sibling" in str(RdbFile(taken, next(iter(Flavor))).warnings())
+    assert backup.do("COMITY.FINALIZE") == SUPPORTED.newest
+    cluster.run(100)
+    points = [backup.moment() for _ in range(4)]
+    assert len(backup.image(points[-1]).siblings_of("k")[b"k:a"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("command", "options", "warns"),
+    [
+        ("alter", {"replication": "raft"}, True),
+        ("alter", {"option": ["conflicts=last-writer-wins"]}, True),
+        ("alter", {"option": ["max-siblings=2"]}, True),
+        ("alter", {"replication": "quorum", "option": ["max-siblings=32"]}, False),
+        ("drop", {"delete": False}, True),
+        ("drop", {"delete": True}, False),
+    ],
+)
+def test_command_line_warns_of_a_change_that_drops_siblings(monkeypatch, capsys, command, options, warns):
+    call = client(start(SIBLINGS, count=1))
+    monkeypatch.setattr(keyspace_cli, "execute", lambda _url, *words: call(" ".join(words)), raising=False)
+    monkeypatch.setattr(keyspace_cli, "execute_or_exit", lambda _name, _url, *words: call(" ".join(words)))
+    monkeypatch.setattr(keyspace_cli, "_finish_change", lambda *_, **__: True)
+    getattr(keyspace_cli, command)("k", **options)
+    assert ("siblings" in capsys.readouterr().err) == warns

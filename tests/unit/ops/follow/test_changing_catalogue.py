@@ -106,6 +106,15 @@ def test_standby_equals_its_primary_after_changes_that_depend_on_their_order(che
     assert check(HISTORIES[name].split("; ")) == []
 
 
+def test_follower_warns_of_siblings_when_they_appear_and_at_the_end(check, capsys):
+    steps = (
+        "CREATE k REPLICATION quorum OPTION conflicts siblings; GET k:a; SET k:a 1; follow; "
+        "ALTER k PARTITION hash SHARDS 2; follow; SET k:a 2; follow; follow"
+    )
+    assert check(steps.split("; ")) == []
+    assert capsys.readouterr().out.count("only the newest sibling is copied, for 1 of its keys") == 2
+
+
 @pytest.mark.parametrize("seed", [18, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(18))])
 def test_standby_equals_its_primary_after_random_changes(check, seed):
     choose = random.Random(seed).choice

@@ -164,7 +164,7 @@ class Listings:
             waits = any(node not in walk.pages and node not in self._unresponsive for node in self._peers())
             if waits or not self._covers_every_key(walk) or walk.client_request.level != EVENTUAL:
                 return
-        now_ms = 0 if walk.includes_expired else self.context.wall_ms
+        now_ms = None if walk.includes_expired else self.context.wall_ms
         reply = walk.on_page(*merge_pages(walk.pages.values(), now_ms))
         walk.page_request_id, walk.pages, walk.last_progress_ns = 0, {}, self.context.now_ns
         walk.deadline_ns = self.context.now_ns + 1  # The next page waits for another turn.

@@ -44,11 +44,11 @@ def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> Pa
     return PageReply(request.incarnation, request.number, keys, END_POSITION)
 
 
-def merge_pages(pages: Collection[PageReply], now_ms: int) -> tuple[list[ListedKey], int]:
+def merge_pages(pages: Collection[PageReply], now_ms: int | None) -> tuple[list[ListedKey], int]:
     """Merge the replicas' pages, and return the live keys and the position of the next page.
 
     The result covers only the hash range that all pages cover. A key is live if its newest version is neither
-    deleted nor expired.
+    deleted nor expired. If `now_ms` is None, any value on any replica counts, since it may be a sibling.
     """
     following = min(
         [page.following for page in pages if page.following != END_POSITION], default=END_POSITION
@@ -56,12 +56,14 @@ def merge_pages(pages: Collection[PageReply], now_ms: int) -> tuple[list[ListedK
     newest: dict[bytes, ListedKey] = {}
     for page in pages:
         for entry in page.keys:
-            if is_probe_key(entry.key):
+            if is_probe_key(entry.key) or (now_ms is None and not entry.type_name):
                 continue
             known = newest.get(entry.key)
             if (following == END_POSITION or entry.place < following) and (
                 not known or entry.version > known.version
             ):
                 newest[entry.key] = entry
-    live = [entry for entry in newest.values() if entry.type_name and not 0 < entry.expires_ms <= now_ms]
+    live = [
+        entry for entry in newest.values() if entry.type_name and not 0 < entry.expires_ms <= (now_ms or 0)
+    ]
     return sorted(live, key=lambda entry: entry.place), following

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from comity.formats import resp
 from comity.formats.versions import WITH_SIBLING_CONTEXTS
-from comity.node.clients.session import context_id
+from comity.node.clients.session import EVERY_SIBLING, context_id
 from comity.node.groups.keyed.interface import DirectReplica
 from comity.node.groups.keyed.requests import KeyedSubRequest
 from comity.replica import Answered, KeyOperation, Outcome
@@ -34,6 +34,8 @@ class SiblingOperations:
             return replace(operation, siblings=tuple(value or None for value in part.args[2:]))
         group, contexts = self.group, part.batch.client_request.session.contexts
         number, context = contexts.get(context_id(group.keyspace_name, part.key), (group.number, b""))
+        if context == EVERY_SIBLING:
+            return replace(operation, reads_siblings=True)
         if number != group.number:  # The key has migrated since, and its values have new versions.
             context = self.core.empty_context
         return replace(operation, context=context, reads_siblings=part.args[0] == GET_SIBLINGS)

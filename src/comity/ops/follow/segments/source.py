@@ -151,6 +151,12 @@ class SegmentSource:
         """Return the names of the Byzantine keyspaces, which the catalogue lacks."""
         return {group.name for group in self._copy.image.groups.values() if group.replication == "byzantine"}
 
+    def dropped_siblings(self, known: Collection[str] = ()) -> dict[str, str]:
+        """Return a warning for each keyspace, except the `known` ones, that has values which `keys` omits."""
+        image = self._copy.image
+        names = [name for each in self._copy.keyspaces.values() for name in each if name not in known]
+        return {name: warning for name in names for warning in image.dropped_siblings(name)}
+
     @property
     def warning(self) -> str:
         """Why the copy may lack acknowledged writes of a leaderless keyspace, or ""."""
