@@ -92,6 +92,10 @@ class Session(msgspec.Struct, eq=False):
         while len(self.contexts) > MAX_CONTEXTS:
             del self.contexts[next(iter(self.contexts))]
 
+    def cover_every_sibling(self, group: int, names: Sequence[bytes]) -> None:
+        """Let this fork delete unread siblings too, given each `context_id`. Its parent is not affected."""
+        self.contexts = dict.fromkeys(names, (group, EVERY_SIBLING))
+
     def use_ticket(self, ticket: Ticket) -> None:
         """Have the replies to this sender's writes recorded under a ticket."""
         self.ticket = ticket

@@ -16,7 +16,7 @@ from comity.formats.versions import WITH_LEADERLESS_FLUSHES, WITH_SIBLING_CONTEX
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
-from comity.node.clients.session import EVERY_SIBLING, MAX_CONTEXTS, context_id
+from comity.node.clients.session import MAX_CONTEXTS, context_id
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.destructive import DestructiveRecorder, Target, client_flush_target
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush, spare_newer_databases
@@ -181,10 +181,9 @@ class BatchedFlush:
         connection = self.scatter_gather.sub_request(self.request, group, commands, []).connection
         # The permission to flush includes listing and deleting.
         connection.act_for_node(group.guarantees.levels)
-        connection.session.contexts = {}  # A flush also deletes the siblings that its client has not read.
         if not pinned and _may_have_siblings(group):
             names = [context_id(group.keyspace_name, key) for _, key in commands]
-            connection.session.remember_contexts(dict.fromkeys(names, (group.number, EVERY_SIBLING)))
+            connection.session.cover_every_sibling(group.number, names)
         connection.select(self.router.database_of(group.number))
         if pinned:
             connection.pin(group.key)
