@@ -361,6 +361,7 @@ class PaxosCore(RegisterCore):
             self.collector.end(now_ns, collection)
         self.proposers.on_view_change()
         self.reads.on_view_change(now_ns)
+        self.read_repair.on_view_change()
         self.begin_migration(now_ns)
         self.hear_early(now_ns, view.epoch)
 

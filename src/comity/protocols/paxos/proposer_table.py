@@ -351,6 +351,7 @@ class ProposerTable:
     def succeed(self, key: bytes, pending: PendingOperation, reply: bytes, ballot: Ballot) -> None:
         """Complete a client operation, or a key migration, with a result from the chosen `ballot`."""
         if pending.abandoned or pending.is_repair:
+            pending.abandoned = True  # Tells `ReadRepair` that the check has ended.
             return
         if pending.operation is None:
             self.reconfigurer.key_moved(key)

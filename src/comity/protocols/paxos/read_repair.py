@@ -40,9 +40,10 @@ class ReadRepair(Timed):
             self._sample[at] = key
 
     def on_timer(self, now_ns: int, timer: Timed) -> None:
-        """Give up the unfinished checks of the last interval, and start those of this one."""
-        for check in self._checks:
-            check.abandoned = True
+        """Start to check the sample, unless the checks of the last one are still running."""
+        if not all(check.abandoned for check in self._checks):
+            self._arm(now_ns)
+            return
         reads, keys = self._reads, self._random.shuffled(list(dict.fromkeys(self._sample)))
         self._checks, self._sample, self._read_count = [], [], 0
         room = SAMPLE_BYTES
@@ -53,6 +54,15 @@ class ReadRepair(Timed):
             reads.add(now_ns, key, self._checks[-1])
         if self._checks:
             self._arm(now_ns)
+
+    def on_view_change(self) -> None:
+        """Forget the running checks, which a view change drops."""
+        self._checks = []
+
+    @property
+    def backlog(self) -> int:
+        """The number of sampled reads whose checks have not ended."""
+        return len(self._sample) + sum(not check.abandoned for check in self._checks)
 
     def _arm(self, now_ns: int) -> None:
         self._reads.common.timers.arm(self, now_ns + self._reads.options.retry_max_ns)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from comity.checkers import Recorder
 from comity.keyspaces.options import LEVELS
 from comity.node.control.stored_catalogue import LEADER_WAIT_NS
+from comity.protocols.paxos.core import PaxosCore
 from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import LINEARIZABLE, SeededRng
 from comity.simulator.byzantine.simulation import ByzantineSimulation
@@ -210,6 +211,15 @@ class ModeSimulation(Simulation):
             versions.add(host.context.catalogue_version)
         return "the nodes have different catalogues" if len(versions) > 1 else self._convergence_blocker()
 
+    def _read_repair_blocker(self) -> str | None:
+        """Name a node that is still fetching values. The promised time excludes the transfer of data."""
+        for node, process in self.cluster.processes.items():
+            for replica in process.host.router.replicas.values() if process.host else ():
+                core: object = replica.core
+                if isinstance(core, PaxosCore) and core.read_repair.backlog:
+                    return f"node {node} has not finished its read repairs"
+        return None
+
     def _rest(self) -> None:
         """Wait until the replicas must agree, and read all data at every node."""
         if self._is_at_rest:
@@ -223,7 +233,7 @@ class ModeSimulation(Simulation):
         self.world.run_until(
             self.world.now_ns + CLOCK_SKEW_NS + (2 * guarantees.convergence_ns if is_timed else 0)
         )
-        self._wait_until(self._rest_blocker)
+        self._wait_until(lambda: self._rest_blocker() or self._read_repair_blocker())
         registers = (key for level in LEVELS for key in registers_of(level))
         self._layouts.append({key: shard_of(self.cluster, key) for key in (*PROBE_KEYS, *registers)})
         guarantees = self._layouts[-1][PROBE_KEYS[0]].guarantees
