@@ -14,6 +14,7 @@ import msgspec
 
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection, begin_reads, begin_writes, seal_reads
+from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan
@@ -110,6 +111,11 @@ class ClientRequest(msgspec.Struct, eq=False):
     def is_internal(self) -> bool:
         """Whether a node has sent the commands for itself, as in a migration."""
         return self.connection.is_internal
+
+    @property
+    def is_from_tool(self) -> bool:
+        """Whether one of comity's tools has sent the commands."""
+        return acts_for_tool(self.connection)
 
     @property
     def is_part(self) -> bool:

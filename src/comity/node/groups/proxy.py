@@ -18,7 +18,6 @@ from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS
 from comity.keyspaces.options import AnyProtocol, is_lattice
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
-from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Contexts, Session, context_id
 from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, GroupHandle, RemoteGroup
@@ -177,11 +176,7 @@ class GroupProxy(RemoteGroup):
         context.dirty_groups[self.key] = None
 
     def _for_leaderless_group(self, relay: messages.Relay, request: ClientRequest) -> messages.Relay:
-        if (
-            is_lattice(self.protocol)
-            and self.context.format >= WITH_PAGED_CRDTS
-            and acts_for_tool(request.connection)
-        ):
+        if is_lattice(self.protocol) and self.context.format >= WITH_PAGED_CRDTS and request.is_from_tool:
             return messages.RelayWithContexts(**asdict(relay), from_tool=True)
         unordered = (
             request.count > 1

@@ -11,7 +11,6 @@ from operator import itemgetter
 
 from comity.keyspaces.command_support import rejection
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.keyed.interface import DirectReplica
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
@@ -57,7 +56,7 @@ class DirectOperations:
         writes = "write" in info.command.flags
         must_check = group.access_tracker is not None or context.clock_unchecked or group.jobs.disk_is_behind
         max_output_bytes = 0 if must_check or group.throttle.allowances else group.bounds.register_bytes
-        if info.command.name in COPYING_COMMANDS and any(acts_for_tool(each.connection) for each in requests):
+        if info.command.name in COPYING_COMMANDS and any(each.is_from_tool for each in requests):
             max_output_bytes = 0  # Only the general path makes a `CopyPayload`.
         number, min_token, next_id = group.number, group.min_read_token(), context.next_request_id
         payload, execute, on_outcome = group.semantics.payload, group.core.execute, self._on_outcome

@@ -21,7 +21,6 @@ from comity.keyspaces import command_support
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
@@ -414,9 +413,7 @@ class KeyedReplica(KeyedReplicaBase):
         owner = part.batch
         client = owner.client_request
         is_copy = (
-            part.args[0] in COPYING_COMMANDS
-            and self.semantics.kind == "lattice"
-            and acts_for_tool(client.connection)
+            part.args[0] in COPYING_COMMANDS and self.semantics.kind == "lattice" and client.is_from_tool
         )
         operation = KeyOperation(
             key=part.key,
