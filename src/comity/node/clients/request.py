@@ -15,6 +15,7 @@ import msgspec
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection, begin_reads, begin_writes, seal_reads
 from comity.node.clients.own_traffic import acts_for_tool
+from comity.node.clients.pipeline_order import is_unordered
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan
@@ -116,6 +117,11 @@ class ClientRequest(msgspec.Struct, eq=False):
     def is_from_tool(self) -> bool:
         """Whether one of comity's tools has sent the commands."""
         return acts_for_tool(self.connection)
+
+    @property
+    def is_unordered(self) -> bool:
+        """Whether linearizable commands on different keys may run in parallel."""
+        return is_unordered(self.connection)
 
     @property
     def is_part(self) -> bool:

@@ -78,11 +78,18 @@ class Session(msgspec.Struct, eq=False):
     is_unordered: bool = False
     """Whether linearizable commands on different keys need no order, like the parts of one command."""
 
-    def fork(self) -> Session:
+    def fork(self, default_level: str = "") -> Session:
         """Return the session for a part of a command. It shares the positions, so the part advances them."""
-        return Session(
-            self.level, self.read_quorum, self.write_quorum, self.tokens, self.written, self.contexts
-        )
+        level = self.level or default_level
+        return Session(level, self.read_quorum, self.write_quorum, self.tokens, self.written, self.contexts)
+
+    def allow_any_order(self) -> None:
+        """Let this sender's linearizable commands on different keys run in parallel."""
+        self.is_unordered = True
+
+    def on_caught_up(self) -> None:
+        """Record that this node has reached `awaited_index`."""
+        self.awaited_index = 0
 
     def remember_contexts(self, contexts: Contexts) -> None:
         """Add or replace contexts, and forget the oldest beyond `MAX_CONTEXTS`."""

@@ -30,8 +30,7 @@ class SiblingCommands(Commands):
     def _siblings(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle COMITY.SIBLINGS key, with the consistency level and the quorum of a GET."""
         group = self.router.tables[connection.database].route_key(args[1])
-        session = connection.session.fork()
-        session.level = session.level or group.level
+        session = connection.session.fork(group.level)
         if error := self.admission.command_rejection(
             group, COMMAND_INFO_BY_NAME[GET_SIBLINGS], session.level
         ):

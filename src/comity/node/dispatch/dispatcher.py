@@ -19,6 +19,7 @@ from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo, without_once
 from comity.node.clients.connection import NO_GROUP, REROUTED, Connection
 from comity.node.clients.own_traffic import note_own_client, note_request_id
+from comity.node.clients.pipeline_order import batch_limit, is_serial
 from comity.node.clients.request import ClientRequest, Executor
 from comity.node.clients.session import APPLIED
 from comity.node.dispatch.admission import Admission
@@ -29,7 +30,6 @@ from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.sub_requests import is_splittable
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import is_proxied_write
-from comity.node.groups.pipeline_order import batch_limit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import (
     DISK_STALLED,
@@ -208,8 +208,10 @@ class Dispatcher:
                     self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:
                     pacing, limit = self.clients.pacing, self.context.bounds.batch_commands
-                    is_paced = not pacing.is_light(connection) and group.is_paced(
-                        connection, info.kind, level
+                    is_paced = (
+                        not pacing.is_light(connection)
+                        and group.is_paced(info.kind, level)
+                        and (group.has_log or level != LINEARIZABLE or not is_serial(connection))
                     )
                     if is_paced and not (limit := min(limit, pacing.allowance(connection, group.key))):
                         return None

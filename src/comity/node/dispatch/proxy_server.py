@@ -103,7 +103,7 @@ class ProxyServer(Commands):
             connection.session.remember_contexts(relay.contexts)
         if relay.is_unordered or self.context.format < WITH_RELAY_PROGRESS:
             # Without notices of progress, the sender would time out while the keys take turns.
-            connection.session.is_unordered = True
+            connection.session.allow_any_order()
         if relay.commands:
             self._unanswered[relayed] = self.context.now_ns
             self._timer.advance(self.context.now_ns + self._notice_interval_ns)

@@ -24,6 +24,7 @@ from comity.formats.versions import WITH_SHORT_CURSORS
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
+from comity.node.clients.pipeline_order import MAX_SERIAL_STEPS, is_unordered
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import LEVELS
 from comity.node.dispatch.admission import Admission, unsupported_level_error
@@ -36,7 +37,6 @@ from comity.node.groups.base import GroupGuarantees, GroupHandle, RemoteGroup
 from comity.node.groups.internal_requests import anonymous_session, size_of
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
-from comity.node.groups.pipeline_order import MAX_SERIAL_STEPS, is_unordered
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
@@ -301,7 +301,7 @@ class ScatterGather(GroupHandle):
                 continue
             commands = [[name, *chosen, *rest]] if group.has_log else [[name, key, *rest] for key in chosen]
             parts.append(self.sub_request(request, group, commands, positions))
-            parts[-1].connection.session.is_unordered = True
+            parts[-1].connection.session.allow_any_order()
         return parts
 
     def _split_by_range(self, request: ClientRequest) -> list[SubRequest]:

@@ -21,7 +21,6 @@ import msgspec
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log_replicated
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
@@ -176,7 +175,7 @@ class GroupHandle:
         """Return whether a command must wait because a transaction has locked one of its keys."""
         return False
 
-    def is_paced(self, connection: Connection, kind: int, level: str) -> bool:
+    def is_paced(self, kind: int, level: str) -> bool:
         """Return whether pipelined commands of this kind and consistency level need room in the group's
         `AdmissionWindow`. Reads of a log do not, because they take only time on the event loop.
         """
@@ -279,7 +278,7 @@ class ActiveGroup(GroupHandle):
         observe those writes.
         """
 
-    def is_paced(self, connection: Connection, kind: int, level: str) -> bool:
+    def is_paced(self, kind: int, level: str) -> bool:
         return self.has_log and kind != READ
 
     def configure(self, options: Mapping[str, object], replicas: int) -> None:

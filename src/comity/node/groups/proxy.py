@@ -25,7 +25,6 @@ from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.peers import Peers
-from comity.node.groups.pipeline_order import is_unordered
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
@@ -182,7 +181,7 @@ class GroupProxy(RemoteGroup):
             request.count > 1
             and relay.level == LINEARIZABLE
             and self.context.format >= WITH_RELAY_PROGRESS
-            and is_unordered(request.connection)
+            and request.is_unordered
         )
         if not (unordered or request.session.contexts):
             return relay

@@ -172,7 +172,7 @@ class KeyRouter:
             is_adopted = machine.catalogue[0] == self._context.catalogue_version
             if machine.applied < session.awaited_index or not is_adopted:
                 return True
-        session.awaited_index = 0
+        session.on_caught_up()
         return False
 
     def log_replicas(self) -> list[LogReplicaBase]:

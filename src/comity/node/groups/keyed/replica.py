@@ -19,7 +19,6 @@ from comity.formats import resp
 from comity.formats.requests import SINGLE_BYTES
 from comity.keyspaces import command_support
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
@@ -34,7 +33,6 @@ from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, Lan
 from comity.node.groups.keyed.siblings import SiblingOperations
 from comity.node.groups.keyed.write_throttle import WriteThrottle
 from comity.node.groups.local import KeyedReplicaBase
-from comity.node.groups.pipeline_order import is_serial, is_unordered
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.disk_reads import Fetch
@@ -322,10 +320,8 @@ class KeyedReplica(KeyedReplicaBase):
         self.admission_epoch = STALE_EPOCH
         self.context.dirty_groups[self.key] = None
 
-    def is_paced(self, connection: Connection, kind: int, level: str) -> bool:
+    def is_paced(self, kind: int, level: str) -> bool:
         """Pace all pipelines but those whose operations run one at a time anyway."""
-        if level == LINEARIZABLE:
-            return not is_serial(connection)
         return not (level in ORDERED_LEVELS and self.semantics.kind == "register")
 
     def _may_begin(self, request: ClientRequest) -> bool:
@@ -837,7 +833,7 @@ def _orders_keys(request: ClientRequest) -> bool:
     """
     if request.level != LINEARIZABLE:
         return request.level in ORDERED_LEVELS
-    return not (request.is_internal or request.finish is not None or is_unordered(request.connection))
+    return not (request.is_internal or request.finish is not None or request.is_unordered)
 
 
 def _throttled_keys(request: ClientRequest) -> int:
