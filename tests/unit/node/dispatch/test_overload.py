@@ -11,6 +11,8 @@ from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.groups.proxy import GroupProxy
 
+pytestmark = pytest.mark.slow
+
 DEADLINE_MS = 1000
 STEP_MS = 5
 SET = ("SET", "k:a", "v" * 40)

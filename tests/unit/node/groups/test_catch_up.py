@@ -17,6 +17,8 @@ from comity.ops.node_status import NodeStatus
 from comity.replica.logged import LoggedCore
 from comity.store.engines import layout
 
+pytestmark = pytest.mark.slow
+
 DATA_BYTES, MAX_LOG_BYTES = 600_000, 8000
 
 

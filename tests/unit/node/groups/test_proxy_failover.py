@@ -17,6 +17,8 @@ from comity.node.runtime import messages
 from comity.node.runtime.turn import Turn
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
+pytestmark = pytest.mark.slow
+
 GATEWAY, LEADER, FOLLOWERS = 1, 3, (4, 5)
 INCR = "return redis.call('INCR', KEYS[1])"
 GET = "return redis.call('GET', KEYS[1])"
