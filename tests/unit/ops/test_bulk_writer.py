@@ -260,3 +260,18 @@ def test_only_a_restore_may_exceed_the_size_limit_of_a_gossip_set(monkeypatch, s
     restoring(cluster, source, monkeypatch)
     assert client("SCARD k:s") == 60
     assert "would exceed" in str(client("SADD k:s more"))
+
+
+@pytest.mark.parametrize("mode", ["gossip", "paxos"])
+def test_value_that_is_too_large_leaves_the_old_one_alone(monkeypatch, mode):
+    monkeypatch.setitem(target_limits.MAX_VALUE_BYTES_BY_MODE, mode, 1000)
+    monkeypatch.setattr(target_module, "BATCH_BYTES", 100)
+    MemoryConnections(cluster := started(1), monkeypatch)
+    client = Client(cluster)
+    assert client(f"KEYSPACE CREATE k REPLICATION {mode}") == OK
+    assert client("SADD k:s old") == 1
+    with connected(cluster) as target:
+        target.put_commands(0, b"k:s", 0, [(b"SADD", b"k:s", b"%050d" % number) for number in range(40)])
+        target.flush()
+        assert [key for _, key, _ in target.report.rejections()] == [b"k:s"]
+    assert client("SMEMBERS k:s") == [b"old"]

@@ -616,14 +616,16 @@ class Target:
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
         is_staged = self._is_following and not self.dry_run and self._staging.begin(number, key)
+        groups = self._checked(keyspace, self._replacing(key, 0 if is_staged else expires_ms, commands))
+        if self.limits.has_value_limit(keyspace):  # A value that does not fit must leave the old one alone.
+            groups = list(groups)
+            groups = [each for each in groups if each[2]] or groups
         if not (is_staged or self.dry_run):
             self.unfinished.add(number, [key])
         error: str | redis.ResponseError = ""
         size, is_partial = 0, False
-        for group in _groups(self._replacing(key, 0 if is_staged else expires_ms, commands)):
-            for command in group:
-                size += sum(map(len, command[2:])) + self.limits.overhead_bytes(keyspace, command)
-                error = error or self.limits.objection(keyspace, command, size)
+        for group, size_so_far, objection in groups:
+            size, error = size_so_far, objection
             if not error and is_staged:
                 error = self._error_in(self._staging.add(group))
             elif not error and not self.dry_run:
@@ -639,6 +641,19 @@ class Target:
         elif not error and self.dry_run:
             self._bytes_by_keyspace[keyspace] += len(key) + size
         return error
+
+    def _checked(
+        self, keyspace: bytes, commands: Iterable[Command]
+    ) -> Iterable[tuple[list[Command], int, str]]:
+        """Yield each group of commands, the value's size after it, and any objection, which is final."""
+        size, objection = 0, ""
+        for group in _groups(commands):
+            for command in group:
+                size += sum(map(len, command[2:])) + self.limits.overhead_bytes(keyspace, command)
+                objection = objection or self.limits.objection(keyspace, command, size)
+            yield group, size, objection
+            if objection:
+                return
 
     def _error_in(self, replies: list[Any]) -> str | redis.ResponseError:
         """Return a transient error, which may have caused the others, or else the first error, or ""."""

@@ -144,6 +144,10 @@ class TargetLimits:
         """Return whether a keyspace is known to execute MSET without a transaction across shards."""
         return keyspace in self._with_one_log
 
+    def has_value_limit(self, keyspace: bytes) -> bool:
+        """Return whether a keyspace's mode limits the size of a whole value."""
+        return self._modes.get(keyspace) in MAX_VALUE_BYTES_BY_MODE
+
     def overhead_bytes(self, keyspace: bytes, command: Command) -> int:
         """Return what a command adds to the size of a value, besides its arguments."""
         if self._modes.get(keyspace) != "gossip":
