@@ -81,7 +81,8 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
       or its answer may still be under way. A timer must then not resend it, but ask again later.
     - `is_arriving`: returns whether a large message from a peer is partly here, and advancing.
     - `backlog_room_bytes`: returns how much more the node may keep on disk for replicas that catch up.
-    - `may_stage_resync`: returns whether the cluster format lets a gossip replica stage a state transfer.
+    - `may_stage_resync`: returns whether the cluster format lets a gossip replica stage a state transfer,
+      report that it is empty, and store that its membership is unconfirmed.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 

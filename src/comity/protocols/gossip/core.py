@@ -19,6 +19,7 @@ from comity.protocols.gossip.pending_acks import PendingAcks
 from comity.protocols.gossip.records import (
     BOOKKEEPING_KEY,
     NODE_BITS,
+    UNCONFIRMED_KEY,
     Bookkeeping,
     decode_bookkeeping,
     encode,
@@ -78,7 +79,9 @@ class GossipCore(RegisterCore):
         backlog = DeltaBacklog(self.disk, options.max_message_bytes // 8, context.backlog_room_bytes)
         self.logs = DeltaLogs(metadata, self.disk, self.states, backlog)
         self.buffer = CausalBuffer(options.max_buffer_bytes)
-        self.membership = Membership(self.node, metadata)
+        self.stored_confirmed = cells.get(UNCONFIRMED_KEY) is None
+        """The value that `membership.confirmed` would have after a restart."""
+        self.membership = Membership(context, metadata, confirmed=self.stored_confirmed)
         self.stability = Stability(metadata, self.membership, self.logs)
         self.staging = Staging(self.states, options.max_message_bytes)
         self.salvage: Salvage | None = None
@@ -91,8 +94,6 @@ class GossipCore(RegisterCore):
         """The scheduler of anti-entropy rounds, which also builds the outgoing messages."""
         self.broadcast = CausalBroadcast(self.exchange, self.clock)
         self.requests = ClientRequests(self.broadcast, self.pending_acks, self.effects)
-        self.bootstrap_deadline_ns = NEVER
-        """When a new replica gives up waiting for a peer with state, and starts empty."""
 
     # -- lifecycle
 
@@ -110,18 +111,11 @@ class GossipCore(RegisterCore):
         self.report.remember("start", now_ns, metadata.view.epoch, metadata.counter)
         self.incoming.start(now_ns)
         self.view(now_ns, self.context.view)
-        if self.membership.is_member and not metadata.joined and metadata.transfer is None:
-            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns
         self.exchange.pull_from_all(now_ns)
 
     def wake(self, now_ns: int) -> None:
         """Run the timers that have expired."""
         self.now_ns = now_ns
-        if now_ns >= self.bootstrap_deadline_ns:
-            self.bootstrap_deadline_ns = NEVER
-            # No peer with state answered in time. Prefer availability, and start empty.
-            if not self.metadata.joined and self.metadata.transfer is None:
-                self.bootstrap()
         if now_ns >= self.staging.deadline_ns:
             self.staging.step(now_ns)
             self.requests.recheck_waiting = True
@@ -138,7 +132,6 @@ class GossipCore(RegisterCore):
             self.exchange.retry_deadline_ns,
             self.incoming.deadline_ns,
             self.staging.deadline_ns,
-            self.bootstrap_deadline_ns,
         )
 
     def take(self, now_ns: int) -> Effects:
@@ -158,6 +151,9 @@ class GossipCore(RegisterCore):
         ):
             self.report.count("collected", collected)
             self.metadata_dirty = True
+        if self.stored_confirmed != self.membership.confirmed and self.context.may_stage_resync():
+            self.stored_confirmed = self.membership.confirmed
+            self.disk.put(UNCONFIRMED_KEY, None if self.stored_confirmed else b"1")
         if now_ns >= self.incoming.deadline_ns:
             self.exchange.request_next_chunk(now_ns)
         for peer, message in self.exchange.messages(now_ns, published):
@@ -276,7 +272,7 @@ class GossipCore(RegisterCore):
         """Adopt a newer view.
 
         A replica that was removed and readmitted resets its state. A new replica starts empty if no peer can
-        have any state. Otherwise it waits up to `alone_ns` to hear from a peer that has some.
+        have any state. Otherwise it waits, because peers that have reset would copy its empty state.
         """
         self.now_ns = now_ns
         before, metadata, membership = self.metadata.view, self.metadata, self.membership
@@ -289,7 +285,6 @@ class GossipCore(RegisterCore):
         if self.incoming.staged and not set(before.everyone()) <= set(view.everyone()):
             self.incoming.end_staging(now_ns, commit=False)  # It may wait for writes that are lost.
         if not membership.is_member:
-            self.bootstrap_deadline_ns = NEVER
             return
         skipped = may_hide_absence(before, view)
         if membership.must_reset():
@@ -302,15 +297,12 @@ class GossipCore(RegisterCore):
         elif view.epoch == 1 or not membership.peers:
             # No other replica can have any state to fetch.
             self.bootstrap()
-        elif metadata.transfer is None:
-            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns
         self.exchange.pull_from_all(now_ns)
 
     def bootstrap(self) -> None:
         """Join the keyspace without a state transfer."""
         self.report.remember("found", self.metadata.view.epoch)
         self.metadata.joined = self.metadata.view.epoch
-        self.bootstrap_deadline_ns = NEVER
         self.metadata_dirty = self.requests.recheck_waiting = True
 
     def reset_replica(self, now_ns: int) -> None:
@@ -362,13 +354,10 @@ class GossipCore(RegisterCore):
         if metadata.joined or metadata.transfer is not None:
             return
         if message.joined:
-            self.bootstrap_deadline_ns = NEVER
             self.begin_transfer(now_ns, wipe=False)
         elif membership.may_found():
             # Every replica is new, so there is no state to fetch.
             self.bootstrap()
-        elif membership.is_senior(peer):
-            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns  # The peer may salvage its keys.
 
     @property
     def current(self) -> View:

@@ -14,7 +14,7 @@ from typing import Any
 from comity.protocols.gossip.buffer import CausalBuffer
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
-from comity.protocols.gossip.messages import Batch, Cells, Gossip, StagingGossip
+from comity.protocols.gossip.messages import Batch, Cells, EmptyGossip, Gossip, StagingGossip
 from comity.protocols.gossip.options import GossipOptions
 from comity.protocols.gossip.transfer import HASH_SPACE_SIZE, IncomingState
 from comity.protocols.gossip.vectors import dominates, pointwise_max, sorted_pairs
@@ -237,7 +237,7 @@ class Exchange:
         """Build a message with `batches` and this replica's current status."""
         metadata = self.metadata
         admitted = sorted_pairs(metadata.admitted)
-        kind = Gossip
+        kind: type[Gossip] = EmptyGossip if self.membership.reports_empty() else Gossip
         if self.incoming.staged is not None:
             kind, more["staged"] = StagingGossip, sorted_pairs(self.incoming.reached)
         return kind(

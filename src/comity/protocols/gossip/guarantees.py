@@ -70,8 +70,8 @@ def promise(options: GossipOptions, replicas: int) -> Guarantees:
             f"than {options.max_log_bytes / (1 << 20):.4g} MiB behind another replica's writes does a full "
             "resync. It keeps serving meanwhile, but above level eventual, commands that list or count keys "
             "wait while it merges what it has fetched. Until an upgrade to format 11 is finalized, it serves "
-            "only eventual reads during a resync. A new replica serves once it has the full state, or starts "
-            f"empty if no replica answers within {spelled(options.alone_ns)}. One that missed several "
-            "changes of the replica set may have to hear from another replica first"
+            "only eventual reads during a resync. A new replica serves once it has the full state, so it "
+            "waits while it is cut off. One that missed several changes of the replica set may have to hear "
+            "from another replica first"
         ),
     )

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from comity.protocols.gossip.messages import Gossip
+from comity.protocols.gossip.messages import EmptyGossip, Gossip
 from comity.protocols.gossip.records import Bookkeeping
 from comity.protocols.gossip.vectors import Counts, dominates
-from comity.replica import NodeId, View
+from comity.replica import CoreContext, NodeId, View
 from comity.replica.pipeline import Pipeline
 
 
@@ -38,6 +38,8 @@ class Peer:
         """
         self.ready = False
         """Whether the peer last reported that it is serving, and is not fenced."""
+        self.is_empty = False
+        """Whether the peer last reported that it is new and has fetched nothing."""
         self.reported_vector: dict[int, int] = {}
         """The version vector in the peer's last message."""
         self.pull_vector: Counts = {}
@@ -76,16 +78,18 @@ class Peer:
     def on_message(self, now_ns: int, message: Gossip) -> None:
         """Record the status in a message from this peer, and reset the count of unacknowledged bytes."""
         self.epoch, self.joined_epoch, self.last_contact_ns = message.epoch, message.joined, now_ns
+        self.is_empty = type(message) is EmptyGossip
         self.unacked_bytes = 0
 
 
 class Membership:
     """The peers in the current view, and this replica's own membership status."""
 
-    def __init__(self, node: NodeId, metadata: Bookkeeping) -> None:
-        self.node = node
+    def __init__(self, context: CoreContext, metadata: Bookkeeping, *, confirmed: bool) -> None:
+        self.context = context
+        self.node = context.node
         self.metadata = metadata
-        self.confirmed = True
+        self.confirmed = confirmed
         """False after skipping an epoch, until peers confirm that this replica was not removed in between."""
         self.peers: dict[NodeId, Peer] = {}
         """The other nodes of the view, in order of node ID. Empty if this node is not in the view."""
@@ -157,8 +161,18 @@ class Membership:
             peer for peer in self.peers.values() if not dominates(self.metadata.vector, peer.reported_vector)
         ]
 
+    def reports_empty(self) -> bool:
+        """Return True if this replica is new and has fetched nothing, and all nodes know `EmptyGossip`."""
+        transfer = self.metadata.transfer
+        may_have_keys = self.metadata.joined or (transfer and (transfer.wipe or transfer.horizon))
+        return not may_have_keys and self.context.may_stage_resync()
+
     def is_senior(self, peer: Peer) -> bool:
-        """Return True if this replica has not joined, and `peer` was admitted earlier, so may have more."""
+        """Return True if this replica has not joined, and `peer` may have more: only this replica is empty,
+        or else the peer was admitted earlier.
+        """
+        if peer.is_empty != self.reports_empty():
+            return not peer.is_empty
         admitted = self.metadata.admitted
         return not self.metadata.joined and admitted.get(peer.node, 0) < admitted.get(self.node, 0)
 

@@ -94,8 +94,13 @@ class StagingGossip(Gossip, frozen=True, tag=2):
     staged: Vector = []
 
 
+class EmptyGossip(Gossip, frozen=True, tag=3):
+    """The message of a new replica that has fetched nothing yet, and so has no keys to salvage."""
+
+
 CODEC = Codec(
-    encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Gossip | StagingGossip).decode
+    encode=msgspec.msgpack.Encoder().encode,
+    decode=msgspec.msgpack.Decoder(Gossip | StagingGossip | EmptyGossip).decode,
 )
 """The message codec. Decoding raises `msgspec.DecodeError` for malformed input."""
 

@@ -21,7 +21,7 @@ class GossipOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     retry_ns: int = 30 * MILLISECOND_NS
     """How long an out-of-order batch waits before its missing dependencies are requested."""
     alone_ns: int = 2000 * MILLISECOND_NS
-    """How long a new replica waits for a peer with state before it starts serving with an empty one."""
+    """How long all replicas must lack a complete state before one of them serves the keys that it has."""
     max_message_bytes: int = 512 * KIB
     """Size limit for the deltas or state chunk in one message. A single larger item is still sent."""
     max_unheard_bytes: int = 4 * MIB

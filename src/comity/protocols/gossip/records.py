@@ -17,6 +17,8 @@ STAGING_KEY = b"s"
 """The storage key of the `StagingRecord`, and the prefix of the staged parts' keys."""
 NEWEST_PART_PREFIX = b"t"
 """With a client key, the storage key of the number of that key's newest staged part."""
+UNCONFIRMED_KEY = b"u"
+"""A storage key that exists while `Membership.confirmed` is False."""
 NODE_BITS = 24
 """The number of low bits of an origin (the ID under which a replica writes) that hold the node ID."""
 NODE_MASK = (1 << NODE_BITS) - 1

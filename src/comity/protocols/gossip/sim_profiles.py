@@ -17,5 +17,5 @@ TRIALS = (
 )
 """The configurations in which the simulator tests this protocol."""
 
-DRAWN = (DiagramStyle("gossip", "#d6336c", ("Gossip", "StagingGossip")),)
+DRAWN = (DiagramStyle("gossip", "#d6336c", ("Gossip", "StagingGossip", "EmptyGossip")),)
 """The label and colour of each kind of message in the simulator's diagrams."""

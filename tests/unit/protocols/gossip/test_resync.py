@@ -211,3 +211,82 @@ def test_new_replica_does_not_empty_those_whose_salvage_waits_for_an_unreachable
     cluster.run(5000 * MS)
     cluster.partition()
     assert converged(cluster).get(b"old") == b"kept"
+
+
+def readmitted_unawares(*, is_finalized: bool = True) -> Cluster:
+    """Return a cluster whose node 2 is cut off, and has missed its removal and the deletion of a key."""
+    cluster = Cluster(1, 2, TINY)
+    cluster.may_stage = is_finalized
+    cluster.do(1, "SET", "deleted", "v")
+    cluster.run(200 * MS)
+    cluster.add(3)
+    cluster.partition((1,), (2, 3))
+    cluster.issue_view(View(2, (1,)), but=(2, 3))
+    cluster.do(1, "DEL", "deleted")
+    cluster.issue_view(View(3, (1, 2), outgoing=(1,)), but=(2, 3))
+    cluster.run(200 * MS)
+    cluster.issue_view(View(4, (1, 2, 3), outgoing=(1,)))
+    cluster.run(200 * MS)
+    return cluster
+
+
+@pytest.mark.parametrize("finalizes_late", [False, True])
+def test_replica_that_skipped_views_still_waits_after_a_restart(finalizes_late: bool) -> None:
+    cluster = readmitted_unawares(is_finalized=not finalizes_late)
+    if finalizes_late:
+        assert {key[:1] for key in cluster.nodes[2].disk.durable} <= {b"k", b"m", b"d"}
+        cluster.may_stage = True
+        cluster.run(200 * MS)
+    restart(cluster, 2)
+    written = cluster.do(2, "SET", "new", "v")
+    cluster.run(1000 * MS)
+    cluster.partition()
+    assert converged(cluster) == {}
+    assert isinstance(written, Refused)
+
+
+def test_confirmed_replica_serves_alone_after_a_restart() -> None:
+    cluster = Cluster(1, 2, TINY)
+    cluster.issue_view(View(4, (1, 2)))
+    cluster.run(500 * MS)
+    cluster.isolate(2)
+    restart(cluster, 2)
+    assert isinstance(cluster.do(2, "SET", "new", "kept"), Answered)
+
+
+@pytest.mark.parametrize("is_finalized", [False, True])
+def test_new_replica_that_was_cut_off_does_not_empty_those_that_have_reset(is_finalized: bool) -> None:
+    cluster = in_transfer(staged=False)
+    cluster.may_stage = is_finalized
+    cluster.crash(3)
+    for number in (1, 2):
+        cluster[number].reset_replica(cluster.now_ns)
+    cluster.add(4)
+    cluster.isolate(4)
+    cluster.issue_view(View(2, (1, 2, 4)), but=(3,))
+    cluster.run(3000 * MS)
+    cluster.partition()
+    assert converged(cluster).get(b"old") == b"kept"
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+@pytest.mark.parametrize("first_added", [(2, 3), (3,)])
+def test_empty_replica_yields_to_one_with_keys_that_is_no_older(
+    first_added: tuple[int, ...], has_keys: bool
+) -> None:
+    cluster = Cluster(1, 1, TINY)
+    for key in range(KEYS):
+        cluster.do(1, "SET", f"key{key}", "v")
+    cluster.add(2)
+    cluster.add(3)
+    cluster.isolate(3 if has_keys else 1)
+    cluster.issue_view(View(2, first_added, outgoing=(1,)))
+    cluster.issue_view(View(3, (2, 3), outgoing=(1,)))
+    assert cluster.run(500 * MS, lambda: len(cluster.digest(2)) > 5) == has_keys
+    cluster.crash(1)
+    cluster.run(50 * MS)
+    fetched = cluster.digest(2)
+    assert cluster[2].unready_reason()
+    cluster.issue_view(View(4, (2, 3)), but=(1,))
+    cluster.partition()
+    assert converged(cluster) == fetched
