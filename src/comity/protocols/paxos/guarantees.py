@@ -67,8 +67,8 @@ def promise(options: PaxosOptions, replicas: int) -> Guarantees:
             "if the replica knows that its value is committed and the session has seen no newer value and "
             f"no other key. It usually lags by at most {spelled(options.learn_ns)} plus one network "
             "message. An eventual read returns the last value that the replica accepted, which may be "
-            "outdated or may never be committed. A replica that has missed a write, or a migration's "
-            "copy, stays stale until the key is written or repaired: every "
+            "outdated or may never be committed. A replica that is new, or has missed a write or a "
+            "migration's copy, stays stale until the key is written or repaired: every "
             f"{spelled(options.retry_max_ns)}, it repairs up to {SAMPLE_KEYS} keys that were read there"
         ),
         minority=(

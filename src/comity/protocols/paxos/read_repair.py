@@ -56,7 +56,9 @@ class ReadRepair(Timed):
             self._arm(now_ns)
 
     def on_view_change(self) -> None:
-        """Forget the running checks, which a view change drops."""
+        """Give up the checks, including those of this turn, because the replica may have left the group."""
+        for check in self._checks:
+            check.abandoned = True
         self._checks = []
 
     @property
