@@ -403,6 +403,10 @@ class Nemesis:
         self._administer(RemoveMember(node))
         self.world.after(700 * MILLISECOND_NS, self.restore_member, node)
 
+    def _dismiss(self, fault: Fault) -> None:
+        """Remove a voter until the run recovers."""
+        self._administer(RemoveMember(fault.nodes[0]))
+
     def _replace(self, fault: Fault) -> None:
         """Replace the voters by the fault's nodes in one membership change, after adding any non-members."""
         leader = self.cluster.leader()

@@ -23,18 +23,24 @@ class Shard(NamedTuple):
     nodes: tuple[int, ...]
     holders: tuple[int, ...]
 
-    def must_serve(self, node: int, side: set[int], level: str, *, writes: bool) -> bool:
+    def reachable(self, side: set[int], level: str, *, writes: bool) -> int:
+        """Return the number of nodes in `side` that count towards the quorum of a request."""
+        service = self.guarantees.at(level)
+        is_sloppy = (service.writes if writes else service.reads) == STAND_INS
+        return len(side.intersection(self.nodes if is_sloppy else self.holders))
+
+    def must_serve(self, node: int, side: set[int], level: str, *, writes: bool, quorum: int = 0) -> bool:
         """Return whether a request must succeed at a node that can reach only the nodes of `side`."""
         service = self.guarantees.at(level)
         place = service.writes if writes else service.reads
-        present = len(side.intersection(self.nodes if place == STAND_INS else self.holders))
+        present = self.reachable(side, level, writes=writes)
         # In a quorum keyspace, a write may have to read first, and a read may have to write its result back.
         asks = not writes or level == LINEARIZABLE or (self.has_siblings and node not in self.holders)
         stores = writes or level != EVENTUAL
         if not writes and side.isdisjoint(self.holders):
             return False
         if place in (QUORUM, KNOWN, STAND_INS):
-            return present >= max(asks * service.read_quorum, stores * service.write_quorum)
+            return present >= (quorum or max(asks * service.read_quorum, stores * service.write_quorum))
         return present > (0 if place == ANYWHERE else len(self.holders) // 2)
 
 

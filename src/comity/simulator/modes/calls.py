@@ -16,7 +16,9 @@ CART = f"{PREFIX}cart"
 CAUSE, EFFECT = PREFIX + "{pair}cause", PREFIX + "{pair}effect"
 """Two keys of one shard. A pipeline writes them in this order, and other clients read them in reverse."""
 FIELDS = ("a", "b", "c")
-READS = ("GET", "HGET", "SISMEMBER")
+READS = ("GET", "HGET", "SISMEMBER", "PEXPIRETIME")
+CLOCK_SKEW_NS = 300 * MILLISECOND_NS
+"""The most by which the clocks of two nodes differ."""
 
 
 def registers_of(level: str) -> list[str]:
@@ -36,6 +38,7 @@ class Call:
     """Stays the same when a client takes its token to another connection."""
     connection: int
     sent_ns: int
+    quorum: int = 0
     replied_ns: int = NEVER
     outcome: str = "info"
     """Either "ok", "fail" or "info" (indeterminate)."""
@@ -49,9 +52,19 @@ class Call:
     def key(self) -> str:
         return self.words[1]
 
+    @property
+    def expiry_ns(self) -> tuple[int, int]:
+        """The earliest and the latest time at which the value of this write expires at some node."""
+        if self.words[3:4] != ("PX",):
+            return NEVER, NEVER
+        ttl_ns = int(self.words[4]) * MILLISECOND_NS
+        latest_ns = self.replied_ns + ttl_ns + CLOCK_SKEW_NS if self.outcome == "ok" else NEVER
+        return self.sent_ns + ttl_ns - CLOCK_SKEW_NS, latest_ns
+
     def __str__(self) -> str:
         reply = "no reply" if self.replied_ns == NEVER else str(self.reply).rstrip(".")
+        level = f"{self.level}, quorum {self.quorum}" if self.quorum else self.level
         return (
-            f"{' '.join(self.words).rstrip('.')} -> {reply} ({self.level}, session {self.session}, "
+            f"{' '.join(self.words).rstrip('.')} -> {reply} ({level}, session {self.session}, "
             f"node {self.node}, at {self.sent_ns // MILLISECOND_NS} ms)"
         )

@@ -30,6 +30,8 @@ class Ledger:
     copies_ns: list[int] = field(default_factory=list)
     """The starts of migrations whose copies a replica may miss, so that it is stale until the next rest."""
     stale_levels: set[str] = field(default_factory=set)
+    has_log: bool = False
+    """Whether the keyspace has had a log. Its keys expire by the log's clock, which a stale replica lacks."""
 
     def allow(self, guarantees: Guarantees) -> None:
         """Allow the stale reads of a mode that the keyspace has at some time."""
@@ -42,13 +44,15 @@ class Ledger:
             if call.outcome != "fail":
                 by_key.setdefault(call.key, []).append(call)
         for read in self.calls:
-            if read.outcome != "ok" or read.name not in (*READS, SIBLINGS):
+            if read.outcome != "ok" or read.name not in (*READS, SIBLINGS, "INCR"):
                 continue
             calls = [call for call in by_key[read.key] if call.sent_ns < read.replied_ns]
-            writes = [call for call in calls if _affects(call, read) and not self._precedes(read, call)]
+            writes = [
+                call for call in calls if self._affects(call, read, calls) and not self._precedes(read, call)
+            ]
             if read.name == SIBLINGS:
                 problem = self._lost_sibling(read, writes, calls)
-            elif read.key == COUNTER:
+            elif read.key.startswith(COUNTER) and read.name != "PEXPIRETIME":
                 problem = self._wrong_count(read, writes)
             elif read.key.startswith(PREFIX + LINEARIZABLE):
                 continue  # The linearizability checker has these keys.
@@ -56,6 +60,21 @@ class Ledger:
                 problem = self._wrong_value(read, writes, calls)
             if problem:
                 raise ViolationFound("data", f"{read} {problem}", read.node)
+
+    def _affects(self, call: Call, read: Call, calls: list[Call]) -> bool:
+        if call.name in (*READS, SIBLINGS):
+            return False
+        if call.name == "PEXPIREAT":
+            return read.name == "PEXPIRETIME" and call.reply != 0
+        if read.name == "PEXPIRETIME":
+            return call.name == "DEL" or (call.name == "HSET" and self._creates_key(call, calls))
+        return call.name == "DEL" or read.words[2:] in ((), call.words[2:3])
+
+    def _creates_key(self, write: Call, calls: list[Call]) -> bool:
+        """Return whether an HSET must have found no key, so that the hash has no TTL."""
+        deletes = [call for call in calls if call.name == "DEL" and self._precedes(call, write)]
+        others = [call for call in calls if call.name == "HSET" and call is not write]
+        return all(any(self._precedes(other, delete) for delete in deletes) for other in others)
 
     def _precedes(self, first: Call, second: Call) -> bool:
         if first.outcome != "ok":
@@ -65,7 +84,8 @@ class Ledger:
         is_fresh = self.stale_levels.isdisjoint((first.level, second.level))
         if is_fresh and (second.name in READS or not self.max_siblings):
             return first.replied_ns < second.sent_ns
-        copies_ns = [each for each in self.copies_ns if each < second.sent_ns and second.name in READS]
+        is_local = second.name in READS and second.level in self.stale_levels
+        copies_ns = [each for each in self.copies_ns if each < second.sent_ns and is_local]
         written_ns = max([first.replied_ns, *copies_ns])
         return any(written_ns < rest_ns <= second.sent_ns for rest_ns in self.rests_ns)
 
@@ -74,15 +94,25 @@ class Ledger:
         if read.key == CAUSE:
             effects = self._effects_seen_before(read)
             seen += [write for write in writes if any(self._precedes(write, each) for each in effects)]
-        value = read.reply or None
+        if read.name in ("GET", "HGET") and read.level != EVENTUAL:  # These values are unique.
+            values = {
+                call.reply
+                for call in calls
+                if call.words == read.words and call.level == read.level and self._precedes(call, read)
+            }
+            seen += [write for write in writes if _value_of(write) in values - {None}]
+        value = None if read.reply in (0, -1, -2) else read.reply
         if value is None and not seen:
             return ""
         missed = seen if value is None else []
-        for source in (write for write in writes if _value_of(write) == value):
+        clock_ns = read.sent_ns
+        if self.has_log and read.level in self.stale_levels:
+            clock_ns = max(rest_ns for rest_ns in self.rests_ns if rest_ns <= read.sent_ns)
+        for source in (write for write in writes if _may_show(write, read, value, clock_ns)):
             missed = [write for write in seen if self._replaces(write, source, calls)]
             if not missed:
                 return ""
-        return f"misses {missed[-1]}" if missed else "returns what no earlier command has written"
+        return f"misses {missed[-1]}" if missed else "returns what has expired or was never written"
 
     def _effects_seen_before(self, read: Call) -> list[Call]:
         calls = [call for call in self.calls if call.key == EFFECT]
@@ -100,7 +130,7 @@ class Ledger:
         return self._precedes(earlier, write)
 
     def _wrong_count(self, read: Call, writes: list[Call]) -> str:
-        least = sum(self._precedes(write, read) for write in writes)
+        least = sum(write is read or self._precedes(write, read) for write in writes)
         return "" if least <= int(read.reply or 0) <= len(writes) else f"must be {least} to {len(writes)}"
 
     def _lost_sibling(self, read: Call, writes: list[Call], calls: list[Call]) -> str:
@@ -125,15 +155,19 @@ def _may_have_seen(write: Call, other: Call, calls: list[Call]) -> bool:
     return not reads or any(read.reply == _value_of(other) for read in reads)
 
 
-def _affects(call: Call, read: Call) -> bool:
-    if call.name in (*READS, SIBLINGS):
-        return False
-    return call.name == "DEL" or read.words[2:] in ((), call.words[2:3])
+def _may_show(write: Call, read: Call, value: object, clock_ns: int) -> bool:
+    """Return whether `read` can return `value` if it sees `write` last, at `clock_ns` or later."""
+    if read.name == "PEXPIRETIME":
+        return value == (int(write.words[2]) if write.name == "PEXPIREAT" else None)
+    earliest_ns, latest_ns = write.expiry_ns
+    if value is None and earliest_ns <= read.replied_ns:
+        return True
+    return value == _value_of(write) and clock_ns <= latest_ns
 
 
 def _value_of(write: Call) -> object:
     """Return what a read gets after a write, with None for an absent key or element."""
-    return {"SET": write.words[-1], "HSET": write.words[-1], "SADD": 1}.get(write.name)
+    return write.words[2] if write.name == "SET" else {"HSET": write.words[-1], "SADD": 1}.get(write.name)
 
 
 def record_history(recorder: Recorder, calls: Sequence[Call]) -> None:

@@ -17,6 +17,7 @@ from comity.simulator.workloads.clients import INDETERMINATE, RECONNECT_NS, enco
 from comity.simulator.workloads.connection import RespConnection
 
 _REJECTIONS = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF")
+_EXPECTED_ERRORS = (*_REJECTIONS, INDETERMINATE)
 
 Program = Iterator[int | None]
 """Yields a time to wait in nanoseconds, or None to wait for all replies."""
@@ -25,12 +26,12 @@ Program = Iterator[int | None]
 class SessionClient(RespConnection):
     """Appends its commands to `calls`. Its session ends only if it cannot hand over its token."""
 
-    def __init__(self, cluster: Cluster, level: str, calls: list[Call]) -> None:
+    def __init__(self, cluster: Cluster, level: str, calls: list[Call], quorum: int = 0) -> None:
         super().__init__(cluster, 0)
         self.is_done = True
         self.latest: list[Call] = []
         """The calls of the last step."""
-        self._level, self._calls = level, calls
+        self._level, self._calls, self._quorum = level, calls, quorum
         self._session = 0
         self._program: Program = iter(())
         self._replies: list[tuple[int, Any]] = []
@@ -68,13 +69,12 @@ class SessionClient(RespConnection):
             yield RECONNECT_NS
             return
         self.open("session:1")
-        yield from self._ask(
-            [("COMITY.CONSISTENCY", self._level), *(("COMITY.SESSION", each) for each in tokens)]
-        )
+        setup = [("COMITY.CONSISTENCY", self._level), ("COMITY.QUORUM", *[str(self._quorum)] * 2)]
+        yield from self._ask([*setup, *(("COMITY.SESSION", each) for each in tokens)])
         accepted = [reply == "OK" for _, reply in self._replies]
-        if accepted != [True, True]:
+        if accepted != [True, True, True]:
             self._session = self.cluster.new_history_process()
-        if accepted[:1] != [True]:
+        if accepted[:2] != [True, True]:
             self.close()
             yield RECONNECT_NS
 
@@ -89,6 +89,7 @@ class SessionClient(RespConnection):
                 self._session,
                 self.connection,
                 self.cluster.world.now_ns,
+                self._quorum,
             )
             for number, words in enumerate(commands, len(self._calls))
         ]
@@ -100,13 +101,16 @@ class SessionClient(RespConnection):
                 call.outcome = "ok"
             elif str(reply).startswith(_REJECTIONS):
                 call.outcome = "fail"
-            elif not str(reply).startswith(INDETERMINATE):
-                raise ViolationFound("reply", str(call), self.node)
 
     def _ask(self, commands: Sequence[Sequence[str]]) -> Program:
         self._replies, self._awaited = [], len(commands)
         self.write(b"".join(encode_command(*words) for words in commands))
         yield None
+        for words, (_, reply) in zip(commands, self._replies, strict=False):
+            if isinstance(reply, hiredis.ReplyError) and not str(reply).startswith(_EXPECTED_ERRORS):
+                raise ViolationFound(
+                    "reply", f"{' '.join(words)[:100]} -> {reply} ({self._level})", self.node
+                )
 
     def _continue(self) -> None:
         self._awaited = 0

@@ -12,9 +12,10 @@ from comity.simulator.generated.generator import Features, Generator
 from comity.simulator.generated.steps import Command, Pipeline, Step, command
 from comity.simulator.modes.calls import CART, CAUSE, COUNTER, EFFECT, FIELDS, PREFIX, registers_of
 from comity.simulator.modes.options import draw_options
+from comity.simulator.runtime.process import WALL_START_MS
 from comity.simulator.settings import Case, Fault, Round, Session
 from comity.simulator.sim_profiles import NAME, trial_of
-from comity.units import MILLISECOND_NS
+from comity.units import DAY_MS, MILLISECOND_NS
 
 MODES = ("paxos", "quorum", "gossip", "byzantine", "engine")
 ROUND_MS = 1_000
@@ -22,6 +23,9 @@ ROUND_MS = 1_000
 LASTING_MS = 3_600_000
 """The duration of a fault that lasts until its round ends."""
 STRING_KEYS = tuple(f"{PREFIX}string{number}" for number in range(12))
+REMOVALS = ("remove", "dismiss")
+"""The faults that remove a member, which returns during its round or after it."""
+_RENEWED_HASH = f"{PREFIX}renewed"
 _BRIEF_FAULTS = (
     *("crash", "crash-in-turn", "crash-all", "restart", "pause", "isolate", "split", "one-way"),
     *("freeze-links", "slow-link", "slow-disk", "full-disk"),
@@ -76,12 +80,15 @@ class _Planner:
 
     def plan(self, duration_ms: int) -> Case:
         stream = self._stream
-        fill = Pipeline(tuple(map(self._set, STRING_KEYS)))
-        self._round(
-            self._extra(1, fill), setup=() if self._trial.chartered else (self._definition("CREATE"),)
-        )
+        hashes = [self._fill_hash()] * bool(self._trial.counters)
+        fill = Pipeline((*map(self._set, STRING_KEYS), *hashes))
+        # The checks need to know when replicas move.
+        fix_placement = command("CONFIG", "SET", "comity-balance", "no")
+        setup = () if self._trial.chartered else (self._definition("CREATE"), fix_placement)
+        self._round(self._extra(1, fill), setup=setup)
         episodes = [self._outage, self._second_failure, self._second_failure, self._turmoil, self._change]
-        episodes += [self._missed_change] * (not self._trial.chartered)
+        episodes += [self._missed_change, self._removal] * (not self._trial.chartered)
+        episodes += [self._expiry_race] * bool(self._trial.counters)
         if self._case.settings.earlier:
             self._upgrade()
         while (len(self._rounds) + 2) * ROUND_MS < duration_ms or not self._faults:
@@ -148,6 +155,35 @@ class _Planner:
         visitor = Session(node=absent - 1, steps=steps, moves=True, level=self._session_level)
         self._round(visitor, setup=(self._alteration(),), moving=0.6)
 
+    def _removal(self) -> None:
+        """The operator removes a running or crashed member, and adds it again."""
+        stream, node = self._stream, self._stream.pick(self._nodes)
+        if stream.chance(0.3):
+            self._fault("crash", node)
+        self._fault(stream.pick(REMOVALS), node, after_ms=stream.between(1, 600), duration_ms=800)
+        self._round(pause_ms=250)
+
+    def _expiry_race(self) -> None:
+        """One side of a partition sets TTLs on keys that the other side creates or deletes."""
+        nodes = self._stream.shuffled(self._nodes)[:2]
+        self._fault("isolate", self._stream.pick(nodes))
+        counters = [f"{COUNTER}{len(self._rounds)}-{node}" for node in nodes]
+        expires_ms = WALL_START_MS + DAY_MS + len(self._rounds)
+        races = (command("DEL", _RENEWED_HASH), command("PEXPIREAT", _RENEWED_HASH, expires_ms))
+        sessions = [
+            self._extra(
+                node,
+                race,
+                command("INCR", own),
+                command("PEXPIREAT", own, expires_ms),
+                command("INCR", other),
+            )
+            for node, race, own, other in zip(nodes, races, counters, counters[::-1], strict=True)
+        ]
+        self._round(*sessions)
+        self._bare_round()
+        self._bare_round(self._extra(self._stream.pick(self._nodes), self._fill_hash()))
+
     def _pipeline_race(self) -> None:
         writes = tuple(
             Pipeline(tuple(map(self._set, (CAUSE, CAUSE, CAUSE, CAUSE, EFFECT)))) for _ in range(2)
@@ -157,7 +193,7 @@ class _Planner:
             Session(node=self._stream.pick(self._nodes), steps=steps, level=self._strongest_level)
             for steps in (writes, reads)
         )
-        self._rounds.append(Round(at_ms=len(self._rounds) * ROUND_MS, sessions=sessions))
+        self._bare_round(*sessions)
 
     def _upgrade(self) -> None:
         first, *others = self._stream.shuffled(self._nodes)
@@ -224,6 +260,12 @@ class _Planner:
         at_ms, pause_ms = len(self._rounds) * ROUND_MS, pause_ms or stream.pick((2, 30, 100))
         self._rounds.append(Round(at_ms=at_ms, setup=setup, sessions=tuple(sessions), pause_ms=pause_ms))
 
+    def _bare_round(self, *sessions: Session) -> None:
+        self._rounds.append(Round(at_ms=len(self._rounds) * ROUND_MS, sessions=sessions))
+
+    def _fill_hash(self) -> Command:
+        return command("HSET", _RENEWED_HASH, FIELDS[0], self._value())
+
     def _extra(self, node: int, *steps: Step) -> Session:
         return Session(node=node, steps=steps, level=self._default_level)
 
@@ -245,7 +287,8 @@ class _Planner:
         if self._trial.counters and stream.chance(0.45):
             return self._element_steps()
         key = stream.pick(STRING_KEYS)
-        read, write = command("GET", key), stream.pick((self._set(key), command("DEL", key)))
+        expiring = command("SET", key, self._value(), "PX", stream.pick((50, 1000, 4000)))
+        read, write = command("GET", key), stream.pick((self._set(key), expiring, command("DEL", key)))
         return [Pipeline((self._set(key), write, read))] if stream.chance(0.25) else [write, read]
 
     def _register_steps(self, level: str) -> list[Step]:

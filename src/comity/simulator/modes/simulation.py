@@ -10,39 +10,55 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import product
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from comity.checkers import Recorder
-from comity.keyspaces.options import LEVELS
+from comity.keyspaces.options import LEVELS, is_log_replicated
 from comity.node.control.stored_catalogue import LEADER_WAIT_NS
 from comity.protocols.paxos.core import PaxosCore
 from comity.protocols.quorum.options import QuorumOptions
-from comity.replica import LINEARIZABLE, SeededRng
+from comity.replica import EVENTUAL, LINEARIZABLE, SeededRng
 from comity.simulator.byzantine.simulation import ByzantineSimulation
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.generated.steps import Command, Pipeline, Step, command, wire
 from comity.simulator.modes.availability import Shard, serves_alone, shard_of, sides_of
-from comity.simulator.modes.calls import CART, PREFIX, Call, registers_of
+from comity.simulator.modes.calls import CART, CLOCK_SKEW_NS, PREFIX, READS, Call, registers_of
 from comity.simulator.modes.checks import SIBLINGS, Ledger, record_history
 from comity.simulator.modes.client import SessionClient
-from comity.simulator.modes.plan import LASTING_MS, ROUND_MS
+from comity.simulator.modes.plan import LASTING_MS, REMOVALS, ROUND_MS
 from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.runtime.network import LINK_TIMEOUT_NS
 from comity.simulator.settings import Case, Fault, Round, Session
+from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import Result, Simulation
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 POLL_NS = 50 * MILLISECOND_NS
 GRACE_NS = 2 * LINK_TIMEOUT_NS + LEADER_WAIT_NS
 """Added to the promised failover: a node notices dead links, and after a restart looks for a leader."""
-CLOCK_SKEW_NS = 300 * MILLISECOND_NS
-"""A rest is longer than the skew of the clocks, so that later writes have later timestamps."""
 CHANGE_NS = 4 * SECOND_NS
 """How long clients wait for a migration during a fault, which may block it."""
 PROBE_KEYS = tuple(f"{PREFIX}probe{number}" for number in range(4))
-_READ_AFTER = {"SET": ("GET", 2), "INCR": ("GET", 2), "HSET": ("HGET", 3), "SADD": ("SISMEMBER", 3)}
+_READ_AFTER = {
+    "SET": ("GET", 2),
+    "INCR": ("GET", 2),
+    "HSET": ("HGET", 3),
+    "SADD": ("SISMEMBER", 3),
+    "PEXPIREAT": ("PEXPIRETIME", 2),
+}
 """For a write, the command that reads it back, and the number of that command's words."""
+
+
+class Probe(NamedTuple):
+    """A step for a new session. `quorum` is both arguments of its COMITY.QUORUM."""
+
+    node: int
+    level: str
+    step: Step
+    quorum: int = 0
 
 
 class ModeSimulation(Simulation):
@@ -71,7 +87,7 @@ class ModeSimulation(Simulation):
         self._wait_until(self._rest_blocker)
         for step in self.case.rounds[0].setup:
             if (reply := self._administer(step))[:1] == b"-":
-                raise ViolationFound("reply", f"the keyspace was not created: {reply!r}")
+                raise ViolationFound("reply", f"the setup failed: {reply!r}")
         self._rest()
         self.began_ns = self.world.now_ns
         for plan in (replace(self.case.rounds[0], setup=()), *self.case.rounds[1:]):
@@ -86,7 +102,9 @@ class ModeSimulation(Simulation):
     def _run_round(self, plan: Round, faults: list[Fault]) -> None:
         steps = [*plan.setup, *(step for session in plan.sessions for step in session.steps)]
         changes_keyspace = any(words[0] == b"KEYSPACE" for step in steps for words in wire(step))
-        if plan.setup:
+        removes_member = any(fault.kind in REMOVALS for fault in faults)
+        changes_keyspace |= removes_member
+        if plan.setup or removes_member:
             self._rest()
         if changes_keyspace and self._layouts[0][PROBE_KEYS[0]].guarantees.converges_on_read:
             self.ledger.copies_ns.append(self.world.now_ns)
@@ -142,10 +160,12 @@ class ModeSimulation(Simulation):
             if client not in self._session_clients.values():
                 client.close()
 
-    def _ask(self, requests: Sequence[tuple[int, str, Step]]) -> list[Call]:
+    def _ask(self, requests: Sequence[Probe]) -> list[Call]:
         """Send each step to its node at its level, all at once and each in a new session."""
-        clients = [SessionClient(self.cluster, level, self.ledger.calls) for _, level, _ in requests]
-        for client, (node, _, step) in zip(clients, requests, strict=True):
+        clients = [
+            SessionClient(self.cluster, each.level, self.ledger.calls, each.quorum) for each in requests
+        ]
+        for client, (node, _, step, _) in zip(clients, requests, strict=True):
             client.start(Session(node=node, steps=(step,)), self._stream)
         self._await_clients(clients)
         return [call for client in clients for call in client.latest]
@@ -167,28 +187,43 @@ class ModeSimulation(Simulation):
     # -- availability
 
     def _check_availability(self) -> None:
-        """Check that each replica serves a read and a write at each level at which it must."""
+        """Check that each replica serves a read and a write at each level at which it must.
+
+        In a quorum keyspace, a client may choose its quorum, and must fail if that is out of reach.
+        """
         self.cluster.healed, self.cluster.network.loss = True, 0.0
         for process in self.cluster.processes.values():
             process.crash_in_turn = False
         sides = sides_of(self.cluster)
-        owed: list[tuple[int, str, Step]] = []
-        guarantees = self._layouts[-1][PROBE_KEYS[0]].guarantees
-        for node, side in sides.items():
-            for level in guarantees.levels:
-                for writes in (False, True):
-                    shard = self._layouts[-1][key := self._stream.pick(PROBE_KEYS)]
-                    can_route = 2 * len(side) > self.case.nodes or serves_alone(self.cluster, node, shard)
-                    if can_route and shard.must_serve(node, side, level, writes=writes):
-                        words = ("SET", key, f"p{self._rounds}-{len(owed)}") if writes else ("GET", key)
-                        owed.append((node, level, command(*words)))
+        owed: list[Probe] = []
+        impossible: list[Probe] = []
+        shard = self._layouts[-1][PROBE_KEYS[0]]
+        guarantees = shard.guarantees
+        choices = [(level, 0) for level in guarantees.levels]
+        if shard.mode == "quorum":
+            choices.append((EVENTUAL, self._stream.between(1, len(shard.holders))))
+        for number, (node, (level, quorum), writes) in enumerate(product(sides, choices, (False, True))):
+            side, key = sides[node], self._stream.pick(PROBE_KEYS)
+            shard = self._layouts[-1][key]
+            words = ("SET", key, f"p{self._rounds}-{number}") if writes else ("GET", key)
+            probe = Probe(node, level, command(*words), quorum)
+            can_route = 2 * len(side) > self.case.nodes or serves_alone(self.cluster, node, shard)
+            if can_route and shard.must_serve(node, side, level, writes=writes, quorum=quorum):
+                owed.append(probe)
+            elif quorum > shard.reachable(side, level, writes=writes):
+                impossible.append(probe)
         end_ns = self.world.now_ns + GRACE_NS + guarantees.failover_ns
         while failed := [call for call in self._ask(owed) if call.outcome != "ok"]:
             if (call := failed[0]).sent_ns > end_ns:
                 reached = sorted(sides_of(self.cluster)[call.node])
                 raise ViolationFound("unavailable", f"nodes {reached} must suffice, but {call}", call.node)
-            owed = [(call.node, call.level, command(*call.words)) for call in failed]
+            owed = [Probe(call.node, call.level, command(*call.words), call.quorum) for call in failed]
             self.world.run_until(self.world.now_ns + 5 * POLL_NS)
+        for call in self._ask(impossible):
+            if call.outcome == "ok":
+                raise ViolationFound(
+                    "reply", f"nodes {sorted(sides[call.node])} are too few, but {call}", call.node
+                )
 
     # -- rest
 
@@ -200,6 +235,8 @@ class ModeSimulation(Simulation):
             self.world.run_until(self.world.now_ns + POLL_NS)
 
     def _rest_blocker(self) -> str | None:
+        if self._restore_members():
+            return "there is no leader, or not all nodes are voters"
         links = self.cluster.network.links.values()
         if any(link.wanted and not link.up for link in links):
             return "a link is down"
@@ -208,6 +245,10 @@ class ModeSimulation(Simulation):
             host = process.host
             if host is None or not host.router.ready or host.context.stopping or host.disk.problems:
                 return f"node {node} does not serve clients"
+            if any(
+                len(each.view.nodes) < each.replicas for each in host.metadata_group.catalogue.groups_of(NAME)
+            ):
+                return "a shard has too few replicas"
             versions.add(host.context.catalogue_version)
         return "the nodes have different catalogues" if len(versions) > 1 else self._convergence_blocker()
 
@@ -227,7 +268,9 @@ class ModeSimulation(Simulation):
         self._wait_until(self._rest_blocker)
         guarantees = shard_of(self.cluster, PREFIX).guarantees
         if guarantees.converges_on_read and (reads := self._all_reads()):
-            self._ask([(node, guarantees.levels[-1], Pipeline(reads)) for node in self.cluster.processes])
+            self._ask(
+                [Probe(node, guarantees.levels[-1], Pipeline(reads)) for node in self.cluster.processes]
+            )
         # Where no digests show convergence, only its promised time does, which is approximate.
         is_timed = self.ledger.calls and not self.cluster.trial.converges
         self.world.run_until(
@@ -236,8 +279,10 @@ class ModeSimulation(Simulation):
         self._wait_until(lambda: self._rest_blocker() or self._read_repair_blocker())
         registers = (key for level in LEVELS for key in registers_of(level))
         self._layouts.append({key: shard_of(self.cluster, key) for key in (*PROBE_KEYS, *registers)})
-        guarantees = self._layouts[-1][PROBE_KEYS[0]].guarantees
+        shard = self._layouts[-1][PROBE_KEYS[0]]
+        guarantees = shard.guarantees
         self.ledger.allow(guarantees)
+        self.ledger.has_log |= is_log_replicated(self.cluster.protocols[shard.mode])
         self.ledger.rests_ns.append(self.world.now_ns)
         self._read_everything(guarantees.levels)
         self._is_at_rest = True
@@ -255,11 +300,17 @@ class ModeSimulation(Simulation):
             siblings = [
                 command(SIBLINGS, key) for key in carts if node in shard_of(self.cluster, key).holders
             ]
-            calls += self._ask([(node, self._stream.pick(levels), Pipeline((*siblings, *reads)))])
+            calls += self._ask([Probe(node, self._stream.pick(levels), Pipeline((*siblings, *reads)))])
         self.ledger.check()
         _require_success(calls)
-        # A write with an unknown outcome may still take effect between two reads.
-        unsettled = {call.key for call in self.ledger.calls if call.outcome == "info"}
+        # Between two reads a value may expire, or a read may complete a write with an unknown outcome.
+        reads_complete = self._layouts[-1][PROBE_KEYS[0]].guarantees.converges_on_read
+        unsettled = {
+            call.key
+            for call in self.ledger.calls
+            if (reads_complete and call.outcome == "info" and call.name not in READS)
+            or (call.expiry_ns[0] <= self.world.now_ns and calls[0].sent_ns <= call.expiry_ns[1])
+        }
         first: dict[tuple[str, ...], Call] = {}
         for call in calls:
             if first.setdefault(call.words, call).reply != call.reply and call.key not in unsettled:

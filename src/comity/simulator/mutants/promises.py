@@ -7,7 +7,11 @@ from comity.protocols.gossip.core import GossipCore
 from comity.protocols.quorum.coordinator import Coordinator
 from comity.protocols.quorum.phases import PendingOperation
 from comity.simulator.mutants.mutation import Mutant, always
+from comity.store.crdt import elements
+from comity.store.crdt.cell import visible
+from comity.store.crdt.changes import Change
 
+_increment = Change.increment
 _is_informed = Coordinator.is_informed
 
 
@@ -16,7 +20,31 @@ def informed_if_writing(self: Coordinator, pending: PendingOperation) -> bool:
     return pending.operation.writes or _is_informed(self, pending)
 
 
+def increment_and_persist(self: Change, amount: int) -> None:
+    """Record that a new counter has no TTL."""
+    is_new = visible(self.entries, self.now_ms) is None
+    _increment(self, amount)
+    if is_new:
+        self.expire(0)
+
+
 MUTANTS = (
+    Mutant(
+        name="gossip-new-key-inherits-ttl",
+        wrong="a new collection keeps a TTL that was set concurrently with the deletion of an earlier one",
+        rule="a new key has no TTL",
+        replacements=((elements, "_prepare_add", vars(elements)["_exists"]),),
+        protocol="gossip",
+        generated=True,
+    ),
+    Mutant(
+        name="gossip-first-increment-erases-ttl",
+        wrong="the first INCR at a replica overrides a concurrent EXPIRE",
+        rule="INCR does not change a TTL",
+        replacements=((Change, "increment", increment_and_persist),),
+        protocol="gossip",
+        generated=True,
+    ),
     Mutant(
         name="gossip-stops-serving-for-resync",
         wrong="a replica gives up its state for a full resync, and stays dead if the source fails",
