@@ -53,7 +53,8 @@ def test_migration_applies_the_size_limit_of_the_new_mode(capacity, fits):
     assert client("KEYSPACE CREATE moving REPLICAS 1") == OK
     client.cluster.run(500)
     assert client.pipeline(f"BF.RESERVE moving:k 0.01 {capacity}", "BF.ADD moving:k a") == [OK, 1]
-    assert client("KEYSPACE ALTER moving REPLICATION paxos") == OK
+    reply = client("KEYSPACE ALTER moving REPLICATION paxos")
+    assert reply == OK if fits else "key 'moving:k' cannot be copied" in reply
     client.cluster.run(5000)
     assert {row[0]: row[1] for row in client("KEYSPACE LIST")}[b"moving"] == (b"paxos" if fits else b"raft")
     assert ("'moving:k' is a Bloom filter of more than" in str(client.cluster.notes)) != fits
