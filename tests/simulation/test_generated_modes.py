@@ -26,6 +26,11 @@ def test_mode_keeps_its_guarantees(mode: str, seed: int) -> None:
 
 
 @pytest.mark.slow
+def test_write_that_a_slow_backend_keeps_fencing_ends_at_its_deadline() -> None:
+    assert run_case(mode_case(4, "engine")).violation is None
+
+
+@pytest.mark.slow
 def test_saved_case_replays_with_the_same_trace() -> None:
     case = mode_case(2, "gossip", duration_ms=2000)
     assert run_case(decode_case(encode_case(case))) == run_case(case)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
@@ -59,6 +60,13 @@ class ParkedClients:
         connection.suspend()
         self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
         self.timer.advance(now_ns + RETRY_NS)
+
+    def keep_deadline(self, request: ClientRequest) -> None:
+        """Keep the deadline of a parked command through an attempt that may take longer than `MAX_GAP_NS`."""
+        connection = request.connection
+        if since_ns := self.parked_since_ns(connection):
+            end_ns = self.context.now_ns + self.context.bounds.request_deadline_ns
+            self._waiting[connection.number] = (connection, since_ns, end_ns, connection.answered_commands)
 
     def forget(self, connection: Connection) -> None:
         """Keep `retry_all` from resuming a connection that was parked earlier, and now waits otherwise."""

@@ -90,6 +90,7 @@ class ExternalGroup(KeyedReplica):
 
     def submit(self, request: ClientRequest) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
+        self.clients.parked.keep_deadline(request)
         if request.info.name not in LISTING_OR_COUNTING_COMMANDS:
             super().submit(request)
         elif len(self.listings) >= MAX_LISTINGS:
