@@ -81,7 +81,8 @@ class Ledger:
             return False
         if first.session == second.session and first.level != EVENTUAL:
             return first.number < second.number
-        is_fresh = self.stale_levels.isdisjoint((first.level, second.level))
+        may_be_disjoint = first.quorum or second.quorum  # EXPLAIN describes only the keyspace's quorums.
+        is_fresh = self.stale_levels.isdisjoint((first.level, second.level)) and not may_be_disjoint
         if is_fresh and (second.name in READS or not self.max_siblings):
             return first.replied_ns < second.sent_ns
         is_local = second.name in READS and second.level in self.stale_levels
