@@ -83,6 +83,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     - `backlog_room_bytes`: returns how much more the node may keep on disk for replicas that catch up.
     - `may_stage_resync`: returns whether the cluster format lets a gossip replica stage a state transfer,
       report that it is empty, and store that its membership is unconfirmed.
+    - `may_offer_ballots`: returns whether the cluster format has the messages of Paxos catch-up.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
@@ -103,6 +104,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     is_arriving: Callable[[NodeId], bool] = never_in_transit
     backlog_room_bytes: Callable[[], int] = int
     may_stage_resync: Callable[[], bool] = _allowed
+    may_offer_ballots: Callable[[], bool] = _allowed
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

@@ -67,7 +67,7 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     - `failover_ns`: the approximate outage on the majority side after a failure, excluding detection by the
       metadata group.
     - `convergence_ns`: the approximate time from the last fault until all replicas agree, excluding data
-      transfer. With `converges_on_read`, it counts from a read of the key at the stale replica.
+      transfer.
     - `loses`: whether an acknowledged write may be lost or silently overwritten without a disk failure.
       `loss_entries` and `loss_bytes` bound the loss (0 for unbounded).
     - `loss`, `staleness`: text that describes possible data loss and stale reads.
@@ -99,7 +99,6 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     control_group: bool = False
     failover_ns: int = 0
     convergence_ns: int = 0
-    converges_on_read: bool = False
     loses: bool = False
     loss_entries: int = 0
     loss_bytes: int = 0

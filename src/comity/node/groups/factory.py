@@ -9,7 +9,7 @@ from zlib import crc32
 
 import msgspec
 
-from comity.formats.versions import WITH_RELAYED_EVENTS, WITH_STAGED_RESYNC
+from comity.formats.versions import WITH_PAXOS_CATCH_UP, WITH_RELAYED_EVENTS, WITH_STAGED_RESYNC
 from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID, GroupSpec
 from comity.keyspaces.options import AnyProtocol, is_external
 from comity.node.clients.manager import ClientManager
@@ -368,5 +368,6 @@ class ReplicaFactory:
             is_arriving=lambda peer: context.flow.is_arriving(peer, number, KIND_CORE),
             backlog_room_bytes=self.jobs.backlog_room_bytes,
             may_stage_resync=lambda: context.format >= WITH_STAGED_RESYNC,
+            may_offer_ballots=lambda: context.format >= WITH_PAXOS_CATCH_UP,
             silent=None if name == DEFAULT else self.peers.silent,
         )

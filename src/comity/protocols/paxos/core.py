@@ -20,6 +20,8 @@ from comity.protocols.paxos.messages import (
     Erase,
     Erased,
     Learn,
+    Offer,
+    Offered,
     Peek,
     Peeked,
     Prepare,
@@ -30,13 +32,14 @@ from comity.protocols.paxos.messages import (
     Survey,
     Surveyed,
 )
+from comity.protocols.paxos.offers import Backlog, Offers
 from comity.protocols.paxos.options import PaxosOptions
 from comity.protocols.paxos.outbox import LearnTimer, Outbox, RequestHandler, answer_each
 from comity.protocols.paxos.proposer_table import ProposerTable
-from comity.protocols.paxos.read_repair import ReadRepair
 from comity.protocols.paxos.reading import QuorumRead, Reads
 from comity.protocols.paxos.reconfiguration import KeyMigration, Reconfigurer, WipeTimer
 from comity.protocols.paxos.registers import decode_register
+from comity.protocols.paxos.repairs import Repairs
 from comity.protocols.paxos.slots import PendingOperation, Slot
 from comity.protocols.paxos.tokens import merge_tokens
 from comity.protocols.paxos.tombstone_gc import Collection, CollectTimer, SweepTimer, TombstoneCollector
@@ -101,11 +104,14 @@ class PaxosCore(RegisterCore):
         self.outbox = Outbox(common, self.effects, answerers)
         self.collector = TombstoneCollector(common, self.acceptors, self.outbox)
         self.reconfigurer = Reconfigurer(common, self.outbox)
+        self.offers = Offers(self.acceptors, self.outbox)
         self.proposers = ProposerTable(
-            common, self.acceptors, self.outbox, self.collector, self.reconfigurer, semantics
+            common, self.acceptors, self.outbox, self.collector, self.reconfigurer, self.offers, semantics
         )
         self.reads = Reads(self.proposers)
-        self.read_repair = ReadRepair(self.reads)
+        self.repairs = Repairs(self.proposers)
+        self.lost_peers: set[NodeId] = set()
+        """The peers that have sent no request since they were reported to have exited."""
         self.highest_peer_epoch = 0
         """The highest epoch seen from a peer that was ahead of this replica's view."""
         answerers |= {
@@ -116,6 +122,7 @@ class PaxosCore(RegisterCore):
             Release: answer_each(self.proposers.on_release),
             Erase: answer_each(self.acceptors.erase),
             Survey: answer_each(self.acceptors.survey),
+            Offer: answer_each(self.repairs.on_offer),
         }
         self.response_handlers: dict[type, ResponseHandler] = {
             Promised: self.proposers.on_promised,
@@ -125,11 +132,12 @@ class PaxosCore(RegisterCore):
             Released: handle_each(self.collector.on_released),
             Erased: handle_each(self.collector.on_erased),
             Surveyed: handle_each(self.reconfigurer.on_surveyed),
+            Offered: handle_each(self.offers.on_offered),
         }
         self.timer_handlers: dict[type, Callable[[int, Any], None]] = {
             Slot: self.proposers.on_timer,
             QuorumRead: self.reads.on_timer,
-            ReadRepair: self.read_repair.on_timer,
+            Backlog: self.offers.on_timer,
             Collection: self.collector.on_timer,
             KeyMigration: self.reconfigurer.on_timer,
             LearnTimer: self.outbox.flush_chosen,
@@ -152,6 +160,7 @@ class PaxosCore(RegisterCore):
             self.wipe_old_registers(now_ns, self.reconfigurer.wipe_timer)
             self.begin_migration(now_ns)
             self.collector.start_sweep(now_ns)
+            self.offers.restart(now_ns)
         self.common.reserve_ballots()
 
     def wake(self, now_ns: int) -> None:
@@ -190,6 +199,8 @@ class PaxosCore(RegisterCore):
                 self.reads.add(now_ns, key, PendingOperation(0, None))
             if self.reconfigurer.is_migration_complete(self.reconfigurer.migration):
                 self.reconfigurer.finish_migration()
+        if self.repairs.received:
+            self.repairs.start(now_ns)
         self.reads.begin(now_ns)
         self.proposers.start_ready_rounds(now_ns)
 
@@ -206,6 +217,7 @@ class PaxosCore(RegisterCore):
             or outbox.requests
             or outbox.responses
             or self.effects
+            or (self.repairs.received and not self.repairs.is_running)
             or (
                 move is not None
                 and (self.reconfigurer.is_migration_complete(move) or self.reconfigurer.can_start_keys(move))
@@ -230,7 +242,6 @@ class PaxosCore(RegisterCore):
             self.reply(request, refusal)
         elif not operation.writes and (answered := self.reads.read_locally(operation)):
             self.reply(request, answered)
-            self.read_repair.on_local_read(now_ns, operation.key)
         elif len(pendings) >= self.options.max_waiting:
             self.report.count("refused")
             detail = f"{len(pendings)} requests are already pending on this node"
@@ -301,6 +312,12 @@ class PaxosCore(RegisterCore):
                     self.common.rtt.add_sample(sender, now_ns - message.sent_ns)
                 self.on_answers(now_ns, sender, message.items)
 
+    def peer_lost(self, now_ns: int, peer: NodeId) -> None:
+        """Offer all registers to the other peers, because only `peer` knew who has missed its writes."""
+        if peer in self.quorums.peers and peer not in self.lost_peers:
+            self.lost_peers.add(peer)
+            self.offers.scan_for(now_ns, self.quorums.voters_except((self.node, peer)))
+
     def on_answers(self, now_ns: int, sender: NodeId, answers: list[Answer]) -> None:
         """Handle a batch of responses from an acceptor, in order."""
         for kind, run in groupby(answers, type):
@@ -308,6 +325,7 @@ class PaxosCore(RegisterCore):
 
     def on_asks(self, sender: NodeId, message: Asks) -> None:
         """Handle a batch of requests from a proposer."""
+        self.lost_peers.discard(sender)
         outbox = self.outbox
         if message.sent_ns:
             outbox.echo_ns.setdefault(sender, message.sent_ns)
@@ -361,7 +379,8 @@ class PaxosCore(RegisterCore):
             self.collector.end(now_ns, collection)
         self.proposers.on_view_change()
         self.reads.on_view_change(now_ns)
-        self.read_repair.on_view_change()
+        self.repairs.on_view_change()
+        self.offers.restart(now_ns)
         self.begin_migration(now_ns)
         self.hear_early(now_ns, view.epoch)
 
@@ -433,6 +452,11 @@ class PaxosCore(RegisterCore):
     def is_read_quorum(self, nodes: Nodes[NodeId]) -> bool:
         """Return True if `nodes` is a quorum, and therefore intersects every other quorum."""
         return self.quorums.has_quorum(nodes)
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this replica has ballots left to offer, or registers left to repair."""
+        return self.repairs.is_running or not all(each.is_empty for each in self.offers.backlogs.values())
 
     def flaw(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""

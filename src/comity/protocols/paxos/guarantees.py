@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from comity.protocols.paxos.options import PaxosOptions
-from comity.protocols.paxos.read_repair import SAMPLE_KEYS
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import ANYWHERE, KNOWN, QUORUM, LevelGuarantees, RoundTrips, counted, spelled
 
@@ -56,7 +55,6 @@ def promise(options: PaxosOptions, replicas: int) -> Guarantees:
         writes=QUORUM,
         weaker={SESSION: session, EVENTUAL: eventual},
         convergence_ns=options.learn_ns + options.retry_max_ns,
-        converges_on_read=True,
         loss=(
             "no acknowledged write is lost as long as permanent disk loss affects at most "
             f"{counted(replicas - majority, 'replica')}. A write that returned an error or no reply may or "
@@ -67,9 +65,8 @@ def promise(options: PaxosOptions, replicas: int) -> Guarantees:
             "if the replica knows that its value is committed and the session has seen no newer value and "
             f"no other key. It usually lags by at most {spelled(options.learn_ns)} plus one network "
             "message. An eventual read returns the last value that the replica accepted, which may be "
-            "outdated or may never be committed. A replica that is new, or has missed a write or a "
-            "migration's copy, stays stale until the key is written or repaired: every "
-            f"{spelled(options.retry_max_ns)}, it repairs up to {SAMPLE_KEYS} keys that were read there"
+            "outdated or may never be committed. A replica that is new, or has missed writes, "
+            "catches up in the background"
         ),
         minority=(
             "not applicable: the keyspace has only one replica"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import chain, repeat
+from operator import itemgetter
 from typing import Annotated, Any
 
 import msgspec
@@ -144,9 +145,27 @@ class Surveyed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     number: Counter
 
 
-Ask = Prepare | Accept | Peek | Learn | Release | Erase | Survey
+class Offer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
+    """Keys with a ballot that the receiver may have missed (format 11). `number` is a unique request ID.
+
+    `wants_all` asks the receiver to offer all its registers in return.
+    """
+
+    number: Counter
+    entries: Annotated[list[tuple[bytes, WireBallot]], msgspec.Meta(max_length=MAX_KEYS)]
+    wants_all: bool = False
+
+
+class Offered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
+    """The response to `Offer`: its first `count` entries are up to date or being repaired."""
+
+    number: Counter
+    count: Natural
+
+
+Ask = Prepare | Accept | Peek | Learn | Release | Erase | Survey | Offer
 """Any request in an `Asks` batch."""
-Answer = Promised | Accepted | Conflict | Peeked | Released | Erased | Surveyed
+Answer = Promised | Accepted | Conflict | Peeked | Released | Erased | Surveyed | Offered
 """Any response in an `Answers` batch."""
 
 
@@ -193,6 +212,7 @@ def total_size_of(items: Sequence[Ask | Answer]) -> int:
         return filter(None, map(getattr, items, repeat(field), repeat(None)))
 
     learned = list(chain.from_iterable(present("keys")))
+    learned += map(itemgetter(0), chain.from_iterable(present("entries")))
     strings = chain(present("key"), present("value"), learned)
     return 32 * len(items) + 16 * len(learned) + sum(map(len, strings))
 
@@ -201,6 +221,8 @@ def size_of(item: Ask | Answer) -> int:
     """Return the approximate encoded size of a request or response, in bytes."""
     if type(item) is Learn:
         return 32 + sum(map(len, item.keys)) + 16 * len(item.keys)
+    if type(item) is Offer:
+        return 32 + sum(len(key) + 16 for key, _ in item.entries)
     size = 32
     value = getattr(item, "value", None)
     if value is not None:
@@ -214,4 +236,7 @@ def size_of(item: Ask | Answer) -> int:
 def keys_in(message: Message) -> list[bytes]:
     """Return the keys that the receiver of a message looks up."""
     items = message.items if isinstance(message, Asks) else ()
-    return [item.key for item in items if not isinstance(item, (Learn, Survey))]
+    keys = [item.key for item in items if not isinstance(item, (Learn, Survey, Offer))]
+    if len(keys) < len(items):
+        keys += [key for item in items if type(item) is Offer for key, _ in item.entries]
+    return keys

@@ -12,6 +12,7 @@ from comity.protocols.paxos.ballots import NONE, Ballot
 from comity.protocols.paxos.common import SharedState
 from comity.protocols.paxos.key_cache import KeyCache
 from comity.protocols.paxos.messages import Accept, Accepted, Conflict, Prepare, Promised, Release, Released
+from comity.protocols.paxos.offers import Offers
 from comity.protocols.paxos.options import BACKOFF_ROUNDS
 from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.proposer import Proposer
@@ -56,6 +57,7 @@ class ProposerTable:
         outbox: Outbox,
         collector: TombstoneCollector,
         reconfigurer: Reconfigurer,
+        offers: Offers,
         semantics: RegisterSemantics,
     ) -> None:
         self.common = common
@@ -72,6 +74,7 @@ class ProposerTable:
         self.outbox = outbox
         self.collector = collector
         self.reconfigurer = reconfigurer
+        self.offers = offers
         self.semantics = semantics
         self.in_transit = common.context.in_transit
         self.wall_ms = common.context.wall_ms
@@ -160,6 +163,7 @@ class ProposerTable:
         for slot in requests:
             slot.retry_interval_ns = timeout_ns
         self.timers.arm_all([*requests], now_ns + timeout_ns)
+        self.offers.on_requests(now_ns, requests.values())
         self.outbox.broadcast_all([*requests.values()])
 
     def discard_slot(self, slot: Slot) -> None:
@@ -301,7 +305,11 @@ class ProposerTable:
         """Record an acceptor's acceptances, and finish the rounds whose values are now chosen."""
         slots = self.slots
         chosen: list[tuple[Slot, Proposer]] = []
+        backlog = self.offers.backlogs.get(sender)
+        unconfirmed = backlog.unconfirmed if backlog else {}
         for item in items:
+            if unconfirmed.get(item.key) == item.counter:
+                del unconfirmed[item.key]
             slot = slots.get(item.key)
             if (
                 slot is not None
@@ -351,7 +359,7 @@ class ProposerTable:
     def succeed(self, key: bytes, pending: PendingOperation, reply: bytes, ballot: Ballot) -> None:
         """Complete a client operation, or a key migration, with a result from the chosen `ballot`."""
         if pending.abandoned or pending.is_repair:
-            pending.abandoned = True  # Tells `ReadRepair` that the check has ended.
+            pending.abandoned = True  # Tells `Repairs` that the round has ended.
             return
         if pending.operation is None:
             self.reconfigurer.key_moved(key)

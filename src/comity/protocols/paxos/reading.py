@@ -142,7 +142,7 @@ class Reads:
         """Answer the waiting reads from a chosen value.
 
         Reads beyond `max_round_bytes` of replies are queued again. A read that changes the value, by expiring
-        it, goes through a Paxos round. So does a repair that finds another value than the local one.
+        it, goes through a Paxos round.
         """
         self.report.count("quorum_reads", len(reading.operations))
         key = reading.request.key
@@ -153,10 +153,6 @@ class Reads:
         room = self.options.max_round_bytes
         for pending in reading.operations:
             operation = pending.operation
-            if pending.is_repair and decode_register(self.acceptors.load(key).value).value != register.value:
-                self.report.count("repairs")
-                self.proposers.enqueue(now_ns, key, pending)
-                continue
             if pending.abandoned or operation is None:
                 self.proposers.succeed(key, pending, b"", ballot)
                 continue

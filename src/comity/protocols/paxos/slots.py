@@ -39,7 +39,7 @@ class PendingOperation(msgspec.Struct, eq=False):
     abandoned: bool = False
     """Whether the operation was given up, so that later rounds skip it."""
     is_repair: bool = False
-    """Whether it is no migration, but a check of the local value by `ReadRepair`."""
+    """Whether it is no migration, but a round that `Repairs` has started."""
 
 
 class Attempt(msgspec.Struct, eq=False):

@@ -25,7 +25,7 @@ from comity.simulator.byzantine.simulation import ByzantineSimulation
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.generated.steps import Command, Pipeline, Step, command, wire
 from comity.simulator.modes.availability import Shard, serves_alone, shard_of, sides_of
-from comity.simulator.modes.calls import CART, CLOCK_SKEW_NS, PREFIX, READS, Call, registers_of
+from comity.simulator.modes.calls import CART, CLOCK_SKEW_NS, PREFIX, Call, registers_of
 from comity.simulator.modes.checks import SIBLINGS, Ledger, record_history
 from comity.simulator.modes.client import SessionClient
 from comity.simulator.modes.plan import LASTING_MS, REMOVALS, ROUND_MS
@@ -106,7 +106,7 @@ class ModeSimulation(Simulation):
         changes_keyspace |= removes_member
         if plan.setup or removes_member:
             self._rest()
-        if changes_keyspace and self._layouts[0][PROBE_KEYS[0]].guarantees.converges_on_read:
+        if changes_keyspace and self._layouts[0][PROBE_KEYS[0]].mode == "paxos":
             self.ledger.copies_ns.append(self.world.now_ns)
         is_calm = self._is_at_rest and not (faults or changes_keyspace)
         self._is_at_rest, first_call = False, len(self.ledger.calls)
@@ -252,13 +252,13 @@ class ModeSimulation(Simulation):
             versions.add(host.context.catalogue_version)
         return "the nodes have different catalogues" if len(versions) > 1 else self._convergence_blocker()
 
-    def _read_repair_blocker(self) -> str | None:
+    def _catch_up_blocker(self) -> str | None:
         """Name a node that is still fetching values. The promised time excludes the transfer of data."""
         for node, process in self.cluster.processes.items():
             for replica in process.host.router.replicas.values() if process.host else ():
                 core: object = replica.core
-                if isinstance(core, PaxosCore) and core.read_repair.backlog:
-                    return f"node {node} has not finished its read repairs"
+                if isinstance(core, PaxosCore) and core.context.may_offer_ballots() and core.is_catching_up:
+                    return f"node {node} has not finished its catch-up"
         return None
 
     def _rest(self) -> None:
@@ -267,16 +267,12 @@ class ModeSimulation(Simulation):
             return
         self._wait_until(self._rest_blocker)
         guarantees = shard_of(self.cluster, PREFIX).guarantees
-        if guarantees.converges_on_read and (reads := self._all_reads()):
-            self._ask(
-                [Probe(node, guarantees.levels[-1], Pipeline(reads)) for node in self.cluster.processes]
-            )
         # Where no digests show convergence, only its promised time does, which is approximate.
         is_timed = self.ledger.calls and not self.cluster.trial.converges
         self.world.run_until(
             self.world.now_ns + CLOCK_SKEW_NS + (2 * guarantees.convergence_ns if is_timed else 0)
         )
-        self._wait_until(lambda: self._rest_blocker() or self._read_repair_blocker())
+        self._wait_until(lambda: self._rest_blocker() or self._catch_up_blocker())
         registers = (key for level in LEVELS for key in registers_of(level))
         self._layouts.append({key: shard_of(self.cluster, key) for key in (*PROBE_KEYS, *registers)})
         shard = self._layouts[-1][PROBE_KEYS[0]]
@@ -303,13 +299,11 @@ class ModeSimulation(Simulation):
             calls += self._ask([Probe(node, self._stream.pick(levels), Pipeline((*siblings, *reads)))])
         self.ledger.check()
         _require_success(calls)
-        # Between two reads a value may expire, or a read may complete a write with an unknown outcome.
-        reads_complete = self._layouts[-1][PROBE_KEYS[0]].guarantees.converges_on_read
+        # Between two reads a value may expire.
         unsettled = {
             call.key
             for call in self.ledger.calls
-            if (reads_complete and call.outcome == "info" and call.name not in READS)
-            or (call.expiry_ns[0] <= self.world.now_ns and calls[0].sent_ns <= call.expiry_ns[1])
+            if (call.expiry_ns[0] <= self.world.now_ns and calls[0].sent_ns <= call.expiry_ns[1])
         }
         first: dict[tuple[str, ...], Call] = {}
         for call in calls:

@@ -26,3 +26,22 @@ def test_follower_of_an_idle_keyspace_stops_returning_a_key_when_it_expires():
         cluster.call(leader, ("SET", "k", "v", "PX", ttl_ms))
         cluster.run(ttl_ms + 1)
         assert cluster.call(leader % 3 + 1, ("GET", "k")) == b"$-1\r\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_replica_without_a_quorum_returns_an_expired_key_until_it_has_one(is_leader):
+    cluster = Cluster()
+    leader = cluster.elect()
+    node = leader if is_leader else leader % 3 + 1
+    cluster.call(leader, ("SET", "k", "v", "PX", 500))
+    cluster.run(200)
+    others = sorted({1, 2, 3} - {node})
+    for other in others:
+        cluster.kill(other)
+    cluster.run(5000)
+    read = ("COMITY.CONSISTENCY", "eventual"), ("GET", "k")
+    assert cluster.call(node, *read) == b"+OK\r\n$1\r\nv\r\n"
+    cluster.start(others[0])
+    cluster.run(3000)
+    assert cluster.call(node, *read) == b"+OK\r\n$-1\r\n"

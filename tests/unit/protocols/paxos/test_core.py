@@ -233,8 +233,8 @@ def lose(core: PaxosCore, counter: int, *, clean: bool) -> Prepare:
     for peer in (2, 3):
         core.receive(0, peer, Answers(1, 0, [Conflict(KEY, counter, (counter + 50, 2), clean)]))
     core.take(0)
-    core.wake(1_000 * MS)
-    prepare = core.take(1_000 * MS).send[0].message.items[-1]
+    core.wake(500 * MS)
+    prepare = core.take(500 * MS).send[0].message.items[-1]
     assert isinstance(prepare, Prepare)
     return prepare
 
@@ -247,7 +247,7 @@ def test_rejected_ballot_is_retried_without_waiting_for_silent_acceptor() -> Non
     core.take(0)
     core.wake(core.deadline_ns)
     core.take(core.deadline_ns)
-    core.wake(1_000 * MS)
+    core.wake(500 * MS)
     prepare = core.take(1_000 * MS).send[0].message.items[-1]
     assert isinstance(prepare, Prepare)
     assert prepare.counter > accept.counter + 50

@@ -1,6 +1,15 @@
 """The size estimates by which Paxos splits its messages."""
 
-from comity.protocols.paxos.messages import Accept, Learn, Peeked, Promised, Survey, size_of, total_size_of
+from comity.protocols.paxos.messages import (
+    Accept,
+    Learn,
+    Offer,
+    Peeked,
+    Promised,
+    Survey,
+    size_of,
+    total_size_of,
+)
 
 
 def test_total_size_is_the_sum_of_the_sizes():
@@ -10,5 +19,6 @@ def test_total_size_is_the_sum_of_the_sizes():
         Peeked(1, (1, 1), b"data"),
         Promised(b"k", 1, (0, 0), None),
         Survey(1),
+        Offer(1, [(b"key", (1, 1))]),
     ]
     assert total_size_of(items) == sum(map(size_of, items))

@@ -91,28 +91,3 @@ def test_non_member_rejects_request_with_member_hint() -> None:
     outcome = cluster.ask(4, b"a", command("GET"), writes=False, level="eventual")
     assert isinstance(outcome, Refused)
     assert outcome.leader == 2
-
-
-@pytest.mark.parametrize("level", ["session", "eventual"])
-def test_replica_that_missed_a_write_repairs_the_key_after_a_local_read(level: str) -> None:
-    cluster = Cluster(1)
-    ask(cluster, 1, "SET", "5")
-    cluster.run(10 * MS)
-    cluster.isolate(3)
-    ask(cluster, 1, "SET", "6")
-    cluster.run(10 * MS)
-    cluster.partition()
-    assert result(ask(cluster, 3, "GET", writes=False, level=level).reply) == "5"
-    cluster.run(2000 * MS)
-    assert result(ask(cluster, 3, "GET", writes=False, level=level).reply) == "6"
-
-
-def test_replica_that_is_removed_as_a_repair_begins_gives_it_up() -> None:
-    cluster = Cluster(1)
-    ask(cluster, 3, "GET", writes=False, level="eventual")
-    core, now_ns = cluster[3], cluster.clock(cluster.nodes[3])
-    core.read_repair.on_timer(now_ns, core.read_repair)
-    core.view(now_ns, View(3, (1, 2)))
-    cluster.on_input(cluster.nodes[3])
-    cluster.run(2000 * MS)
-    assert not core.reads.inflight
