@@ -240,6 +240,8 @@ class ModeSimulation(Simulation):
         links = self.cluster.network.links.values()
         if any(link.wanted and not link.up for link in links):
             return "a link is down"
+        if self.world.now_ns < self.cluster.backend_link.late_until_ns:
+            return "a delayed call has not reached the backend"
         versions = set()
         for node, process in self.cluster.processes.items():
             host = process.host

@@ -113,6 +113,8 @@ class BackendLink:
         self.fault_modes = [way for way in FAULT_MODES if stream.chance(0.6)] or ["slow"]
         self.fault_probability = stream.pick((0.003, 0.02, 0.06))
         self._down_until_ns = 0
+        self.late_until_ns = 0
+        """The time by which all delayed calls have reached the backend."""
 
     def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool) -> None:
         """Send a call to the backend, and pass its callback and result to `deliver`. Inject faults if
@@ -129,6 +131,7 @@ class BackendLink:
             return
         if mode == "late" or (mode == "slow" and stream.chance(0.5)):
             request_ns += long_ns
+            self.late_until_ns = max(self.late_until_ns, world.now_ns + request_ns)
         elif mode == "slow":
             response_ns += long_ns
         answered = mode in ("", "slow")
