@@ -562,6 +562,10 @@ class ProposerTable:
         for key, slot in itertools.islice(self.slots.items(), CHECK_SAMPLE_KEYS):
             if violation := slot.find_violation(self.node, counter) or self.acceptors.find_violation(key):
                 return f"key {key!r}: {violation}"
+        if not self.common.disk.synced:  # Check the recovered counter before a peer's message raises it.
+            for _, name, _ in itertools.islice(self.common.disk.cells.walk(), CHECK_SAMPLE_KEYS):
+                if name[:1] == CLIENT and (violation := self.acceptors.find_violation(name[1:])):
+                    return f"key {name[1:]!r}: {violation}"
         for key, cached in self.promise_cache.latest(CHECK_SAMPLE_KEYS):
             if cached.following > counter:
                 return f"key {key!r}: the promise {cached.following} is for a ballot that was never issued"

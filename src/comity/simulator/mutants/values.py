@@ -100,13 +100,18 @@ def empty_read_set(overlay: Any, conflict_set: Any) -> list[Any]:
     return []
 
 
-restarts = world(
-    Settings(jitter_us=1000, bounds={"flush_bytes": 16_384}),
-    often("crash crash-all crash-leader", 300, 20, 100),
-)
+_frequent_flushes = partial(Settings, jitter_us=1000, bounds={"flush_bytes": 16_384})
+_CRASHES = often("crash crash-all crash-leader", 300, 20, 100)
+
+restarts = world(_frequent_flushes(), _CRASHES)
 """A scenario with frequent flushes and restarts, so that much is written to and reread from the storage
 engine.
 """
+
+restarts_with_small_leaves = world(
+    _frequent_flushes(thresholds={"store.values.balance.MAX_LEAF_BYTES": 64}), _CRASHES
+)
+"""The same, with leaves so small that most collections have rows."""
 
 jumps = world(Settings(jitter_us=1000), often("jump jump jump transfer", 60, 0))
 """A scenario in which wall clocks jump frequently."""
@@ -165,7 +170,7 @@ MUTANTS: tuple[Mutant, ...] = (
             (Rows, "delete_value", forget_and_free_id),
             (Rows, "allocate_value_id", reuse_value_id),
         ),
-        plan=restarts,
+        plan=restarts_with_small_leaves,
         duration_ms=12_000,
     ),
     mutant(
