@@ -26,6 +26,11 @@ def test_mode_keeps_its_guarantees(mode: str, seed: int) -> None:
 
 
 @pytest.mark.slow
+def test_idle_byzantine_keyspace_expires_keys_on_time() -> None:
+    assert run_case(mode_case(20, "byzantine")).violation is None
+
+
+@pytest.mark.slow
 def test_write_that_a_slow_backend_keeps_fencing_ends_at_its_deadline() -> None:
     assert run_case(mode_case(4, "engine")).violation is None
 

@@ -30,10 +30,12 @@ from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.machine.footprint import Footprint
 from comity.store.payloads.batches import Batch, decode_batch, decode_proposal
 from comity.store.persistence.snapshots import SnapshotChunkData
-from comity.units import SECOND_NS
+from comity.units import MILLISECOND_NS
 
 ARGUMENT_OVERHEAD_BYTES, BATCH_OVERHEAD_BYTES = 5, 1024
 """Upper bounds on the encoding overhead of one command argument and of one batch."""
+EXPIRY_BLOCK_INTERVAL_NS = 100 * MILLISECOND_NS
+"""The shortest time between a replica's requests for a block that only expires keys."""
 
 
 class ByzantineReplica(LogReplica, ByzantineReplicaBase):
@@ -60,7 +62,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         self.signed_requests = SignedRequests(self.context, self.clients, self.core, self.key)
         self._members = self.core.members
         self._pending_checkpoint_read: SnapshotRead | None = None
-        self._expiry_checked_ns = 0
+        self._expiry_requested_ns = 0
 
     # -- ordinary clients
 
@@ -136,10 +138,20 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         self.writes.send_batches(now_ns, self.context.node)
         self.reads.start_round(now_ns)
         self.signed_requests.verify_queued()
-        if now_ns >= self._expiry_checked_ns + SECOND_NS and not self.core.mempool:
-            self._expiry_checked_ns = now_ns
-            if (self.machine.next_expiry_ms() or NEVER) <= self.context.wall_ms:
-                self.core.submit_signed(BARRIER, b"")
+        if now_ns >= self.expiry_deadline_ns():
+            self._expiry_requested_ns = now_ns
+            self.core.submit_signed(BARRIER, b"")
+
+    def expiry_deadline_ns(self) -> int:
+        """Return when to request a block for the next expiry. A pending request causes a block anyway."""
+        if self.core.mempool or (due_ms := self.machine.next_expiry_ms()) is None:
+            return NEVER
+        due_ns = self.context.now_ns + (due_ms - self.context.wall_ms) * MILLISECOND_NS
+        return max(due_ns, self._expiry_requested_ns + EXPIRY_BLOCK_INTERVAL_NS)
+
+    def deadline_ns(self) -> int:
+        """Every replica watches for expiry, since there is no leader to rely on."""
+        return min(super().deadline_ns(), self.expiry_deadline_ns())
 
     def apply(self, now_ns: int, limit: int) -> bool:
         """Apply decided blocks. If the core has requested a checkpoint, start reading it once the storage
