@@ -77,7 +77,7 @@ class Offers:
             self.scan_for(now_ns, quorums.peers)
 
     def scan_for(self, now_ns: int, nodes: Iterable[NodeId]) -> None:
-        """Offer every register to `nodes`. A running scan goes on until it is back at its position."""
+        """Offer every register to `nodes`. A running scan continues until it is back at its position."""
         for backlog in filter(None, map(self.backlogs.get, nodes)):
             backlog.end = backlog.position + HASH_COUNT
             self._wake(now_ns, backlog)
