@@ -5,6 +5,7 @@ Only what makes a run unrepeatable is replaced: clocks, entropy, sockets, worker
 
 import asyncio
 import contextlib
+import contextvars
 import os
 import random
 import selectors
@@ -43,6 +44,7 @@ class MemoryTransport(asyncio.Transport):
         super().__init__({"peername": ("127.0.0.1", 1)})
         self.descriptor = FIRST_DESCRIPTOR + len(self.by_descriptor)
         self.by_descriptor[self.descriptor] = self
+        self.context = contextvars.copy_context()
         self._loop = loop
         self._protocol = protocol
         self._unsent: list[bytes] = []
@@ -85,7 +87,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self.clock = VirtualSelector()
-        self.listeners: dict[int, Callable[[], asyncio.Protocol]] = {}
+        self.listeners: dict[int, tuple[Callable[[], asyncio.Protocol], contextvars.Context]] = {}
         super().__init__(self.clock)
 
     def time(self) -> float:
@@ -96,10 +98,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     ) -> tuple[MemoryTransport, Any]:
         if port not in self.listeners:
             raise ConnectionRefusedError
-        client, server = protocol_factory(), self.listeners[port]()
-        near, far = MemoryTransport(self, client), MemoryTransport(self, server)
+        accept, context = self.listeners[port]
+        client, server = protocol_factory(), context.run(accept)
+        near, far = MemoryTransport(self, client), context.run(MemoryTransport, self, server)
         near.remote, far.remote = far, near
-        server.connection_made(far)
+        context.run(server.connection_made, far)
         client.connection_made(near)
         return near, client
 
@@ -109,7 +112,7 @@ class MemoryListener:
 
     def __init__(self, port: int, accept: Callable[[], asyncio.Protocol], *unused: Any) -> None:
         self.port = port
-        asyncio.get_running_loop().listeners[port] = accept
+        asyncio.get_running_loop().listeners[port] = accept, contextvars.copy_context()
 
     def close(self) -> None:
         del asyncio.get_running_loop().listeners[self.port]

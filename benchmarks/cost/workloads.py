@@ -132,7 +132,7 @@ def measure(seed: int = 0) -> dict[str, dict[str, float]]:
 async def _measure(directory: Path) -> dict[str, dict[str, float]]:
     loop = asyncio.get_running_loop()
     (directory / "key").write_text("0" * 64)
-    nodes = [Node(_settings(node, directory), lambda *_, **__: None) for node in NODES]
+    nodes = [Node(settings_of(node, directory), lambda *_, **__: None) for node in NODES]
     try:
         for node in nodes:
             await node.open()
@@ -157,14 +157,14 @@ async def _measure(directory: Path) -> dict[str, dict[str, float]]:
             await node.close()
 
 
-def _settings(node: int, directory: Path) -> ServerConfig:
+def settings_of(node: int, directory: Path, members: Sequence[int] = NODES) -> ServerConfig:
     return ServerConfig(
         node=node,
         data=str(directory / str(node)),
         redis=f"127.0.0.1:{7000 + node}",
         peer=f"127.0.0.1:{7100 + node}",
         admin="",
-        members=",".join(f"{each}=127.0.0.1:{7100 + each}" for each in NODES),
+        members=",".join(f"{each}=127.0.0.1:{7100 + each}" for each in members),
         key_file=str(directory / "key"),
         reserve_bytes=0,
     )
