@@ -115,3 +115,10 @@ def etcdload_program() -> Path:
         _run("etcd's load generator", "go", "build", "-o", folder / "etcdload", "etcdload", env=env)
 
     return cached(f"etcdload-{hashlib.sha256(source).hexdigest()[:12]}", build) / "etcdload"
+
+
+def slow_reads_library(folder: Path, delay_us: int) -> Path:
+    """Build the library for LD_PRELOAD that delays disk reads, and return its path."""
+    source, library = Path(__file__).with_name("slow_reads.c"), folder / "slow_reads.so"
+    _run("a C compiler", "cc", "-shared", "-fPIC", f"-DDELAY_US={delay_us}", source, "-o", library)
+    return library

@@ -29,14 +29,14 @@ class Connection:
         """Send commands without waiting for their replies."""
         self.socket.sendall(b"".join(map(hiredis.pack_command, commands)))
 
-    def receive(self) -> list[Any]:
+    def receive(self, *, with_errors: bool = False) -> list[Any]:
         """Read once, and return the replies that this completes."""
         if not (data := self.socket.recv(120_000)):
             raise ConnectionError("closed by the server")
         self.reader.feed(data)
         replies = []
         while (reply := self.reader.gets()) is not False:
-            if isinstance(reply, hiredis.ReplyError):
+            if isinstance(reply, hiredis.ReplyError) and not with_errors:
                 raise reply
             replies.append(reply)
         return replies

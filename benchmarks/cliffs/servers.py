@@ -34,6 +34,12 @@ Program = Sequence[str]
 """The words of the command that runs a build of comity."""
 
 
+def process_cpu_us(pid: int) -> float:
+    """Return a process's CPU clock, which unlike /proc/PID/stat is not rounded to 10 ms."""
+    # This is the clock ID that clock_getcpuclockid(3) returns on Linux.
+    return time.clock_gettime_ns(~pid << 3 | 2) / 1000
+
+
 class Server(ExitStack):
     """Server processes in a temporary directory. `ports[0]` receives the load."""
 
@@ -77,9 +83,8 @@ class Server(ExitStack):
         return int(re.findall(rf"^{field}:(\d+)", self.admin("INFO", node=node).decode(), re.MULTILINE)[0])
 
     def cpu_us(self) -> list[float]:
-        """Return each process's CPU clock, which unlike /proc/PID/stat is not rounded to 10 ms."""
-        # This is the clock ID that clock_getcpuclockid(3) returns on Linux.
-        return [time.clock_gettime_ns(~pid << 3 | 2) / 1000 for pid in self.pids]
+        """Return each process's CPU time."""
+        return [*map(process_cpu_us, self.pids)]
 
     def keyspace(self, name: str = "default", node: int = 0) -> Any:
         """Return the parsed reply to KEYSPACE INFO."""
@@ -113,12 +118,14 @@ def settle(server: Server, seconds: float = 3) -> None:
 
 
 @contextmanager
-def comity(program: Program, port: int, nodes: int = 3, *, secure: bool = False) -> Iterator[Server]:
-    """Run `comity up` with its default settings."""
+def comity(
+    program: Program, port: int, nodes: int = 3, *options: object, secure: bool = False
+) -> Iterator[Server]:
+    """Run `comity up` with its default settings, or with further `options`."""
     with Server("comity", [*range(port, port + nodes)]) as server:
         server.spawn(
             *(*program, "up", "--base-port", port, "--nodes", nodes, "--data", "data", "--no-probe"),
-            *("--stop-with-parent", os.getpid(), *["--secure"] * secure),
+            *("--stop-with-parent", os.getpid(), *["--secure"] * secure, *options),
         )
         wait_for(lambda: "ready redis=" in (server.home / "log").read_text(), "comity up")
         if secure:
@@ -163,7 +170,9 @@ def sharded(program: Program, port: int) -> Iterator[Server]:
 
 
 @contextmanager
-def peer(name: str, port: int, like: Server | None = None) -> Iterator[Server]:
+def peer(
+    name: str, port: int, like: Server | None = None, *, settings: Sequence[object] = (), **environment: str
+) -> Iterator[Server]:
     """Run one of `PEERS`. If the cluster `like` has TLS, Valkey gets its certificate and a user."""
     with Server(name, [port]) as server:
         options: tuple[object, ...] = ("--port", port)
@@ -173,7 +182,8 @@ def peer(name: str, port: int, like: Server | None = None) -> Iterator[Server]:
                 *("--port", 0, "--tls-port", port, "--tls-auth-clients", "no"),
                 *("--tls-cert-file", certificate, "--tls-key-file", certificate.with_suffix(".key")),
             )
-        server.pids = [server.spawn(*PEERS[name], "--bind", "127.0.0.1", "--dir", server.home, *options)]
+        options = ("--bind", "127.0.0.1", "--dir", server.home, *options, *settings)
+        server.pids = [server.spawn(*PEERS[name], *options, **environment)]
         wait_for(lambda: server.admin("PING"), name)
         if server.tls:
             _add_user(server)

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from benchmarks.programs import slow_reads_library
 from comity.chaos.cluster import Cluster, Node
 from comity.chaos.network import Endpoint, Loopback
 from comity.chaos.slow_links import SlowLinks
@@ -32,11 +33,7 @@ class LimitedCluster(Cluster):
     """
 
     def __init__(self, directory: Path) -> None:
-        self._library = directory / "slow_reads.so"
-        source = Path(__file__).with_name("slow_reads.c")
-        subprocess.run(
-            ["cc", "-shared", "-fPIC", f"-DDELAY_US={DISK_READ_US}", source, "-o", self._library], check=True
-        )
+        self._library = slow_reads_library(directory, DISK_READ_US)
         self._backup_key = secrets.token_hex(32)
         network, self._links = Loopback(NODE_IDS), SlowLinks(ROUND_TRIP_S, MEGABITS_PER_S)
         self._relays = {node: self._links.relay_to(network.endpoint(node).peer_port) for node in NODE_IDS}
