@@ -11,7 +11,9 @@ from typing import Any
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_RECORD_BLOCKS
+from comity.store.bulk.blocks import decode_records, records_in
+from comity.store.bulk.loading import load_cells
 from comity.store.command import Apply, command
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
@@ -196,6 +198,16 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     return OK
 
 
+def load_block(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.LOAD records key...: replace the keys with the records of a block; see `store.bulk.blocks`."""
+    keys = args[2:]
+    if ctx.txns.votes and ctx.txns.blocks(keys, writes=True):
+        raise CommandError(b"TRYAGAIN a transaction has locked a key of this block; nothing was stored")
+    load_cells(ctx, keys, decode_records(ctx, records_in(args)))
+    ctx.scanned_count += len(keys)  # The node ends its turn by this. A copy never ends the log entry.
+    return OK
+
+
 def export_key(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.GIVE key: return the commands that recreate the key in another group."""
     return encode_give_reply(copy_commands(args[1], ctx.cell(args[1])))
@@ -264,6 +276,10 @@ COMMANDS = (
     command(
         "COMITY.TAKE key expires part", 4, "write internal", import_part, "comity", "7.0.0",
         "Store a part of a migrated collection", key=(1, 1, 1), min_format=FIRST, event=copy_events,
+    ),
+    command(
+        "COMITY.LOAD records key...", -3, "write internal", load_block, "comity", "7.0.0",
+        "Store a block of records", key=(2, -1, 1), min_format=WITH_RECORD_BLOCKS, event=copy_events,
     ),
     command(
         "COMITY.GIVE key", 2, "readonly internal", export_key, "comity", "7.0.0",

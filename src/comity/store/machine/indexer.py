@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from comity.formats.versions import WITH_SEARCH, WITH_UNINDEXED_HIDDEN_KEYS
+from comity.store.bulk.blocks import LOAD
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.engines.layout import HASH_BYTES, Cell
@@ -96,7 +97,7 @@ class Indexer(Relay):
     def end_command(self, args: list[bytes]) -> None:
         if self.local.enabled:
             self.local.end_command(args)
-        if args and args[0] in (IMPORT_PART, PATCH):
+        if args and args[0] in (IMPORT_PART, PATCH, LOAD):
             self._has_copies = True
         # A rewind reports expired keys before the entry's budget and collection IDs begin.
         if len(self._before_by_key) >= KEYS_PER_UPDATE and args is not EXPIRED and not self._has_copies:

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, filterfalse, islice
+from operator import add
 from typing import Any
 
 from xxhash import xxh3_64_digest
@@ -50,6 +51,12 @@ class CreatedKeys:
         """Record a newly created key. Duplicates are allowed."""
         place = xxh3_64_digest(key) + key
         self._buckets[place[0]].append(place)
+
+    def add_hashed(self, places: Iterable[bytes]) -> None:
+        """Record newly created keys, each given as xxh3_64(key) || key."""
+        buckets = self._buckets
+        for place in places:
+            buckets[place[0]].append(place)
 
     def joined(self, other: CreatedKeys) -> CreatedKeys:
         """Return an independent collection of the keys of both."""
@@ -251,6 +258,32 @@ class WriteBackCache:
         if self.changes.enabled:
             self.changes.touch(key, old, cell)
         return old
+
+    def store_new(self, keys: Sequence[bytes], cells: Sequence[Cell]) -> bool:
+        """Write the records of distinct new keys without reporting them. Return False, and write nothing, if
+        any key may exist or is repeated.
+        """
+        added, hashes = dict(zip(keys, cells, strict=True)), list(map(xxh3_64_digest, keys))
+        if not (0 < len(added) == len(keys) and self._are_new(keys, min(hashes))):
+            return False
+        size = weight = sum(map(len, keys)) + sum([len(cell[0]) for cell in cells])
+        for value in [cell[0] for cell in cells if cell[0].__class__ is not bytes]:
+            size += COLLECTION_OVERHEAD_BYTES
+            weight += value.charged_weight - value.size
+        self.dirty_bytes += size
+        self.weight += weight + KEY_OVERHEAD_BYTES * len(keys)
+        self.dirty.update(added)
+        self.created_keys.add_hashed(map(add, hashes, keys))
+        return True
+
+    def _are_new(self, keys: Sequence[bytes], lowest_hash: bytes) -> bool:
+        if not self.dirty.keys().isdisjoint(keys):
+            return False
+        caches = filter(None, (self.flushing, self.hot, self.cold, self.pinned))
+        if lowest_hash > self.highest_evicted_hash and all(each.keys().isdisjoint(keys) for each in caches):
+            return True
+        self.prefetch(keys)
+        return list(map(self.load, keys)).count(ABSENT) == len(keys)
 
     def rotate(self) -> None:
         """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the

@@ -58,6 +58,14 @@ def encode_cell_of_format_1(cell: Cell) -> bytes:
     return b"".join((_pack_long(KIND_STRING, version, expires_ms), data))
 
 
+def split_record(record: bytes) -> tuple[int, int, bytes]:
+    """Return the type number, expiry time and data of a record. Raise `struct.error` if it is cut short."""
+    if len(record) >= _SHORT_BYTES and KIND_STRING < (kind := record[0]) < EXPIRES:
+        return kind, 0, record[_SHORT_BYTES:]
+    kind, _, expires_ms = _unpack_long(record)
+    return kind - EXPIRES if kind else STRING, expires_ms, record[_LONG_BYTES:]
+
+
 def decode_cell(record: bytes, rows: Rows) -> Cell:
     """Decode the record of a key in any format."""
     kind = record[0]

@@ -1,0 +1,101 @@
+"""A block of records has the effect of copying its keys one by one, and a malformed block has none."""
+
+import random
+
+import msgspec
+import pytest
+from tests.support.state_machines import SMALL, START_MS, Log, Replica, words
+from tests.support.type_commands import GRAMMAR, fill_template, templates
+
+from comity.store.bulk.blocks import LOAD, MALFORMED, is_portable, load_command
+from comity.store.commands.migration import copy_commands
+from comity.store.limits import StoreLimits
+from comity.store.values.records import encode_cell
+
+OK = b"+OK\r\n"
+
+
+def generated_cells(chooser):
+    """Yield lists of the portable values that generated commands leave behind."""
+    source = Replica(Log())
+    for kind in GRAMMAR:
+        source.run([b"FLUSHALL"], [b"SET", b"text", b"x" * chooser.choice([0, 9, 9, 9, 300_000])])
+        for _ in range(6):
+            source.run(*[fill_template(chooser, chooser.choice(templates(kind))) for _ in range(6)])
+            cells = [cell for _, cell in source.machine.context.walk() if is_portable(encode_cell(cell))]
+            times = [0] * 6 + [START_MS + 50, START_MS + 10**6]
+            if cells:
+                yield [(cell[0], cell[1], chooser.choice(times)) for cell in cells]
+
+
+def state(replica):
+    context = replica.machine.context
+    keys = [(place, encode_cell(cell)) for place, cell in context.walk()]
+    order = context.ordered_index and context.ordered_index.record()
+    return keys, order, context.keys, context.weight, context.expiry.entries(), context.ready_keys
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_block_equals_the_commands_for_its_keys(seed):
+    chooser = random.Random(seed)
+    limits = [StoreLimits(), StoreLimits(cache_bytes=4000), SMALL][seed % 3]
+    loaded, copied = both = [Replica(Log(), limits=limits, ordered=seed == 0) for _ in range(2)]
+    for cells in generated_cells(chooser):
+        keys = [b"%d" % chooser.randrange(200) for _ in cells]
+        assert loaded.run(load_command(keys, list(map(encode_cell, cells)))) == [OK]
+        copied.run(*[args for copy in zip(keys, cells, strict=True) for args in copy_commands(*copy)])
+        if limits is SMALL:  # Rows are numbered in another order if a value has already expired.
+            assert loaded.run(*[[b"DUMP", key] for key in keys]) == copied.run(*[[b"DUMP", k] for k in keys])
+        else:
+            assert state(loaded) == state(copied)
+            assert loaded.machine.context.dirty_bytes == copied.machine.context.dirty_bytes
+        draw = chooser.randrange(200)
+        for each in both:
+            each.log.now_ms += 2
+            each.machine.blocked_keys.add(b"%d" % draw)
+            each.run([b"DEL", b"%d" % draw])
+            if draw < 80:
+                each.flush()
+            if draw < 6:
+                each.sync()
+                each.crash()
+
+
+def test_only_values_that_are_whole_in_their_record_are_portable():
+    source = Replica(Log(), limits=SMALL)
+    whole = "SET a 1 EX 9|HSET b f 1|RPUSH c 1|SADD d x|ZADD e 1 x|EXPIRE e 9"
+    others = "RPUSH f 1 2 3 4 5 6|XADD g * f 1|HSET h f 1|HEXPIRE h 9 FIELDS 1 f"
+    source.run(*map(words, f"{whole}|{others}".split("|")))
+    found = [place[8:] for place, cell in source.machine.context.walk() if is_portable(encode_cell(cell))]
+    assert sorted(found) == words("a b c d e")
+
+
+def test_a_damaged_block_is_rejected_whole_or_can_be_stored():
+    chooser, target, rejected = random.Random(1), Replica(Log(), limits=SMALL), 0
+    for cells in generated_cells(chooser):
+        for _ in range(10):
+            _, block, *keys = load_command([b"%d" % n for n in range(len(cells))], [*map(encode_cell, cells)])
+            at, before = chooser.randrange(len(block)), state(target)
+            (reply,) = target.run([LOAD, block[:at] + chooser.randbytes(1) + block[at + 1 :], *keys])
+            if reply != OK:
+                rejected += 1
+                assert (reply, state(target)) == (b"-%b\r\n" % MALFORMED, before)
+                assert not target.machine.context.rows.dirty
+            target.flush()
+    assert rejected > 20
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        (5, 1, [([b""], [1], [3])], None, 0),
+        (0, 0, [([], [], None)], None, 0),
+        (0, 0, [([b"b", b"a"], [b"1", b"2"], None)], None, 0),
+        (0, 0, [([b"a", b"b"], [b"1"], None)], None, 0),
+        (0, 0, [([b"a"], [b"1"], None)], 5, 0),
+    ],
+    ids=["rows", "empty", "unsorted", "uneven", "field-ttl"],
+)
+def test_an_impossible_hash_is_rejected(fields):
+    record = b"\2" + bytes(8) + msgspec.msgpack.encode(fields)
+    assert Replica(Log()).run(load_command([b"k"], [record])) == [b"-%b\r\n" % MALFORMED]
