@@ -27,6 +27,9 @@ from comity.store.values.value import HASH, KINDS, LIST, SET, SORTED_SET, Kind, 
 LOAD = b"COMITY.LOAD"
 MALFORMED = b"ERR malformed block of records"
 
+Records = dict[bytes, bytes]
+"""Portable records by key."""
+
 _Items = Annotated[list[bytes], msgspec.Meta(min_length=1)]
 _Scores = Annotated[list[float], msgspec.Meta(min_length=1)]
 _Nothing = Annotated[list[bytes], msgspec.Meta(max_length=0)]

@@ -10,16 +10,21 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+from comity.store.bulk.blocks import Records, is_portable
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.state.context import CommandContext
 from comity.store.state.key_backlog import KeyBacklog
 from comity.store.state.key_versions import INDEX_MASK
+from comity.store.values.records import STRING, decode_cell, split_record
 
 MAX_SCANNED = 4096
 """The maximum number of keys scanned in one step, which matters when few keys match the prefix."""
 
 MAX_STEP_BYTES = 1 << 20
 """The target size of the values in one step. The last value may exceed it."""
+
+DECODING_FACTOR = 4
+"""The record of a collection takes about this many times its size once the target has decoded it."""
 
 MAX_SCAN_CREDIT = 32_768
 """How many scanned keys count against later changed ones, which arrive in a burst at each flush."""
@@ -136,14 +141,22 @@ class MigrationCursor:
         Once the initial scan is complete and `is_drained` is true, no keys are returned until a flush or
         `collect_changes` finds further changes.
         """
+        found, records = self.next_with_records(limit)
+        return found + [(key, decode_cell(record, self.context.rows)) for key, record in records.items()]
+
+    def next_with_records(self, limit: int) -> tuple[KeyCells, Records]:
+        """Like `next`, but leave the scanned records that are portable undecoded. A key may be in both."""
+        records: Records = {}
         if self.lost_reason:
-            return []
+            return [], records
         found = self._take_changed_keys(limit)
         changed, room = len(found), MAX_STEP_BYTES - _size_of(found)
         if not self.scan_complete and len(found) < limit and room > 0:
-            found += self._continue_scan(limit - len(found), room)
-        self.excess_changes = max(-MAX_SCAN_CREDIT, self.excess_changes + changed - (len(found) - changed))
-        return found
+            cells, records = self._continue_scan(limit - len(found), room)
+            found += cells
+        scanned = len(found) - changed + len(records)
+        self.excess_changes = max(-MAX_SCAN_CREDIT, self.excess_changes + changed - scanned)
+        return found, records
 
     @property
     def is_drained(self) -> bool:
@@ -173,24 +186,34 @@ class MigrationCursor:
             (self._sent_deletions.add if cell is None else self._sent_deletions.discard)(key)
         return handed_out
 
-    def _continue_scan(self, limit: int, room: int) -> KeyCells:
-        found: KeyCells = []
-        prefix, now_ms, last = self.prefix, self._expired_through_ms, b""
-        for scanned, (place, cell) in enumerate(self.context.walk(self._position)):
-            enough = len(found) >= limit or scanned >= MAX_SCANNED or room <= 0
-            if enough and place[:HASH_BYTES] != last[:HASH_BYTES]:
-                self._position = int.from_bytes(place[:HASH_BYTES], "big")
+    def _continue_scan(self, limit: int, room: int) -> tuple[KeyCells, Records]:
+        """Return the next unexpired keys: the cells of some, and the portable records of the others."""
+        context, prefix, through_ms = self.context, self.prefix, self._expired_through_ms
+        cells: KeyCells = []
+        records: Records = {}
+        key_at, last = len(context.family) + HASH_BYTES, b""
+        for scanned, (place, record) in enumerate(context.walk_records(self._position)):
+            if (limit <= 0 or room <= 0 or scanned >= MAX_SCANNED) and place[:key_at] != last[:key_at]:
+                self._position = int.from_bytes(place[key_at - HASH_BYTES : key_at], "big")
                 break
-            last, key = place, place[HASH_BYTES:]
-            data, _, expires_ms = cell
-            if (not prefix or key.startswith(prefix)) and not 0 < expires_ms <= now_ms:
-                found.append((key, cell))
-                room -= len(data) if data.__class__ is bytes else data.weight
+            last, key = place, place[key_at:]
+            if prefix and not key.startswith(prefix):
+                continue
+            is_plain = record[0] == STRING
+            if not is_plain and 0 < split_record(record)[1] <= through_ms:
+                continue
+            limit -= 1
+            if is_plain or is_portable(record):
+                records[key] = record
+                room -= len(place) + (len(record) if is_plain else DECODING_FACTOR * len(record))
+            else:
+                cells.append((key, context.dirty.get(key) or decode_cell(record, context.rows)))
+                room -= _size_of(cells[-1:])
         else:
             self.scan_complete = True
         if self._sent_deletions:
-            self._sent_deletions.difference_update([key for key, _ in found])
-        return found
+            self._sent_deletions.difference_update(records, [key for key, _ in cells])
+        return cells, records
 
 
 def _size_of(found: KeyCells) -> int:

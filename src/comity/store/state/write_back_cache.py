@@ -24,7 +24,7 @@ from comity.store.engines.layout import ABSENT, Cell
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.state.change_feed import UNWATCHED
 from comity.store.state.key_filter import KeyFilter
-from comity.store.values.records import decode_cell
+from comity.store.values.records import decode_cell, encode_cell
 from comity.store.values.rows import Rows
 
 LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
@@ -352,6 +352,30 @@ class WriteBackCache:
             if cell is not None and cell[0] is not None:
                 yield place, cell
             place = next(above, None)
+
+    def walk_records(self, position: int) -> Iterator[tuple[bytes, bytes]]:
+        """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush."""
+        family, start = self.family, position.to_bytes(layout.HASH_BYTES, "big")
+        stored = self.scan_engine(family + start, layout.prefix_end(family))
+        return self._with_unflushed(stored, start) if self.dirty or self.flushing else stored
+
+    def _with_unflushed(
+        self, stored: Iterator[tuple[bytes, bytes]], start: bytes
+    ) -> Iterator[tuple[bytes, bytes]]:
+        family, dirty, flushing = self.family, self.dirty, self.flushing
+        key_at, previous = len(family) + layout.HASH_BYTES, b""
+        created = ((family + place, b"") for place in self._unflushed_hashed_keys(start))
+        for place, record in merge(stored, created):
+            key = place[key_at:]
+            cell = dirty.get(key) or flushing.get(key)
+            if cell is None:
+                if record:
+                    yield place, record
+            elif cell[0] is None:
+                self.rows.step()
+            elif place != previous:
+                previous = place
+                yield place, encode_cell(cell)
 
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the flushed records in a range of engine keys."""

@@ -12,10 +12,12 @@ from comity.formats import resp
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
+from comity.store.bulk.blocks import Records
 from comity.store.commands.migration import FREEZE, copy_commands
 from comity.store.commands.patches import PatchSender, is_large
 from comity.store.engines.layout import Cell
-from comity.store.machine.migration_cursor import MigrationCursor
+from comity.store.machine.migration_cursor import KeyCells, MigrationCursor
+from comity.store.values.records import decode_cell
 
 OUTRUN_KEYS = 2048
 """A copy hurries once the changed keys are this far ahead of it."""
@@ -45,6 +47,12 @@ class MigrationSource(abc.ABC):
     @abc.abstractmethod
     def next_batch(self, limit: int) -> KeyCopies:
         """Return about `limit` keys that still need copying, with their current values."""
+
+    def next_with_records(self, limit: int) -> tuple[KeyCopies, Records]:
+        """Like `next_batch`, but return stored records in place of commands where the source can. None of
+        these keys is in flight.
+        """
+        return self.next_batch(limit), {}
 
     @abc.abstractmethod
     def requeue(self, keys: list[bytes]) -> None:
@@ -131,7 +139,18 @@ class LogSource(MigrationSource):
 
     def next_batch(self, limit: int) -> KeyCopies:
         """Return the next keys from the migration cursor, with the commands that copy them."""
-        found = self.cursor.next(limit)
+        return self._copies_of(self.cursor.next(limit))
+
+    def next_with_records(self, limit: int) -> tuple[KeyCopies, Records]:
+        found, records = self.cursor.next_with_records(limit)
+        # A record must not overtake an earlier copy, or replace the value that later edits will build on.
+        for others in filter(None, (dict(found), self._patch_senders, self._keys_in_flight)):
+            for key in list(filter(others.__contains__, records)):
+                found.append((key, decode_cell(records.pop(key), self.machine.context.rows)))
+        self.keys_copied += len(records)
+        return self._copies_of(found), records
+
+    def _copies_of(self, found: KeyCells) -> KeyCopies:
         if self._has_lost_track():
             return []
         self.keys_copied += len(found)

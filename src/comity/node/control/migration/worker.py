@@ -16,7 +16,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_PAGED_CRDTS
+from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_PAGED_CRDTS, WITH_RECORD_BLOCKS
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, Migration
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import is_external, is_lattice
@@ -51,6 +51,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import LINEARIZABLE, NEVER, KeyedProtocol
+from comity.store.bulk.blocks import LOAD, Records, load_command
 from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_element_commands
 from comity.store.errors import CommandError
 from comity.units import MILLISECOND_NS
@@ -85,6 +86,7 @@ class InflightCopy(msgspec.Struct, eq=False):
     keys: list[bytes] = []
     on_done: Callable[[list[bytes]], None] | None = None
     replies: list[bytes] = []
+    record_count: int = 0
 
 
 SourceFactory = Callable[[Callable[[int], None]], MigrationSource]
@@ -315,9 +317,14 @@ class MigrationWorker:
         """Send or verify the next batch of keys, and return whether the source supplied any."""
         after = self.migration.after
         assert after is not None
-        if self._targets_take_patches():
+        if takes_patches := self._targets_take_patches():
             self.source.enable_patches(self.inflight_keys)
-        found = dict(self.source.next_batch(self.pacing.batch_keys))
+        if takes_patches and self.context.format >= WITH_RECORD_BLOCKS:
+            copies, records = self.source.next_with_records(self.pacing.batch_keys)
+        else:
+            copies, records = self.source.next_batch(self.pacing.batch_keys), {}
+        self._load_records(records, after.groups_of(records))
+        found = dict(copies)
         if isinstance(self.source, KeyedSource):
             found = {key: self.siblings.adapt(key, commands) for key, commands in found.items()}
         parts: defaultdict[int, KeyCopies] = defaultdict(list)
@@ -331,20 +338,31 @@ class MigrationWorker:
                 self._copy_keys(target, keys)
             else:  # The verification pass: copy only the keys that differ.
                 self._verify(target, keys, partial(self._copy_keys, target))
-        return bool(found)
+        return bool(found or records)
+
+    def _load_records(self, records: Records, targets: list[int]) -> None:
+        """Send one block to each group. `targets` has the group of each record."""
+        parts: defaultdict[int, list[bytes]] = defaultdict(list)
+        for target, key in zip(targets, records, strict=True):
+            parts[target].append(key)
+        for target, names in parts.items():
+            self._send_copies(target, names, [load_command(names, list(map(records.__getitem__, names)))], [])
 
     def _copy_keys(self, target: int, keys: KeyCopies) -> None:
-        group, names = self.router.serving_handle(target), [key for key, _ in keys]
-        if not _preserves_write_order(group):
+        self._send_copies(target, [key for key, _ in keys], [args for _, some in keys for args in some], keys)
+
+    def _send_copies(
+        self, target: int, names: list[bytes], commands: list[list[bytes]], to_verify: KeyCopies
+    ) -> None:
+        if not _preserves_write_order(self.router.serving_handle(target)):
             self.inflight_keys.update(dict.fromkeys(names, False))
 
         def on_copied(_: object) -> None:
             if self.inflight_keys:
                 self.source.postpone([key for key in names if self.inflight_keys.pop(key, False)])
             if self.verifier is not None:
-                self._verify(target, keys, self._on_mismatch)
+                self._verify(target, to_verify, self._on_mismatch)
 
-        commands = [args for _, some in keys for args in some]
         self._send(target, commands, names, on_copied)
 
     def _verify(self, target: int, keys: KeyCopies, on_mismatch: Callable[[KeyCopies], None]) -> None:
@@ -472,11 +490,8 @@ class MigrationWorker:
         elif self.source.error:
             self._reopen_source()  # The controller cannot restart a migration after the cutover.
         elif self._can_send():
-            keys = [
-                key
-                for key, commands in self.source.next_batch(self.pacing.batch_keys)
-                if commands[0][0] != b"DEL"
-            ]
+            copies, records = self.source.next_with_records(self.pacing.batch_keys)
+            keys = [*records, *(key for key, commands in copies if commands[0][0] != b"DEL")]
             if keys:
                 self._send(source, [[DELETE_MIGRATED, *keys]], keys)
                 self.deadline_ns = 0
@@ -518,6 +533,9 @@ class MigrationWorker:
         sent = InflightCopy(
             group, connection, len(commands), size, now_ns, at_full_speed, keys or [], on_done
         )
+        if commands[0][0] == LOAD:  # Each of its records counts as a command.
+            sent.record_count = len(sent.keys)
+            self.inflight_commands += sent.record_count
         if keys and not group.has_log:
             names = [args[1] for args in commands]
             submit_and_gather(group, commands, partial(self._on_leaderless_copy, sent, names), connection)
@@ -547,6 +565,7 @@ class MigrationWorker:
         if sent.replies_left:
             return
         self.inflight_bytes -= sent.size
+        self.inflight_commands -= sent.record_count
         took_ns = self.context.now_ns - sent.sent_ns - self.pacing.distance_ns
         if took_ns > THROTTLE_LATENCY_NS:
             self.paused_until_ns = self.context.now_ns + took_ns
