@@ -36,6 +36,7 @@ class StoredCatalogue:
     is_in_use: bool = False
     """Whether this node has stopped waiting for a leader since it started."""
     _is_usable: bool = False
+    _is_changing_users: bool = False
     _state: object = None
     _changed_index: int = 0
     _changed_ns: int = 0
@@ -65,6 +66,7 @@ class StoredCatalogue:
 
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Sync a change that a restart must not undo. Call once the groups match the catalogue."""
+        self._is_changing_users = bool(catalogue.users_changed)
         if (state := self._relevant_state(catalogue)) == self._state:
             return
         self._state = state
@@ -78,8 +80,13 @@ class StoredCatalogue:
 
     @property
     def delays_confirmation(self) -> bool:
-        """Whether the node must not confirm its catalogue to the leader yet."""
-        return not self.is_synced() and self.context.now_ns < self._changed_ns + SYNC_WAIT_NS
+        """Whether the node must not confirm its catalogue to the leader yet.
+
+        A change of users is never confirmed before its sync. The leader then treats the node as cut off.
+        """
+        return not self.is_synced() and (
+            self._is_changing_users or self.context.now_ns < self._changed_ns + SYNC_WAIT_NS
+        )
 
     def _relevant_state(self, catalogue: Catalogue) -> object:
         """Return what decides who may use the groups without a log, or None if there are none."""

@@ -195,3 +195,18 @@ def test_crash_does_not_undo_a_write_block() -> None:
     assert site.ask(1, "COMITY.WRITES BLOCK") == OK
     site.restart_alone()
     assert site.ask(3, "SET k:a w").startswith(b"-READONLY")
+
+
+def test_first_password_is_not_confirmed_by_a_node_that_could_forget_it() -> None:
+    site = Site().create("gossip")
+    site.is_storage_stuck = True
+    reply = site.call(1, ("ACL", "SETUSER", "default", "resetpass", ">secret"), within_ms=60_000)
+    assert reply.startswith(b"-") and b"3" in reply
+
+
+def test_stuck_disk_does_not_block_later_changes_of_users_or_keyspaces() -> None:
+    site = Site().create("gossip")
+    assert site.ask(1, "ACL SETUSER reader on >secret ~k:* +get") == OK
+    site.is_storage_stuck = True
+    assert site.ask(1, "ACL DELUSER reader") == b":1\r\n"
+    assert site.ask(1, "KEYSPACE CREATE other") == OK
