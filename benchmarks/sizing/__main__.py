@@ -1,4 +1,4 @@
-"""Time loading, restarting, adding a node, splitting, backing up and restoring, at several sizes.
+"""Time importing, restarting, splitting, replacing a node, backing up and restoring, at several sizes.
 
 The results are saved after each step. The exit code is 1 if a step fails or a goal is missed.
 """
@@ -44,7 +44,7 @@ def main() -> int:
     options.out.mkdir(parents=True, exist_ok=True)
     results: list[Measurement] = []
     runs: list[Measurement] = []
-    for keys in [sizes[0]] * options.repeats + sizes[1:]:
+    for keys in [sizes[0]] * (options.repeats if sizes[1:] else 1) + sizes[1:]:
         directory = Path(tempfile.mkdtemp(prefix="comity-sizing-"))
         print(f"{keys:,} keys, in {directory}", flush=True)
         for found in measure(keys, directory, options.base_port):
@@ -53,7 +53,7 @@ def main() -> int:
             save(options.out, results, sizes, machine)
             peaks = ", ".join(f"{name} {each.peak_bytes // MIB} MiB" for name, each in found.memory.items())
             figures = f"{found.seconds:7.1f} s, CPU {found.cpu_seconds:7.1f} s  {peaks}"
-            print(f"  {found.step:11}{found.error or figures}", flush=True)
+            print(f"  {found.step:15}{found.error or figures}", flush=True)
         if not runs[-1].error:  # After a failure, the logs and the data are kept.
             shutil.rmtree(directory)
     missed = missed_goals(results)

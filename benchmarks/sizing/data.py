@@ -7,11 +7,16 @@ import socket
 import time
 from collections.abc import Iterator, Sequence
 from hashlib import shake_128
+from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import hiredis
 
 from comity.chaos.network import Endpoint
+from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.files import END
+from comity.store.rdb.writing import string
 
 KEYSPACE = "data"
 VALUE_BYTES = 100
@@ -42,11 +47,18 @@ def _batches(numbers: Sequence[int]) -> Iterator[list[bytes]]:
         yield [template % number for number in numbers[start : start + BATCH_KEYS]]
 
 
-def load(endpoint: Endpoint, keys: int) -> None:
-    """Write the data set with pipelined SET commands over one connection."""
-    with socket.create_connection((endpoint.host, endpoint.redis_port), RETRY_TIMEOUT_S) as connection:
-        for batch in _batches(range(keys)):
-            _execute(connection, [(b"SET", key, value_of(key)) for key in batch])
+def write_rdb(path: Path, keys: int) -> None:
+    """Write the data set as an RDB file."""
+    parts = (
+        b"".join([b"\0" + string(key) + string(value_of(key)) for key in batch])
+        for batch in _batches(range(keys))
+    )
+    checksum = 0
+    with path.open("wb") as file:
+        for part in chain([b"REDIS0011"], parts, [bytes([END])]):
+            file.write(part)
+            checksum = crc64(part, checksum)
+        file.write(checksum.to_bytes(8, "little"))
 
 
 def verify(endpoint: Endpoint, keys: int, numbers: Sequence[int]) -> None:

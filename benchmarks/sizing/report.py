@@ -8,52 +8,23 @@ from itertools import pairwise
 from typing import Any
 
 from benchmarks.sizing.data import SAMPLE_KEYS, VALUE_BYTES
-from comity.backup.format import PACK_BYTES
-from comity.node.runtime.config import NodeLimits
-from comity.store.engines.rocksdb import MEMORY_TABLE_FLUSH_BYTES
 
 MIB = 1 << 20
-STEPS = ("load", "restart", "add a node", "split", "back up", "restore")
+STEPS = ("import", "restart", "split", "replace a node", "back up", "restore")
 MAX_GROWTH = 1.2
 """How much faster than the number of keys a step's time may grow: 12-fold for ten times the keys."""
-INTERPRETER_BYTES = 64 * MIB
-"""The resident memory of an idle process, rounded up: Python, the libraries and comity's code."""
-OVERHEAD_BYTES = (
-    INTERPRETER_BYTES
-    + NodeLimits().unflushed_bytes
-    + MEMORY_TABLE_FLUSH_BYTES * 8 // 3
-    + NodeLimits().log_bytes // 2
-)
-"""The memory that a node, or a restore with the node inside it, may use beyond its caches: 384 MiB.
-
-- 64 MiB for the interpreter.
-- 128 MiB for changes that are not flushed yet. At `unflushed_bytes`, the node stops applying.
-- 128 MiB for RocksDB's writes: 48 MiB of keys and values in the memtable, as much in the replay copy, and two
-  thirds as much for the memtable's skip list and filter and the buffers of a compaction.
-- 64 MiB for the log. A sync begins after a quarter of `log_bytes`, and frees the entries when it ends. The
-  next quarter may arrive meanwhile.
-
-Nothing is added for the allocators, because the parts are rarely all full at once.
-"""
-BACKUP_OVERHEAD_BYTES = INTERPRETER_BYTES + 8 * PACK_BYTES
-"""The same for the backup process, which has no caches: 192 MiB. It holds a segment as records, serialized,
-compressed, with its header and with its checksum, two more for the upload, and one for the allocator.
-"""
+NODE_BUDGET_BYTES = 512 * MIB
+"""The `memory_bytes` of each node, and the goal for a restore."""
+TOOL_BUDGET_BYTES = 192 * MIB
+"""The goal for an import or a backup."""
 
 
 @dataclass(frozen=True)
 class Memory:
-    """A process's peak resident memory during a step, and the total size of its configured caches."""
+    """A process's peak resident memory during a step, and the most that it may use."""
 
     peak_bytes: int
-    cache_bytes: int
-    overhead_bytes: int = OVERHEAD_BYTES
-    """The memory that the process may use beyond its caches."""
-
-    @property
-    def spare_bytes(self) -> int:
-        """How far the peak is below the goal."""
-        return self.cache_bytes + self.overhead_bytes - self.peak_bytes
+    budget_bytes: int
 
 
 @dataclass(frozen=True)
@@ -93,11 +64,11 @@ def missed_goals(results: Sequence[Measurement]) -> list[str]:
     """Describe every failed step and every missed goal."""
     missed = [f"{each.step}, {each.keys:,} keys: {each.error}" for each in results if each.error]
     missed += [
-        f"{each.step}, {each.keys:,} keys: {name} used {memory.peak_bytes // MIB:,} MiB, above its caches "
-        f"({memory.cache_bytes // MIB:,} MiB) plus {memory.overhead_bytes // MIB} MiB"
+        f"{each.step}, {each.keys:,} keys: {name} used {memory.peak_bytes // MIB:,} MiB, above its budget "
+        f"of {memory.budget_bytes // MIB:,} MiB"
         for each in results
         for name, memory in each.memory.items()
-        if memory.spare_bytes < 0
+        if memory.peak_bytes > memory.budget_bytes
     ]
     for step in STEPS:
         for small, large in pairwise(_finished(results, step).values()):
@@ -121,7 +92,7 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
     columns = [f"{keys:,} keys" for keys in sizes]
     growth_columns = ["Growth"] * (len(sizes) - 1)
     times = [["Step", *columns, *growth_columns, *(f"CPU, {each}" for each in columns), *growth_columns]]
-    memory, disk = [["Step", "Process", "Caches", *columns]], [["Step", *columns]]
+    memory, disk = [["Step", "Process", "Budget", *columns]], [["Step", *columns]]
     background = [["Step", *columns]]
     for step in STEPS:
         found = _finished(results, step)
@@ -131,11 +102,11 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
         if any(each.background_seconds for each in found.values()):
             background.append([step, *(f"{each.background_seconds:.0f} s" if each else "-" for each in row)])
         disk.append([step, *(_mib(each.disk_bytes) if each else "-" for each in row)])
-        caches = {
-            _role(name): used.cache_bytes for each in found.values() for name, used in each.memory.items()
+        budgets = {
+            _role(name): used.budget_bytes for each in found.values() for name, used in each.memory.items()
         }
-        for role, cache_bytes in caches.items():
-            memory.append([step, role, _mib(cache_bytes), *(_peak(each, role) for each in row)])
+        for role, budget_bytes in budgets.items():
+            memory.append([step, role, _mib(budget_bytes), *(_peak(each, role) for each in row)])
     missed = missed_goals(results)
     complete = len(results) == len(sizes) * len(STEPS)
     verdict = "All goals were met." if complete else "The run is incomplete."
@@ -152,8 +123,7 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
         "After these steps, the nodes stayed busy for this long. The next step waited for them.",
         _table(background, 1),
         "## Peak memory",
-        f"The goal for each process is its caches plus {OVERHEAD_BYTES // MIB} MiB, and for the backup "
-        f"{BACKUP_OVERHEAD_BYTES // MIB} MiB. A row for nodes shows the largest.",
+        "A row for nodes shows the largest.",
         _table(memory, 2),
         "## Disk",
         "The table shows the largest data directory after each step, or the backup.",

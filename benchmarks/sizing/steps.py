@@ -1,9 +1,10 @@
-"""The steps of the sizing benchmark, on real processes with default settings."""
+"""The steps of the sizing benchmark, on real processes."""
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -16,17 +17,13 @@ import redis
 from benchmarks.machine import cpu_seconds, peak_resident_bytes
 from benchmarks.sizing import data
 from benchmarks.sizing.data import KEYSPACE
-from benchmarks.sizing.report import BACKUP_OVERHEAD_BYTES, OVERHEAD_BYTES, STEPS, Measurement, Memory
-from comity.backup import bootstrap
-from comity.backup.replay import CACHE_BYTES as REPLAY_CACHE_BYTES
+from benchmarks.sizing.report import NODE_BUDGET_BYTES, STEPS, TOOL_BUDGET_BYTES, Measurement, Memory
 from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Endpoint, Loopback
 from comity.node.groups.space_reclaimer import INTERVAL_NS
 from comity.ops.admin_http import post_json
-from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.keyspace_status import query_keyspaces
 from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
-from comity.server.config import ServerConfig
 from comity.units import SECOND_NS
 
 SHARDS = 4
@@ -34,11 +31,12 @@ POLL_S = 0.05
 MIN_TIMEOUT_S, MIN_KEYS_PER_S = 120.0, 1000
 """A wait fails after this long, plus the time that all keys take at this rate."""
 STEPS_WITH_BACKGROUND_WORK = STEPS[1:4]
-"""After these steps, compactions finish before the next step starts. The restart follows the load at once,
+"""After these steps, compactions finish before the next step starts. The restart follows the import at once,
 because it then has the most to recover.
 """
 IDLE_CORES, IDLE_S = 0.2, (INTERVAL_NS + SECOND_NS) / SECOND_NS
 """The nodes are idle if they use less CPU than this for longer than they take to notice reclaimable space."""
+WITH_BUDGET = ("env", f"COMITY_MEMORY_BYTES={NODE_BUDGET_BYTES}")
 COMITY = (sys.executable, "-m", "comity")
 
 
@@ -54,18 +52,12 @@ class FixedPorts(Loopback):
         return Endpoint(node, "127.0.0.1", port, port + 1, port + 2)
 
 
-def node_cache_bytes(shards: int) -> int:
-    """Return the total size of the caches of a node that holds this many shards with data."""
-    defaults = ServerConfig()
-    return shards * defaults.cache_bytes + defaults.block_cache_bytes
-
-
 def measure(keys: int, directory: Path, base_port: int = 0) -> Iterator[Measurement]:
     """Run the steps with `keys` keys in the empty `directory`, and yield each result, until one fails."""
     with ExitStack() as stack:
         network = FixedPorts(base_port) if base_port else Loopback(range(1, 5))
         run = Run(stack, stack.enter_context(Cluster(3, network=network, directory=directory)), keys)
-        actions = (run.load, run.restart, run.add_node, run.split, run.back_up, run.restore)
+        actions = (run.load, run.restart, run.split, run.replace_node, run.back_up, run.restore)
         step = STEPS[0]
         try:
             run.start()
@@ -81,24 +73,27 @@ class Run:
     def __init__(self, stack: ExitStack, cluster: Cluster, keys: int) -> None:
         self._stack, self._cluster, self._keys = stack, cluster, keys
         self._timeout_s = MIN_TIMEOUT_S + keys / MIN_KEYS_PER_S
-        self._target = cluster.directory / "backup"
+        self._target, self._file = cluster.directory / "backup", cluster.directory / "dump.rdb"
         self._reader = cluster.node(1)
         """The node through which the data is verified."""
-        self._caches: dict[ServerProcess, int] = {}
-        """The processes of the current step, each with the total size of its caches."""
+        self._budgets: dict[ServerProcess, int] = {}
+        """The processes of the current step, each with its memory budget."""
         self._peaks: dict[ServerProcess, int] = {}
 
     def start(self) -> None:
-        """Start three nodes with an empty keyspace."""
+        """Write the file to import, and start three nodes with an empty keyspace."""
+        data.write_rdb(self._file, self._keys)
+        for node in self._cluster.nodes:
+            node.command[:0] = WITH_BUDGET
         self._cluster.start()
         self._call("KEYSPACE", "CREATE", KEYSPACE, "REPLICAS", 3)
-        self._wait("the keyspace", lambda: self._is_settled(shards=1, replicas=3))
-        self._watch_nodes(shards=1)
+        self._wait("the keyspace", lambda: self._is_settled(shards=1))
+        self._watch_nodes()
 
     def measure(self, step: str, action: Callable[[], list[Path]]) -> Measurement:
         """Time a step, wait for its background work, and verify the data. Peak memory spans all three."""
         self._peaks = {}
-        for process in self._caches:
+        for process in self._budgets:
             with suppress(OSError):  # Without the reset, the peak includes the earlier steps.
                 Path(f"/proc/{process.pid}/clear_refs").write_text("5")
         cpu_before_s, began_s = self._cpu_seconds(), time.perf_counter()
@@ -110,12 +105,8 @@ class Run:
         numbers = range(self._keys) if step == STEPS[-1] else data.sample(self._keys, step)
         data.verify(self._reader.endpoint, self._keys, numbers)
         self._sample()
-        memory = {
-            each.name: Memory(
-                self._peaks[each], size, BACKUP_OVERHEAD_BYTES if each.name == "backup" else OVERHEAD_BYTES
-            )
-            for each, size in self._caches.items()
-        }
+        memory = {each.name: Memory(self._peaks[each], size) for each, size in self._budgets.items()}
+        self._watch_nodes()
         return Measurement(
             self._keys, step, seconds, disk_bytes, memory, cpu_seconds=cpu_s, background_seconds=background_s
         )
@@ -136,8 +127,9 @@ class Run:
     # -- the steps
 
     def load(self) -> list[Path]:
-        """Write all keys to one shard."""
-        data.load(self._reader.endpoint, self._keys)
+        """Import all keys into one shard."""
+        self._run("import", TOOL_BUDGET_BYTES, str(self._file), self._url())
+        self._file.unlink()
         return self._data_directories()
 
     def restart(self) -> list[Path]:
@@ -149,57 +141,52 @@ class Run:
         self._wait("a read", lambda: self._call("DBSIZE"))
         return self._data_directories()
 
-    def add_node(self) -> list[Path]:
-        """Add a fourth node, and wait until it has a replica of all keys."""
-        cluster, endpoint = self._cluster, self._cluster.network.endpoint(4)
-        added = self._make_node(endpoint, cluster.endpoints, cluster.directory / "node-4", "--joining")
-        cluster.nodes.append(added)
-        added.start()
-        self._watch_nodes(shards=1)
-        self._change_member("add", peer=endpoint.peer_address, redis=endpoint.redis_address)
-        self._change_member("promote")
-        self._call("KEYSPACE", "ALTER", KEYSPACE, "REPLICAS", 4)
-        self._reader = added
-        self._wait("the new replica", lambda: self._is_settled(shards=1, replicas=4))
-        self._wait("the new replica's keys", lambda: self._local_keys() == self._keys)
-        return self._data_directories()
-
     def split(self) -> list[Path]:
         """Split the shard. Until the end, the nodes hold both the old shard and the new ones."""
-        self._watch_nodes(shards=1 + SHARDS)
-        self._call("KEYSPACE", "ALTER", KEYSPACE, "SHARDS", SHARDS)
-        self._wait("the split", lambda: self._is_settled(shards=SHARDS, replicas=4))
+        self._wait("the change", lambda: self._call("KEYSPACE", "ALTER", KEYSPACE, "SHARDS", SHARDS))
+        self._wait("the split", lambda: self._is_settled(SHARDS))
+        return self._data_directories()
+
+    def replace_node(self) -> list[Path]:
+        """Destroy the third node, add a new one, and wait until it has a replica of all keys."""
+        cluster, endpoint = self._cluster, self._cluster.network.endpoint(4)
+        added = self._make_node(endpoint, cluster.endpoints, cluster.directory / "node-4", "--joining")
+        (lost := cluster.nodes.pop()).kill()
+        shutil.rmtree(lost.data)
+        self._watch_nodes()
+        self._change_member("remove", lost.number)
+        cluster.nodes.append(added)
+        added.start()
+        self._watch_nodes()
+        self._change_member("add", 4, peer=endpoint.peer_address, redis=endpoint.redis_address)
+        self._change_member("promote", 4)
+        self._reader = added
+        self._wait("the new replicas", lambda: self._is_settled(SHARDS) and self._local_keys() == self._keys)
         return self._data_directories()
 
     def back_up(self) -> list[Path]:
         """Start a backup without a rate limit, and wait for its first complete recovery point."""
-        self._watch_nodes(shards=SHARDS)
-        url = ",".join(node.endpoint.redis_address for node in self._cluster.nodes)
-        options = (f"--url={url}", "--rate=100gb", f"--spool={self._cluster.directory / 'spool'}")
-        backup = self._start("backup", 0, "backup", "run", self._target.as_uri(), *options)
+        options = (self._url(), "--rate=100gb", f"--spool={self._cluster.directory / 'spool'}")
+        backup = self._start("backup", TOOL_BUDGET_BYTES, "run", self._target.as_uri(), *options)
 
         def has_recovery_point() -> bool:
             backup.expect_running()
             return bool((json.loads(self._call("COMITY.BACKUP")) or {}).get("newest_ms"))
 
         self._wait("a recovery point", has_recovery_point)
+        backup.kill()
         return [self._target]
 
     def restore(self) -> list[Path]:
         """Restore the backup as a new cluster of one node, and wait until it serves a read."""
-        for process in self._caches:
+        for process in self._budgets:
             process.kill()
-        self._caches = {}
+        self._budgets = {}
         restored = self._cluster.directory / "restored"
-        caches = REPLAY_CACHE_BYTES + SCRATCH_MEMORY_BYTES
-        caches += SHARDS * bootstrap.CACHE_BYTES + bootstrap.BLOCK_CACHE_BYTES
-        restore = self._start("restore", caches, "restore", self._target.as_uri(), f"--data={restored}")
-        self._wait("the restore", lambda: not restore.running)
-        if restore.exit_code:
-            raise ProcessFailed(f"the restore exited with code {restore.exit_code}: {restore.tail(3)}")
+        self._run("restore", NODE_BUDGET_BYTES, self._target.as_uri(), f"--data={restored}")
         endpoint = self._cluster.node(1).endpoint
         self._reader = self._make_node(endpoint, [endpoint], restored / "node-1")
-        self._caches[self._reader] = node_cache_bytes(SHARDS)
+        self._budgets[self._reader] = NODE_BUDGET_BYTES
         self._reader.start()
         self._wait("the restored node", lambda: self._reader.healthy() and self._call("DBSIZE") is not None)
         return [restored]
@@ -207,29 +194,38 @@ class Run:
     # -- processes
 
     def _make_node(self, endpoint: Endpoint, members: list[Endpoint], directory: Path, *options: str) -> Node:
-        command = [*serve_command(endpoint, members, directory, "rocksdb"), *options]
+        command = [*WITH_BUDGET, *serve_command(endpoint, members, directory, "rocksdb"), *options]
         node = Node(endpoint, command, directory.with_suffix(".log"), directory, self._cluster.login)
         self._stack.callback(node.kill)
         return node
 
-    def _start(self, name: str, cache_bytes: int, *words: str) -> ServerProcess:
-        process = ServerProcess(name, [*COMITY, *words], self._cluster.directory / f"{name}.log")
+    def _start(self, name: str, budget_bytes: int, *words: str) -> ServerProcess:
+        process = ServerProcess(name, [*COMITY, name, *words], self._cluster.directory / f"{name}.log")
         self._stack.callback(process.kill)
-        self._caches[process] = cache_bytes
+        self._budgets[process] = budget_bytes
         process.start()
         return process
 
-    def _watch_nodes(self, shards: int) -> None:
-        self._caches = dict.fromkeys(self._cluster.nodes, node_cache_bytes(shards))
+    def _run(self, name: str, budget_bytes: int, *words: str) -> None:
+        process = self._start(name, budget_bytes, *words)
+        self._wait(f"the {name}", lambda: not process.running)
+        if process.exit_code:
+            raise ProcessFailed(f"the {name} exited with code {process.exit_code}: {process.tail(3)}")
+
+    def _url(self) -> str:
+        return "--url=" + ",".join(node.endpoint.redis_address for node in self._cluster.nodes)
+
+    def _watch_nodes(self) -> None:
+        self._budgets = dict.fromkeys(self._cluster.nodes, NODE_BUDGET_BYTES)
 
     def _cpu_seconds(self) -> float:
         """Return the CPU time so far of this process and of all that it has started, running or not."""
-        running = [pid for process in self._caches if (pid := process.pid) is not None]
+        running = [pid for process in self._budgets if (pid := process.pid) is not None]
         return cpu_seconds(running) + cpu_seconds([os.getpid()], with_children=True)
 
     def _sample(self) -> None:
         """Record the peak memory of all processes. Raise `ProcessFailed` if a node has exited."""
-        for process in self._caches:
+        for process in self._budgets:
             if isinstance(process, Node):
                 process.expect_running()
             if (pid := process.pid) is not None:
@@ -254,8 +250,8 @@ class Run:
         with self._reader.client(30.0) as client:
             return client.execute_command(*command)  # type: ignore[no-untyped-call]
 
-    def _change_member(self, action: str, **addresses: str) -> None:
-        body = {"action": action, "node": 4, "keyspace": "default", **addresses}
+    def _change_member(self, action: str, node: int, **addresses: str) -> None:
+        body = {"action": action, "node": node, "keyspace": "default", **addresses}
 
         def accepted() -> bool:
             leader = self._cluster.leader()
@@ -263,16 +259,14 @@ class Run:
 
         self._wait(f"`member {action}`", accepted)
 
-    def _is_settled(self, shards: int, replicas: int) -> bool:
-        """Return whether the keyspace has this shape, and nothing is still being copied."""
+    def _is_settled(self, shards: int) -> bool:
+        """Return whether the keyspace has this many shards on all nodes, and nothing is being copied."""
         time.sleep(3 * POLL_S)  # KEYSPACE INFO samples keys, so frequent calls would slow the node down.
         (status,) = query_keyspaces(self._reader.endpoint.redis_address, KEYSPACE)
         if trouble := status.state == "active" and status.info.get("trouble"):
             raise ProcessFailed(f"the keyspace was not changed: {trouble}")
-        shape = [len(shard["nodes"]) for shard in status.shards]
-        return (
-            status.state == "active" and shape == [replicas] * shards and not status.info["view"]["joining"]
-        )
+        shape, nodes = [set(each["nodes"]) for each in status.shards], {n.number for n in self._cluster.nodes}
+        return status.state == "active" and shape == [nodes] * shards and not status.info["view"]["joining"]
 
     def _local_keys(self) -> int:
         """Return the number of keys in the replicas of the node that verifies."""

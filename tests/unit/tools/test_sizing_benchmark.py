@@ -7,7 +7,6 @@ from dataclasses import replace
 from benchmarks.sizing.data import SAMPLE_KEYS, sample
 from benchmarks.sizing.report import (
     MIB,
-    OVERHEAD_BYTES,
     STEPS,
     Measurement,
     Memory,
@@ -17,7 +16,7 @@ from benchmarks.sizing.report import (
 )
 
 MACHINE = {"cores": 2, "processor": "test", "memory_gib": 8, "python": "3.11"}
-AT_LIMIT = {"node 1": Memory(64 * MIB + OVERHEAD_BYTES, 64 * MIB), "node 2": Memory(MIB, 64 * MIB)}
+AT_LIMIT = {"node 1": Memory(64 * MIB, 64 * MIB), "node 2": Memory(MIB, 64 * MIB)}
 RESULTS = [
     Measurement(keys, step, seconds, MIB, AT_LIMIT, cpu_seconds=seconds + 1)
     for keys, seconds in ((100, 1.0), (1000, 12.0))
@@ -28,12 +27,12 @@ RESULTS = [
 def test_results_at_the_limits_meet_the_goals() -> None:
     page = markdown(RESULTS, [100, 1000], MACHINE)
     assert "| split | 1.0 s | 12.0 s | 12.0 | 2.0 s | 13.0 s | 6.5 |" in page
-    assert "| split | nodes | 64 MiB | 448 MiB | 448 MiB |" in page
+    assert "| split | nodes | 64 MiB | 64 MiB | 64 MiB |" in page
     assert "All goals were met." in page
 
 
 def test_slow_large_or_failed_step_misses_a_goal() -> None:
-    too_large = {"restore": Memory(OVERHEAD_BYTES + 1, 0)}
+    too_large = {"restore": Memory(MIB + 1, MIB)}
     for change in ({"seconds": 12.1}, {"memory": too_large}, {"error": "data:7 is missing"}):
         (missed,) = missed_goals([*RESULTS[:-1], replace(RESULTS[-1], **change)])
         assert missed.startswith("restore")
@@ -41,10 +40,10 @@ def test_slow_large_or_failed_step_misses_a_goal() -> None:
 
 def test_repeated_runs_give_the_median_time_the_highest_memory_and_any_failure() -> None:
     runs = [
-        Measurement(1, "load", seconds, memory={"node": Memory(peak, 0, 0)})
+        Measurement(1, "load", seconds, memory={"node": Memory(peak, 0)})
         for seconds, peak in ((9.0, 5), (1.0, 7), (2.0, 6))
     ]
-    assert medians(runs) == [Measurement(1, "load", 2.0, memory={"node": Memory(7, 0, 0)})]
+    assert medians(runs) == [Measurement(1, "load", 2.0, memory={"node": Memory(7, 0)})]
     failed = Measurement(1, "load", error="lost a key")
     assert medians([*runs, failed]) == [failed]
 
