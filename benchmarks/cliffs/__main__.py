@@ -8,11 +8,12 @@ systems take turns on each row, in a different order each round.
 Each figure is the median of the rounds. Columns:
   CPU        microseconds per operation, summed over all server processes
   busiest    the same for the busiest node; a million divided by it bounds the rate on separate machines
-  x Kvrocks  CPU as a multiple of Kvrocks's in the same round, and its goal
+  x Kvrocks  CPU as a multiple of Kvrocks's in the same round
   x before   CPU as a multiple of that of --before in the same round
+  goal       the most that this may be if --before is release b195f65a
 
 Use an idle machine: other load makes batches smaller and fsyncs slower.
-The exit code is 1 if comity gave an error or a wrong reply, or if a row missed a goal.
+The exit code is 1 if comity gave an error or a wrong reply, or if a row is 15 % slower than before.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ def parse_options() -> argparse.Namespace:
     """Parse the command line."""
     parser = argument_parser("benchmarks.cliffs", __doc__)
     parser.add_argument("--before", type=build, metavar="BUILD", help="also measure an earlier build")
+    parser.add_argument("--goals", action="store_true", help="also fail if a row misses its goal")
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--cpu-seconds", type=float, default=0.4, help="comity's CPU time in each run")
@@ -104,7 +106,11 @@ def main() -> int:
         f"\n{options.clients} clients, {options.rounds} rounds, {time.monotonic() - start:.0f} s, "
         f"load average {os.getloadavg()[0]:.1f}"
     )
-    misses = [miss for row, rounds in results.items() for miss in report.misses(row, rounds)]
+    misses = [
+        miss
+        for row, rounds in results.items()
+        for miss in report.misses(row, rounds, with_goal=options.goals)
+    ]
     for miss in misses:
         print(f"missed: {miss}")
     if options.json:

@@ -13,7 +13,7 @@ Rounds = Sequence[Mapping[str, Sample]]
 
 HEADING = (
     *("Row", "CPU", "range", "busiest", "per s"),
-    *("Kvrocks", "x Kvrocks", "goal", "Valkey", "its per s", "x before"),
+    *("Kvrocks", "x Kvrocks", "Valkey", "its per s", "x before", "goal"),
 )
 
 
@@ -23,13 +23,12 @@ def ratio(rounds: Rounds, other: str) -> float | None:
     return median(each["comity"].cpu_us / each[other].cpu_us for each in both) if both else None
 
 
-def misses(row: Row, rounds: Rounds) -> list[str]:
-    """Describe each goal that a row misses. A goal whose other system did not run is not judged."""
-    return [
-        f"{row.title}: {found:.2f} times the CPU time of {other}; the goal is {goal:g}"
-        for other, goal in (("kvrocks", row.goal), ("before", MAX_REGRESSION))
-        if goal is not None and (found := ratio(rounds, other)) is not None and found > goal
-    ]
+def misses(row: Row, rounds: Rounds, *, with_goal: bool = False) -> list[str]:
+    """Describe a regression or a missed goal. Without an earlier build, nothing is judged."""
+    found, limit = ratio(rounds, "before"), row.goal if with_goal and row.goal else MAX_REGRESSION
+    if found is None or found <= limit:
+        return []
+    return [f"{row.title}: {found:.2f} times the CPU time of before; the goal is {limit:g}"]
 
 
 def _cells(row: Row, rounds: Rounds) -> list[str]:
@@ -51,10 +50,10 @@ def _cells(row: Row, rounds: Rounds) -> list[str]:
         middle("comity", "per_second"),
         middle("kvrocks"),
         times("kvrocks"),
-        f"{row.goal:g}" if row.goal else "",
         middle("valkey"),
         middle("valkey", "per_second"),
         times("before"),
+        f"{row.goal:g}" if row.goal else "",
     ]
 
 

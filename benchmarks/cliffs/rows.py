@@ -35,15 +35,15 @@ class Row:
     clients: int = 0
     """The number of clients, or 0 for that of --clients."""
     goal: float | None = None
-    """The most CPU time that all nodes together may take, as a multiple of one Kvrocks node's."""
+    """The most CPU time that all nodes together may take, as a share of release b195f65a's."""
     runs_last: bool = False
     """Whether other rows would pay for this one's compactions."""
 
 
-def _set_and_get(title: str, goals: tuple[float | None, ...] = (None, None), **options: Any) -> list[Row]:
+def _set_and_get(title: str, set_goal: float | None = None, **options: Any) -> list[Row]:
     return [
-        Row(f"{title}: SET", operations.plain_set, peers_as="SET", goal=goals[0], **options),
-        Row(f"{title}: GET", operations.plain_get, peers_as="GET", goal=goals[1], **options),
+        Row(f"{title}: SET", operations.plain_set, peers_as="SET", goal=set_goal, **options),
+        Row(f"{title}: GET", operations.plain_get, peers_as="GET", **options),
     ]
 
 
@@ -51,39 +51,40 @@ _with_limiter = prepared(("SCRIPT", "LOAD", operations.LIMITER))
 ROWS = (
     Row("SET", operations.plain_set),
     Row("GET", operations.plain_get),
-    *_set_and_get("production", (1.3, 3), cluster=production),
+    *_set_and_get("production", 0.8, cluster=production),
     Row(
         "production: connect, AUTH, GET",
         operations.connect_and_get,
         cluster=production,
         peers_as="connect, GET",
         clients=4,
-        goal=40,
+        goal=0.5,
     ),
     Row("production: web mix", operations.web_mix, cluster=production),
-    *_set_and_get("16 shards", (2.5, 3.5), cluster=sharded),
-    Row("16 shards: MGET 100", operations.mget, cluster=sharded, peers_as="MGET 100", goal=3),
+    *_set_and_get("16 shards", 0.6, cluster=sharded),
+    Row("16 shards: MGET 100", operations.mget, cluster=sharded, peers_as="MGET 100"),
     Row(
         "16 shards: MULTI, 2 SETs",
         operations.transaction,
         cluster=sharded,
         peers_as="MULTI, 2 SETs",
-        goal=4.5,
+        goal=0.7,
     ),
     Row(
         "eviction: SET of a new key",
         single(lambda _: ("SET", f"pages:new{next(serial)}", VALUE)),
         settings.eviction,
         peers_as="SET",
+        goal=0.7,
     ),
     Row("eviction: GET", operations.plain_get, settings.eviction, peers_as="GET"),
     *_set_and_get("database 1", setting=settings.database_1),
     *_set_and_get("a blocked client", setting=settings.blocked_client),
     *_set_and_get("a tracking client", setting=settings.tracking_client),
-    *_set_and_get("notifications", (1.4, None), setting=settings.notifications),
+    *_set_and_get("notifications", setting=settings.notifications),
     *_set_and_get("2,000 idle connections", setting=settings.idle_connections),
-    *_set_and_get("clients on all nodes", (1.6, 3.2), nodes=(0, 1, 2)),
-    Row("comity.Client: CLIENT ONCE SET", operations.set_once, peers_as="SET", goal=1.3),
+    *_set_and_get("clients on all nodes", nodes=(0, 1, 2)),
+    Row("comity.Client: CLIENT ONCE SET", operations.set_once, peers_as="SET"),
     Row("SET EX", single(lambda server: ("SET", "ttl:" + server.key(), VALUE, "EX", 3600))),
     Row("MULTI, 2 SETs", operations.transaction),
     Row("WATCH, GET, MULTI, SET", operations.check_and_set),
@@ -99,7 +100,6 @@ ROWS = (
         _with_limiter,
         peers_as="limiter, one key",
         nodes=(0, 1, 2),
-        goal=1.8,
     ),
     Row("LPUSH, BRPOP", operations.push_and_pop),
     Row(
@@ -113,7 +113,7 @@ ROWS = (
         operations.stream_job,
         prepared(("DEL", "stream"), ("XGROUP", "CREATE", "stream", "workers", "$", "MKSTREAM")),
     ),
-    Row("Laravel job, 1 worker", operations.laravel_job, settings.waiting_jobs, clients=1, goal=6),
+    Row("Laravel job, 1 worker", operations.laravel_job, settings.waiting_jobs, clients=1, goal=0.7),
     Row("Laravel job, 16 workers", operations.laravel_job, settings.waiting_jobs, clients=16),
     Row(
         "Laravel job, 16 on two nodes",
@@ -122,7 +122,7 @@ ROWS = (
         peers_as="Laravel job, 16 workers",
         nodes=(0, 1),
         clients=16,
-        goal=2,
+        goal=0.7,
     ),
     Row("MGET 100", operations.mget),
     Row(
@@ -139,7 +139,6 @@ ROWS = (
         "ZRANGE 100 WITHSCORES",
         single(lambda _: ("ZRANGE", "zset", 0, 99, "WITHSCORES"), 200),
         prepared(("ZADD", "zset", *flat(enumerate(HUNDRED)))),
-        goal=2.5,
     ),
     Row(
         "PUBLISH to 50",

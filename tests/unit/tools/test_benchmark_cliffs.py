@@ -29,15 +29,17 @@ def test_ratio_compares_samples_of_the_same_round() -> None:
 
 def test_row_misses_only_the_goals_that_it_exceeds() -> None:
     assert report.misses(ZRANGE, [round_of(comity=250, kvrocks=100, before=220)]) == []
-    (slow,) = report.misses(ZRANGE, [round_of(comity=260, kvrocks=100, before=400)])
-    assert "2.60 times the CPU time of kvrocks" in slow
+    sharded, rounds = BY_TITLE["16 shards: SET"], [round_of(comity=70, before=100)]
+    assert report.misses(sharded, rounds) == []
+    (slow,) = report.misses(sharded, rounds, with_goal=True)
+    assert "0.70 times the CPU time of before; the goal is 0.6" in slow
     (worse,) = report.misses(BY_TITLE["SET"], [round_of(comity=120, kvrocks=1, before=100)])
     assert "1.20 times the CPU time of before" in worse
 
 
 def test_table_marks_systems_that_did_not_run() -> None:
     last = report.table({ZRANGE: [round_of(comity=200, kvrocks=100)]}).splitlines()[-1]
-    assert [cell.strip() for cell in last.split("|")[-6:-1]] == ["2.00", "2.5", "-", "-", "-"]
+    assert [cell.strip() for cell in last.split("|")[-6:-1]] == ["2.00", "-", "-", "-", ""]
 
 
 def test_peers_run_only_rows_of_their_plain_configuration() -> None:

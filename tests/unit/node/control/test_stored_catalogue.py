@@ -201,7 +201,8 @@ def test_first_password_is_not_confirmed_by_a_node_that_could_forget_it() -> Non
     site = Site().create("gossip")
     site.is_storage_stuck = True
     reply = site.call(1, ("ACL", "SETUSER", "default", "resetpass", ">secret"), within_ms=60_000)
-    assert reply.startswith(b"-") and b"3" in reply
+    assert reply.startswith(b"-")
+    assert b"3" in reply
 
 
 def test_stuck_disk_does_not_block_later_changes_of_users_or_keyspaces() -> None:
