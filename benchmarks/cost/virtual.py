@@ -6,15 +6,13 @@ Only what makes a run unrepeatable is replaced: clocks, entropy, sockets, worker
 import asyncio
 import contextlib
 import contextvars
-import os
 import random
 import selectors
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ClassVar
+from typing import Any
 from unittest import mock
 
 LATENCY_S = 0.0001  # One way, for every connection.
-FIRST_DESCRIPTOR = 1 << 30  # Above those of real files.
 START_NS = 1_000 * 10**9
 WALL_OFFSET_NS = 1_700_000_000 * 10**9
 
@@ -37,13 +35,8 @@ class MemoryTransport(asyncio.Transport):
 
     remote: "MemoryTransport"
 
-    # Like a real plaintext connection, it can also be written through a file descriptor.
-    by_descriptor: ClassVar[dict[int, "MemoryTransport"]] = {}
-
     def __init__(self, loop: asyncio.AbstractEventLoop, protocol: asyncio.Protocol) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
-        self.descriptor = FIRST_DESCRIPTOR + len(self.by_descriptor)
-        self.by_descriptor[self.descriptor] = self
         self.context = contextvars.copy_context()
         self._loop = loop
         self._protocol = protocol
@@ -118,14 +111,6 @@ class MemoryListener:
         del asyncio.get_running_loop().listeners[self.port]
 
 
-def _write(descriptor: int, data: bytes, write_file: Callable[[int, bytes], int] = os.write) -> int:
-    """Replace `os.write`."""
-    if descriptor < FIRST_DESCRIPTOR:
-        return write_file(descriptor, data)
-    MemoryTransport.by_descriptor[descriptor].write(data)
-    return len(data)
-
-
 def _submit_on_loop(worker: Any, work: Callable[[], object], done: Callable[[None], None]) -> None:
     """Run a worker thread's task on the loop, so that its order is fixed and its bytecodes are counted."""
 
@@ -156,8 +141,6 @@ def virtual_environment(seed: int) -> Iterator[VirtualLoop]:
         "comity.server.host_loop.time_ns": lambda: clock.now_ns + WALL_OFFSET_NS,
         "os.urandom": _entropy(seed),
         "os.fdatasync": lambda _: None,
-        "os.write": _write,
-        "comity.server.peer_client._plaintext_fd": lambda transport: getattr(transport, "descriptor", -1),
         "comity.server.threads.Worker.submit": _submit_on_loop,
     }
     for module in ("comity.server.clients", "comity.server.peer_server"):
@@ -167,7 +150,6 @@ def virtual_environment(seed: int) -> Iterator[VirtualLoop]:
         for target, replacement in patches.items():
             stack.enter_context(mock.patch(target, replacement))
         stack.callback(loop.close)
-        stack.callback(MemoryTransport.by_descriptor.clear)
         yield loop
 
 

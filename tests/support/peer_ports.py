@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 import uvloop
 
 from comity.formats.frames import Message
 from comity.formats.versions import SUPPORTED, Formats
-from comity.node import NodeLimits
+from comity.node import Host, NodeLimits, Turn
+from comity.replica import NEVER
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.host_loop import HostLoop
 from comity.server.peer_server import PeerPort
@@ -27,6 +29,8 @@ class FakePeers:
         self.up: set[int] = set()
         self.received: list[tuple[int, Sequence[Message]]] = []
         self.rejections: dict[int, str] = {}
+        self.waiting_frames = 0
+        self.frames_by_turn: list[int] = []
         self.format = 1
         self.own_address = ""
         self.announced: dict[int, str] = {}
@@ -62,6 +66,20 @@ class FakePeers:
 
     def on_frame(self, peer: int, messages: Sequence[Message]) -> None:
         self.received.append((peer, messages))
+        self.waiting_frames += 1
+
+    def on_step(self, peer: int, messages: Sequence[Message]) -> None:
+        self.received.append((peer, messages))
+
+    def turn(self) -> Turn:
+        self.frames_by_turn.append(self.waiting_frames)
+        self.waiting_frames = 0
+        return Turn()
+
+
+class Driver(HostLoop):
+    def execute_turn(self, turn: Turn) -> None:
+        """Perform no I/O."""
 
 
 class Node:
@@ -89,19 +107,23 @@ class Node:
             bounds=NodeLimits(frame_bytes=1 << 20),
             formats=formats,
         )
-        driver = SimpleNamespace(
-            loop=asyncio.get_running_loop(),
-            log_event=lambda event, **fields: self.logged.append((event, fields)),
-            host=SimpleNamespace(
-                config=config, incarnation=1, peers=self.peers, peer_input=self.peers, fast_path=self.peers
-            ),
-            deliver_collected=None,
-            step=lambda handler, *args: handler(*args),
-            deliver=lambda handler, *args: handler(*args),
+        host = SimpleNamespace(
+            config=config,
+            incarnation=1,
+            peers=self.peers,
+            peer_input=self.peers,
+            fast_path=SimpleNamespace(on_frame=self.peers.on_step),
+            context=SimpleNamespace(on_fast_path=False, now_ns=0),
+            deadline_ns=NEVER,
+            set_time=lambda *_: None,
+            has_work=lambda: self.peers.waiting_frames,
+            turn=self.peers.turn,
         )
+        with mock.patch("comity.server.host_loop.Worker"):
+            driver = Driver(cast("Host", host), lambda event, **fields: self.logged.append((event, fields)))
         secret = ClusterKeyFile()
         secret.text, secret.is_from_settings = key, given
-        self.port = PeerPort(cast("HostLoop", driver), secret, "")
+        self.port = PeerPort(driver, secret, "")
         self.number = number
         self.address = f"127.0.0.1:{self.port.listen(address)}"
 

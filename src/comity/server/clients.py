@@ -69,7 +69,7 @@ class Client(asyncio.Protocol):
         if not chunks:
             driver = self._driver
             driver.deliver_collected = self.port.end_collecting
-            driver.loop.call_soon(driver.deliver_collected)
+            driver.end_iteration_soon()
         chunks[self.number] = data
 
     def eof_received(self) -> bool:
@@ -317,9 +317,14 @@ class ClientPort:
             self.driver.deliver(self.driver.host.client_input.on_data, number, self.chunks.pop(number))
 
     def end_collecting(self) -> None:
-        """Pass on the collected input, or a slice of it, and run the node."""
+        """Pass on the collected input, or a slice of it."""
         self.driver.deliver_collected = None
         if self.chunks and self.driver.step(self._deliver_slice):
+            self.driver.flush_soon()
+
+    def _continue_collected(self) -> None:
+        self.end_collecting()
+        if self.driver.turn_scheduled:
             self.driver.flush()
 
     def _deliver_slice(self) -> None:
@@ -329,7 +334,10 @@ class ClientPort:
             self._postpone_excess(chunks)
         for number in host.client_input.on_chunks(chunks):
             self._pause(number)
-        host.fast_path.after_client_input()
+        if self.driver.turn_scheduled:
+            host.context.on_fast_path = False
+        else:
+            host.fast_path.after_client_input()
 
     def _postpone_excess(self, chunks: dict[int, bytes]) -> None:
         """Leave the input beyond `SLICE_BYTES` to the next iteration of the event loop, unless that is at
@@ -338,7 +346,7 @@ class ClientPort:
         if sum(map(len, chunks.values())) > SLICE_BYTES + SLICE_BYTES // 2:
             count = bisect_left(list(accumulate(map(len, chunks.values()))), SLICE_BYTES) + 1
             self.chunks = {number: chunks.pop(number) for number in list(chunks)[count:]}
-            self.driver.loop.call_soon(self.end_collecting)
+            self.driver.loop.call_soon(self._continue_collected)
 
     def _pause(self, number: int) -> None:
         client = self.clients.get(number)

@@ -140,12 +140,7 @@ class AsyncioDriver(HostLoop):
             self.ended.set()
         elif turn.wal_write is None:
             self.set_timer(host.deadline_ns)
-        if turn.wal_write is None:
-            return
-        if turn.frames or turn.replies:
-            # Socket writes may be flushed only when this callback ends, so do not block on the disk yet.
-            self._append_soon(turn.wal_write)
-        else:
+        if turn.wal_write is not None:
             self._append(turn.wal_write)
 
     def _execute_occasional_work(self, turn: Turn) -> None:
@@ -203,7 +198,7 @@ class AsyncioDriver(HostLoop):
             self.files.allow_in_place(0)
 
     def _append_soon(self, write: WalWrite) -> None:
-        """Append to the WAL once the event loop has flushed its socket writes."""
+        """Append to the WAL once the current step has ended."""
         self.loop.call_soon(self._append, write)
 
     def _append(self, write: WalWrite) -> None:
@@ -250,9 +245,9 @@ class AsyncioDriver(HostLoop):
                 self._observe_fsync(write.sequence, took_ns)
             if self._unchecked_bytes >= SPACE_CHECK_BYTES or self.files.low_space_reason:
                 self._manage_space(write)
-        # Run the turn immediately, because acknowledgements are waiting for this write.
+        # The input that has arrived during the write shares the turn that sends the acknowledgements.
         if self.step(self.host.fast_path.on_wal_written, write.sequence):
-            self.flush()
+            self.flush_soon()
 
     def _manage_space(self, write: WalWrite) -> None:
         """After a durable write, delete obsolete segments, report a nearly full disk, and preallocate."""

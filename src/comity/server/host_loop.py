@@ -2,6 +2,7 @@
 
 Each loop callback passes an input event to the host. Before the loop sleeps, the host runs one turn: it
 processes all input that has arrived as one batch, and returns the I/O to perform, which is started at once.
+The end of the turn's WAL write is input to the next one, so a busy node runs one turn in each iteration.
 The most frequent events are first offered to the host's `FastPath`, which needs no turn.
 
 Input events and turns go through `HostLoop.enter`, `deliver`, `step` and `flush`. Any exception there
@@ -50,7 +51,9 @@ class HostLoop(ABC):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = NEVER
         """The time for which `_timer` is set, or `NEVER` if it is not."""
-        self._turn_scheduled = False
+        self.turn_scheduled = self._is_end_scheduled = False
+        self.held: Callable[[bool], None] | None = None
+        """The function that was passed to `hold`, until it is called."""
         self._immediate_wakeup: asyncio.Handle | None = None
 
     @abstractmethod
@@ -71,8 +74,8 @@ class HostLoop(ABC):
             if self._context.on_fast_path:
                 if host.deadline_ns != self._timer_ns:
                     self._move_timer(host.deadline_ns)
-            elif self._turn_scheduled or host.has_work():
-                return not self._turn_scheduled
+            elif self.turn_scheduled or host.has_work():
+                return not self.turn_scheduled
             elif host.deadline_ns < self._timer_ns:
                 self.set_timer(host.deadline_ns)
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
@@ -81,8 +84,39 @@ class HostLoop(ABC):
 
     def flush_soon(self) -> None:
         """Schedule a turn for the input that has arrived by the end of this iteration of the event loop."""
-        self._turn_scheduled = True
-        self.loop.call_soon(self.flush)
+        self.turn_scheduled = True
+        self.end_iteration_soon()
+
+    def end_iteration_soon(self) -> None:
+        """Have the event loop call `_end_iteration` once, after it has read the sockets that are ready."""
+        if not self._is_end_scheduled:
+            self._is_end_scheduled = True
+            self.loop.call_soon(self._end_iteration)
+
+    def hold(self, deliver: Callable[[bool], None]) -> None:
+        """Keep one event until it is known whether this iteration of the event loop has other input. Then
+        call `deliver`, with True if it has none.
+        """
+        self.held = deliver
+        self.end_iteration_soon()
+
+    def release_held(self, is_last: bool = False) -> None:
+        """Deliver the held event, if there is one. `is_last` means that no input follows it."""
+        if (deliver := self.held) is not None:
+            self.held = None
+            deliver(is_last and not self.turn_scheduled and self.deliver_collected is None)
+
+    def _end_iteration(self) -> None:
+        """Pass on the input that has waited, and run a turn if one is needed."""
+        try:
+            if self.held is not None:
+                self.release_held(is_last=True)
+            if self.deliver_collected is not None:
+                self.deliver_collected()
+        finally:
+            self._is_end_scheduled = False
+        if self.turn_scheduled:
+            self.flush()
 
     def enter(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Call `handler`, a function that touches the node's state, after updating the node's clock.
@@ -108,7 +142,7 @@ class HostLoop(ABC):
         host.set_time(elapsed_ns(), time_ns() // 1_000_000)
         try:
             answer = handler(*args)
-            if self._turn_scheduled:
+            if self.turn_scheduled:
                 return answer
             if host.has_work():
                 self.flush_soon()
@@ -124,7 +158,7 @@ class HostLoop(ABC):
 
         Timers that are due fire first, unless `timers_fired` says that the caller has just fired them.
         """
-        self._turn_scheduled = False
+        self.turn_scheduled = False
         if self._halted:
             return
         host, now_ns = self.host, elapsed_ns()
@@ -174,6 +208,8 @@ class HostLoop(ABC):
         self._wake()
 
     def _wake(self) -> None:
+        if self.held is not None:
+            self.release_held()  # It may be the message for which a timer waits.
         if self._halted:
             return
         host = self.host
@@ -185,10 +221,12 @@ class HostLoop(ABC):
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self._fail_after(error)
             return
-        if has_work:
-            self.flush(timers_fired=True)
-        else:
+        if not has_work:
             self.set_timer(host.deadline_ns)
+        elif self.turn_scheduled or self.deliver_collected is not None:
+            self.flush_soon()
+        else:
+            self.flush(timers_fired=True)
 
     def run_in_thread(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
         """Run blocking disk work on a thread, then call `done` on the loop with its exception or None."""

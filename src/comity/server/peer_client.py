@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
-import os
 import random
 import secrets
 import ssl
@@ -68,14 +67,6 @@ def tune_peer_socket(transport: asyncio.Transport) -> None:
     if connection is not None:
         tune_connection(connection, ACK_TIMEOUT_S)
         set_ack_timeout(connection, ACK_TIMEOUT_S)
-
-
-def _plaintext_fd(transport: asyncio.Transport | None) -> int:
-    """Return the file descriptor of an open transport that does not use TLS, or else -1."""
-    if transport is None or transport.is_closing() or transport.get_extra_info("sslcontext") is not None:
-        return -1
-    connection = transport.get_extra_info("socket")
-    return -1 if connection is None else int(connection.fileno())
 
 
 class HandshakeRejected(Exception):
@@ -206,10 +197,6 @@ class PeerLink:
         """
         self.transport: asyncio.Transport | None = None
         """The transport while the connection is established and authenticated; otherwise None."""
-        self._plaintext_transport: asyncio.Transport | None = None
-        """`transport`, unless it uses TLS."""
-        self._plaintext_fd = -1
-        """The file descriptor of `transport`, or -1 if it uses TLS."""
         self._try_plaintext = False
         """Whether the next attempt uses plaintext, because TLS is optional and failed."""
         self._large_messages: asyncio.Queue[Message] = asyncio.Queue()
@@ -275,8 +262,7 @@ class PeerLink:
                 raise TimeoutError(f"{address} sent no handshake within {HANDSHAKE_TIMEOUT_S:g} s") from None
             if reason:
                 raise HandshakeRejected(reason)
-            self.transport, self._plaintext_fd = outbound.transport, _plaintext_fd(outbound.transport)
-            self._plaintext_transport = self.transport if self._plaintext_fd >= 0 else None
+            self.transport = outbound.transport
             self._large_messages, self._large_bytes = asyncio.Queue(), 0
             sending = loop.create_task(self._send_parts(outbound))
             began_s = loop.time()
@@ -284,7 +270,7 @@ class PeerLink:
             await outbound.lost
             return loop.time() - began_s
         finally:
-            self.transport = self._plaintext_transport = None
+            self.transport = None
             if sending is not None:
                 sending.cancel()
             outbound.abort()
@@ -306,8 +292,10 @@ class PeerLink:
             self._try_plaintext = tls is not None and context is not None and tls.optional
             raise
 
-    def write(self, frame: bytes) -> bool:
-        """Write an encoded frame and return True, or drop it if the connection is down or full."""
+    def write(self, frame: bytes) -> None:
+        """Write an encoded frame, or drop it if the connection is down or full. If the socket has room, the
+        frame has left when this returns.
+        """
         transport = self.transport
         # A broken connection keeps its transport until the task notices.
         if (
@@ -316,23 +304,8 @@ class PeerLink:
             or transport.get_write_buffer_size() > MAX_WRITE_BUFFER_BYTES
         ):
             self.auth.frames_dropped += 1
-            return False
-        transport.write(frame)
-        return True
-
-    def write_at_once(self, frame: bytes) -> bool:
-        """Write a frame straight to the socket, because uvloop would buffer it until the current callback
-        ends. `write` gets what the socket does not take, and frames that must be encrypted or wait for
-        earlier ones. Return whether any of the frame is buffered.
-        """
-        transport = self._plaintext_transport
-        if transport is None or transport.is_closing() or transport.get_write_buffer_size():
-            return self.write(frame)
-        try:
-            written = os.write(self._plaintext_fd, frame)
-        except OSError:
-            written = 0  # The transport waits for room, or reports the error.
-        return written < len(frame) and self.write(frame[written:])
+        else:
+            transport.write(frame)
 
     async def send_detached(self, frame: bytes) -> None:
         """Try to send one frame over a connection of its own, see `send_without_loop`."""

@@ -11,6 +11,7 @@ import asyncio
 import hmac
 import secrets
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import cast
 
 from comity.formats.errors import FrameError
@@ -63,6 +64,8 @@ MAX_MESSAGES_PER_STEP = MAX_ORDINARY_MESSAGES
 """Larger batches of messages are delivered in pieces, so that other work can run in between."""
 ACKNOWLEDGEMENTS_BYTES = 96
 """A read up to this size has a few acknowledgements at most, and no entries that should share an fsync."""
+SOLE_GROUP_FRAMES = 8
+"""After this many frames of one group in a row, its next frame no longer waits for those of other groups."""
 
 
 class Inbound(asyncio.Protocol):
@@ -94,17 +97,12 @@ class Inbound(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Process handshake messages or, once the peer is authenticated, its frames."""
         frame = self.parser.single_frame(data)
-        if frame and self.peer:
-            driver = self._driver
-            if driver.deliver_collected is not None:
-                # The frame may complete a batch, and `BatchLinger` must then know how many commands wait.
-                driver.deliver_collected()
-            if driver.step(self._on_frame, self.peer, frame):
-                driver.flush_soon()
-            if self._rejected_peers:
-                self._close_if_rejected()
-        else:
+        if not (frame and self.peer):
             self._on_stream_data(data)
+        elif frame[0][0] == self.port.sole_group:
+            self._step(frame)
+        else:
+            self._share_turn(frame)
 
     def _on_stream_data(self, data: bytes) -> None:
         """Process a read that is not exactly one small, ordinary frame from an authenticated peer."""
@@ -112,9 +110,11 @@ class Inbound(asyncio.Protocol):
             size_bytes = self.parser.pending_bytes + len(data)
             frames = self.parser.feed(data)
             if self.peer:
+                self._driver.release_held()
                 joined = [whole for frame in frames if (whole := self.assembler.join(frame))]
                 if size_bytes <= ACKNOWLEDGEMENTS_BYTES and joined == frames:
-                    self._step_through(frames)
+                    for frame in frames:
+                        (self._share_turn if self.port.sole_group is None else self._step)(frame)
                 else:
                     self._on_frames(joined)
             else:
@@ -220,15 +220,45 @@ class Inbound(asyncio.Protocol):
 
     # -- after the handshake
 
-    def _step_through(self, frames: list[list[Message]]) -> None:
-        """Offer each frame to the fast path, as `data_received` does for a single one."""
+    def _step(self, frame: list[Message]) -> None:
+        """Offer a frame to the fast path."""
         driver = self._driver
         if driver.deliver_collected is not None:
+            # The frame may complete a batch, and `BatchLinger` must then know how many commands wait.
             driver.deliver_collected()
-        for frame in frames:
-            if driver.step(self._on_frame, self.peer, frame):
-                driver.flush_soon()
-        self._close_if_rejected()
+        if driver.step(self._on_frame, self.peer, frame):
+            driver.flush_soon()
+        if self._rejected_peers:
+            self._close_if_rejected()
+
+    def _share_turn(self, frame: list[Message]) -> None:
+        """Handle a frame while several groups are active. A step has its own fsync and frames, so the frame
+        gets one only if no other input is ready.
+        """
+        driver, port, group = self._driver, self.port, frame[0][0]
+        if port.sole_group is not None and not group:
+            self._step(frame)  # The nodes' occasional reports and receipts are no reason to wait.
+            return
+        if group != port.last_group or group != frame[-1][0]:
+            port.sole_group, port.last_group, port.frames_in_a_row = None, group, 0
+        port.frames_in_a_row += 1
+        if port.frames_in_a_row >= SOLE_GROUP_FRAMES:
+            port.sole_group = group
+            driver.release_held(is_last=True)
+            self._step(frame)
+        elif driver.held is None and not driver.turn_scheduled:
+            driver.hold(partial(self._on_released, frame))
+        else:
+            driver.release_held()
+            self._on_released(frame, False)
+
+    def _on_released(self, frame: list[Message], is_alone: bool) -> None:
+        if is_alone:
+            self._step(frame)
+            return
+        self._driver.deliver(self._host.peer_input.on_frame, self.peer, frame)
+        if self._rejected_peers:
+            self._close_if_rejected()
 
     def _on_frames(self, frames: list[list[Message]]) -> None:
         if not frames:
@@ -287,6 +317,9 @@ class PeerPort:
         self.links: dict[int, PeerLink] = {}
         """The outgoing connection to each peer, by node ID."""
         self.inbound: set[Inbound] = set()
+        self.last_group = self.frames_in_a_row = 0
+        self.sole_group: int | None = None
+        """The group to which the last `SOLE_GROUP_FRAMES` small frames have all belonged, if any."""
         self.unauthenticated_connections = PendingConnections(
             MAX_UNAUTHENTICATED_CONNECTIONS, HANDSHAKE_TIMEOUT_S
         )
@@ -402,21 +435,19 @@ class PeerPort:
                 link.send_large(envelopes)
 
     def broadcast(self, peers: Sequence[int], envelope: Envelope) -> bool:
-        """Send one message to each peer, past the event loop's buffers if possible. Return whether it may
-        stay buffered until the loop runs again.
-        """
+        """Send one message to each peer. Return whether it is so large that it needs the event loop."""
         if self.delayed.envelopes and self.delayed.peer in peers:
             self.delayed.release()
         if len(envelope[2]) >= self._large_bytes:
             self.send([(peer, [envelope]) for peer in peers])
             return True
-        frame, is_buffered = encode_frame((envelope,)), False
+        frame = encode_frame((envelope,))
         for peer in peers:
             if (link := self.links.get(peer)) is None:
                 self.auth.frames_dropped += 1
-            elif link.write_at_once(frame):
-                is_buffered = True
-        return is_buffered
+            else:
+                link.write(frame)
+        return False
 
     def shut_down(self) -> None:
         """Close the port and all peer connections."""

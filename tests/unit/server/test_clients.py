@@ -252,6 +252,8 @@ class Input:
             step=lambda handler: handler(),
             enter=lambda handler, *args: handler(*args),
             flush=lambda: self.events.append("turn"),
+            turn_scheduled=False,
+            end_iteration_soon=lambda: self.soon.append(driver.deliver_collected),
         )
         port = ClientPort(cast("HostLoop", driver))
         self.clients = [Client(port, number, False) for number in range(count)]

@@ -184,6 +184,18 @@ def test_inputs_in_one_loop_iteration_share_one_turn() -> None:
     assert [each for each in host.calls if each[0] == "data"] == [("data", 1, b"a"), ("data", 1, b"b")]
 
 
+def test_input_that_arrives_during_a_write_shares_the_turn_after_it() -> None:
+    async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
+        host.turns = [write(1), Turn(), Turn()]
+        driver.flush()
+        Client(driver.clients, 1, clustered=False).data_received(b"a")
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        assert (host.calls, len(host.turns)) == ([("written", 1), ("data", 1, b"a")], 1)
+
+    run(body)
+
+
 def test_input_without_work_skips_turn_but_arms_timer() -> None:
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         answers: list[bytes] = []

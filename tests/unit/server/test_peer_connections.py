@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
+import select
 import socket
 from typing import Any
 
@@ -74,12 +76,56 @@ def test_listed_nodes_connect_with_or_without_cluster_key(
         await async_until(lambda: one.peers.received and two.peers.received)
         assert one.peers.received == [(2, [(7, 1, b"b")])]
         assert two.peers.received == [(1, [(7, 1, b"a")])]
-        # Frames that bypass the transport keep their order, even when the socket fills up.
+        # Frames keep their order, even when the socket fills up.
         frames = [[(7, 1, bytes([number]) * 60_000)] for number in range(250)]
-        buffered = [one.port.broadcast([2], *frame) for frame in frames]
+        for frame in frames:
+            one.port.broadcast([2], *frame)
         await async_until(lambda: len(two.peers.received) == 251)
         assert [frame for _, frame in two.peers.received[1:]] == frames
-        assert (buffered[0], buffered[-1]) == (False, True)
+
+    run(body)
+
+
+def test_frames_of_several_groups_share_a_turn_and_keep_their_order() -> None:
+    async def body() -> None:
+        one, two = Node(1, KEY), Node(2, KEY)
+        one.add_peers(two)
+        await async_until(lambda: one.peers.up)
+        (inbound,) = two.port.inbound
+        sent, rng = [], random.Random(0)
+
+        async def read_in_one_iteration(*reads: list[int]) -> None:
+            for groups in reads:
+                frames = [[(group, 1, rng.randbytes(rng.choice((4, 90))))] for group in groups]
+                sent.extend((1, frame) for frame in frames)
+                inbound.data_received(b"".join(map(encode_frame, frames)))
+            await asyncio.sleep(0)
+            assert two.peers.received == sent
+
+        await read_in_one_iteration([1], [2], [3])
+        await read_in_one_iteration([1])
+        assert two.peers.frames_by_turn == [3], "a frame that arrives alone takes the fast path"
+        for _ in range(500):
+            turns = len(two.peers.frames_by_turn)
+            reads = [
+                rng.choices((0, 1, 2), (1, 12, 1), k=rng.randint(1, 2)) for _ in range(rng.randint(1, 3))
+            ]
+            await read_in_one_iteration(*reads)
+            assert len(two.peers.frames_by_turn) <= turns + 1
+
+    run(body)
+
+
+def test_frame_leaves_before_the_event_loop_runs_again() -> None:
+    """The driver blocks in an fsync, or in a long command, right after it has sent its frames."""
+
+    async def body() -> None:
+        one, two = Node(1, KEY), Node(2, KEY)
+        one.add_peers(two)
+        await async_until(lambda: one.peers.up)
+        (inbound,) = two.port.inbound
+        one.port.broadcast([2], (7, 1, b"a"))
+        assert select.select([inbound.transport.get_extra_info("socket")], [], [], 5)[0]
 
     run(body)
 
