@@ -9,6 +9,8 @@ BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip install -qq --no-compile --disable-pip-version-check
 JOBS   ?= auto
 ARGS   ?=
+SEEDS  ?= 1000
+SIMULATE := $(BIN)/comity simulate --seeds $(SEEDS) --json
 # If pytest loaded comity's own plugin, it would rewrite the assertions of the whole package, which is slow.
 PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
 PYTEST := $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 15
@@ -19,7 +21,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-simulations test-mutants test-install lint format docs docs-serve docs-generate mutants compatibility evidence proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-mutants test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -36,6 +38,7 @@ help:
 	@echo "make mutants        record a catching seed for each mutant that has none, or a stale one (5 minutes)"
 	@echo "make compatibility  run Valkey's test suite from the checkout VALKEY=path, and update its page"
 	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (an hour)"
+	@echo "make figures        measure the manual's stale performance figures on an idle machine (over an hour)"
 	@echo "make targets        run chaos tests on etcd and PostgreSQL, and update their page (25 minutes, as root)"
 	@echo "make bench          compare throughput and latency with etcd, Valkey, Kvrocks and the previous release"
 	@echo "make soak           run the long tests: thousands of seeds, and chaos on real processes"
@@ -114,7 +117,7 @@ docs-generate: setup
 	$(BIN)/python tools/docs/mode_options.py
 	$(BIN)/python tools/docs/byzantine_table.py
 	$(BIN)/python -m tools.docs.course_picture
-	$(BIN)/python tools/docs/evidence.py
+	$(BIN)/python -m tools.docs.evidence
 	$(BIN)/comity simulate --replay docs/images/space-time.case.json --diagram docs/images/space-time.svg \
 		--window 880:1480 --title "Three nodes: the leader crashes, another is elected"
 	for bug in abd-no-write-back viewstamped-keeps-own-log; do \
@@ -126,13 +129,20 @@ docs-generate: setup
 proof: evidence
 
 evidence: setup
-	$(BIN)/comity simulate --all --seeds 1000 --json > tools/docs/seeds.json
+	mkdir -p results
+	$(SIMULATE) --all > results/seeds-all.json
+	$(SIMULATE) --replication byzantine --nodes 4 --byzantine 1 > results/seeds-byzantine.json
+	$(SIMULATE) --replication engine > results/seeds-engine.json
+	$(BIN)/python -m tools.docs.evidence results/seeds-*.json
 	$(MAKE) mutants
+
+figures: setup
+	$(BIN)/python -m tools.docs.figures $(ARGS)
 
 # The page is written even if a mutant survives, so that it matches the seeds.
 mutants: setup
 	set -f; $(BIN)/python -m tools.mutant_seeds --jobs $(JOBS) $(ARGS); status=$$?; \
-		$(BIN)/python tools/docs/evidence.py && exit $$status
+		$(BIN)/python -m tools.docs.evidence && exit $$status
 
 compatibility: setup
 	$(if $(VALKEY),,$(error Give the path of a checkout of valkey-io/valkey: make compatibility VALKEY=path))
@@ -171,7 +181,7 @@ dist: $(FOR_USERS)
 	cd dist && sha256sum comity-* > SHA256SUMS
 
 release:
-	@$(PYTHON) tools/release.py $(VERSION)
+	@$(PYTHON) -m tools.release $(VERSION)
 
 lock:
 	$(PYTHON) tools/environment.py .lock-venv

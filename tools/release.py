@@ -13,6 +13,8 @@ import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
+from tools.provenance import git, stale_results
+
 CHANGELOG = Path("CHANGELOG.md")
 UNRELEASED, BREAKING = "## Unreleased\n", "### Before you upgrade\n"
 NUMBER = r"(?:0|[1-9]\d*)"
@@ -47,11 +49,6 @@ def notes_for(version: str, changelog: str) -> str:
     return notes
 
 
-def git(*words: str) -> str:
-    """Run git and return its output."""
-    return subprocess.run(["git", *words], check=True, stdout=subprocess.PIPE, text=True).stdout
-
-
 def release(version: str) -> None:
     """Test, build, commit and tag a release. Raise `ValueError` or `subprocess.CalledProcessError` on
     failure.
@@ -62,6 +59,9 @@ def release(version: str) -> None:
         raise ValueError("there are changes that are not committed; see git status")
     if git("tag", "--list", f"v{version}"):
         raise ValueError(f"there is a tag v{version} already; choose the next version")
+    if stale := stale_results():
+        steps = " and ".join(f"`make {target}` ({', '.join(names)})" for target, names in stale.items())
+        raise ValueError(f"the source has changed since the published results were taken; run {steps}")
     try:
         heading = f"{UNRELEASED}\n## {version} ({datetime.now(UTC):%Y-%m-%d})\n"
         CHANGELOG.write_text(changelog.replace(UNRELEASED, heading, 1))

@@ -1,10 +1,10 @@
 """Generate docs/reference/test-evidence.md from the JSON output of `comity simulate`.
 
-    python tools/docs/evidence.py [RESULT.json ...]
+    python -m tools.docs.evidence [RESULT.json ...]
 
-Each file is the output of one command in `COMMANDS`. Without arguments, the script reads seeds*.json in this
-directory. It merges the results into evidence.json, where a new result replaces the earlier one for the same
-mode, and then writes the page. The figures on mutants are those that `make mutants` has recorded.
+Each file is the output of one command in `COMMANDS`, run on the current commit. The script merges the results
+into evidence.json, where a new result replaces the earlier one for the same mode, and then writes the page.
+The figures on mutants are those that `make mutants` has recorded.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+
+from tools.provenance import stamp
 
 from comity.simulator.coverage import catching_seeds
 from comity.simulator.mutants import MUTANTS
@@ -36,8 +38,8 @@ comity simulate --replication engine --seeds N --json"""
 HEAD = f"""# Test evidence
 
 This page lists the recorded results of [simulation testing](../verifying/simulator.md) for each
-replication mode. These are randomized tests, not formal proofs. `tools/docs/evidence.py` generates the page
-from the output of these commands, which may come from separate runs:
+replication mode. These are randomized tests, not formal proofs. `make evidence` generates the page
+from the output of these commands:
 
 ```sh
 {COMMANDS}
@@ -49,8 +51,8 @@ Each seed simulates one cluster with its own faults and workload. A seed passes 
 mode's consistency level and the cluster recovers. Clusters have five nodes, except that `byzantine` clusters
 have four, one of them Byzantine. `engine` runs against a simulated external backend.
 
-| Mode | Consistency | Seeds passed | Virtual hours | Faults injected | Operations | Mutants caught |
-|---|---|--:|--:|--:|--:|--:|
+| Mode | Consistency | Seeds passed | Virtual hours | Faults injected | Operations | Commit | Mutants caught |
+|---|---|--:|--:|--:|--:|---|--:|
 """
 
 MUTANT_HEAD = """
@@ -68,24 +70,25 @@ and prints the rule that it violates. `make mutants` records a seed that catches
 """
 
 
-def merge(found: dict[str, Any], result: dict[str, Any]) -> None:
+def merge(found: dict[str, Any], result: dict[str, Any], origin: dict[str, str]) -> None:
     """Add the output of one command to `found`. Raises `ValueError` for any other output."""
     # A single run names only its protocol, so it cannot tell `quorum` from `quorum-eventual`.
     rows = {result["protocol"]: result} if result.get("protocol") in SEPARATE else result
     if not rows or not rows.keys() <= MODES.keys():
         raise ValueError(f"expected the output of one of these commands:\n{COMMANDS}")
     for mode, row in rows.items():
-        found["seeds"][mode] = {"level": MODES[mode].level, **{name: row[name] for name in FIELDS}}
+        found["seeds"][mode] = {"level": MODES[mode].level, **{name: row[name] for name in FIELDS}, **origin}
 
 
 def _mode_row(mode: str, found: dict[str, Any]) -> str:
-    figures = ["not recorded", "", "", ""]
+    figures = ["not recorded", "", "", "", ""]
     if row := found["seeds"].get(mode):
         figures = [
             f"{row['passed']:,} of {row['seeds']:,}",
             f"{row['simulated_ms'] / 3_600_000:.1f}",
             f"{sum(row['faults'].values()):,}",
             f"{sum(row['operations'].values()):,}",
+            row["commit"],
         ]
     names = [mutant.name for mutant in MUTANTS if mutant.protocol == mode]
     caught = sum(name in catching_seeds() for name in names)
@@ -107,9 +110,9 @@ def page(found: dict[str, Any]) -> str:
 def main(arguments: Sequence[str]) -> None:
     """Merge the result files, then write evidence.json and the page."""
     found = json.loads(KEPT.read_text()) if KEPT.exists() else {"seeds": {}}
-    for path in [*map(Path, arguments)] or sorted(HERE.glob("seeds*.json")):
+    for path in map(Path, arguments):
         try:
-            merge(found, json.loads(path.read_text()))
+            merge(found, json.loads(path.read_text()), stamp())
         except (OSError, ValueError) as error:
             raise SystemExit(f"{path}: {error}") from None
     KEPT.write_text(json.dumps(found, indent=1, sort_keys=True) + "\n")

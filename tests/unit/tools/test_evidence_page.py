@@ -40,14 +40,15 @@ def test_all_seeds_passed() -> None:
     assert all(row["passed"] == row["seeds"] for row in found["seeds"].values())
 
 
+ORIGIN = {"commit": "abc"}
 RESULT = {"seeds": 7, "passed": 6, "simulated_ms": 0, "faults": {"rot": 2}, "operations": {}, "restarts": 0}
 
 
 def test_results_of_separate_runs_are_merged() -> None:
     build = _build()
     found: dict[str, Any] = {"seeds": {}}
-    build.merge(found, {"protocol": "engine", **RESULT})
-    build.merge(found, {"raft": {**RESULT, "passed": 7}})
+    build.merge(found, {"protocol": "engine", **RESULT}, ORIGIN)
+    build.merge(found, {"raft": {**RESULT, "passed": 7}}, ORIGIN)
     page = build.page(found)
     assert "| `engine` | linearizable | 6 of 7 |" in page
     assert "| `raft` | linearizable | 7 of 7 |" in page
@@ -56,4 +57,4 @@ def test_results_of_separate_runs_are_merged() -> None:
 
 def test_a_single_run_that_could_be_a_variant_is_rejected() -> None:
     with pytest.raises(ValueError, match="expected the output of"):
-        _build().merge({"seeds": {}}, {"protocol": "quorum", **RESULT})
+        _build().merge({"seeds": {}}, {"protocol": "quorum", **RESULT}, ORIGIN)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 from subprocess import CalledProcessError
 
 import pytest
+from tools.provenance import EVIDENCE, FIGURES, stamp
 from tools.release import BREAKING, CHANGELOG, VERSIONED, git, notes_for, release
 
 ROOT = Path(__file__).parents[3]
@@ -29,6 +31,14 @@ def test_version_that_does_not_match_changelog_is_rejected(
         notes_for(version, f"## Unreleased\n\n{notes}\n\n## {last} (2026-01-01)\n\n- old\n")
 
 
+def publish(figures, evidence):
+    FIGURES.parent.mkdir(parents=True, exist_ok=True)
+    FIGURES.write_text(json.dumps({"nodes": figures}))
+    EVIDENCE.write_text(json.dumps({"seeds": {"raft": evidence}}))
+    git("add", ".")
+    git("commit", "-m", "results")
+
+
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_a_release_is_tagged_only_when_all_checks_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -47,6 +57,17 @@ def test_a_release_is_tagged_only_when_all_checks_pass(
         "commit -m all",
     ):
         git(*words.split())
+    earlier = stamp()
+    Path("src/comity/faster.py").touch()
+    with pytest.raises(SystemExit, match="commit the changes"):
+        stamp()
+    publish(earlier, earlier)
+    with pytest.raises(ValueError, match=r"`make figures` \(nodes\) and `make evidence` \(raft\)"):
+        release("77.0.0")
+    publish(stamp(), {"commit": "0" * 8})
+    with pytest.raises(ValueError, match="run `make evidence`"):
+        release("77.0.0")
+    publish(stamp(), stamp())
     with pytest.raises(CalledProcessError):
         release("76.0.0")
     assert git("status", "--porcelain") + git("tag") == ""

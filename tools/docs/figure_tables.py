@@ -1,0 +1,132 @@
+"""The benchmark behind each table of the manual, and the figures that the table takes from its output."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from benchmarks.rows import BY_NAME
+from benchmarks.workloads import MODE_ROWS
+
+Cell = str | float | list[float]
+"""A label, one figure, or the figures of all rounds."""
+Rows = Iterator[list[Cell]]
+"""The heading, and then the rows."""
+MIB = 1 << 20
+APPLICATIONS = "production", "16 shards", "clients on", "eviction: SET", "limiter", "Laravel"
+
+
+def _rates(cell: Any) -> list[float]:
+    return [each["per_second"] for each in cell["rounds"]]
+
+
+def _throughput(output: Any) -> Rows:
+    yield ["Workload", "System", "Per second", "p50 (ms)", "p99 (ms)", "CPU (µs)"]
+    for row, systems in output["throughput"].items():
+        for system, cell in systems.items():
+            title = BY_NAME[row].title if system == "comity" else ""
+            yield [title, system, _rates(cell), cell["p50_ms"], cell["p99_ms"], cell["cpu_s_per_100k"] * 10]
+
+
+def _modes(output: Any) -> Rows:
+    yield ["Mode", "SET per second", "GET per second"]
+    for mode in sorted(set(MODE_ROWS.values())):
+        rows = sorted((row for row in MODE_ROWS if MODE_ROWS[row] == mode), reverse=True)
+        yield [f"`{mode}`", *(_rates(output["throughput"][row]["comity"]) for row in rows)]
+
+
+def _applications(output: Any) -> Rows:
+    yield ["Workload", "Per second", "CPU (µs)", "One Valkey node, per second"]
+    for title, rounds in output.items():
+        if title.startswith(APPLICATIONS):
+            cpu_us, _, rates = zip(*(each["comity"] for each in rounds), strict=True)
+            yield [title, [*rates], [*cpu_us], [rate for _, _, rate in (each["valkey"] for each in rounds)]]
+
+
+def _rounds(output: Any, experiment: str, title: str) -> list[float]:
+    return [each[title] for each in output[experiment]["comity"]]
+
+
+def _nodes(output: Any) -> Rows:
+    yield ["Clients on each node", "Command", "3 nodes (µs)", "9 nodes (µs)", "Busiest of 9 (µs)", "Gain"]
+    columns = "3 nodes (µs)", "9 nodes (µs)", "busiest of 9 (µs)", "gain"
+    for clients in (32, 256):
+        for kind in ("ordinary", "cluster"):
+            for command in ("SET", "GET"):
+                cells = (_rounds(output, f"nodes-{clients}", f"{kind} {command}, {each}") for each in columns)
+                yield [f"{clients} {kind}", command, *cells]
+
+
+def _shards(output: Any) -> Rows:
+    columns = "16 shards (µs)", "256 shards (µs)", "256 / 16"
+    yield ["Command", *columns]
+    for command in ("GET", "SET"):
+        yield [command, *(_rounds(output, "shards", f"{command}, {each}") for each in columns)]
+
+
+def _bulk(output: Any) -> Rows:
+    yield ["Step", "Strings (µs a key)", "Mixed and encrypted (µs a key)"]
+    for title in output["bulk-strings"]["comity"][0]:
+        cells = (_rounds(output, each, title) for each in ("bulk-strings", "bulk-mixed"))
+        yield [title.removesuffix(" (µs)").capitalize(), *cells]
+
+
+def _failover(output: Any) -> Rows:
+    killed = output["failover"]
+    yield ["Failure", "How the other nodes notice", "Seconds"]
+    yield ["Killed process (`kill -9`)", "The operating system closes its connections", killed["times"]]
+    yield ["Lost machine (`SIGSTOP`)", "The election timeout expires", killed["silent"]["times"]]
+
+
+def _sustained(output: Any) -> Rows:
+    yield ["Measure", "Result"]
+    yield ["Capacity (commands a second)", output["capacity_per_s"]]
+    for phase, title in (("steady", "at half the capacity"), ("all", "over the whole run")):
+        yield [f"Median latency {title} (ms)", output[phase]["p50_ms"]]
+        yield [f"p99 latency {title} (ms)", output[phase]["p99_ms"]]
+    yield ["Time to replace a follower while idle (s)", output["idle_catch_up_s"]]
+    yield ["Time to replace a follower under load (s)", output["loaded_catch_up_s"]]
+    yield ["Most memory of a node (MiB)", output["peak_mib"]]
+    yield ["Most expired keys still stored", max(each["expired_keys"] for each in output["samples"])]
+    yield ["Elections and client errors", output["elections"] + sum(output["client_errors"].values())]
+
+
+def _sizing(output: Any) -> Rows:
+    yield ["Step", "Time (s)", "CPU (s)", "Busy afterwards (s)", "Node (MiB)", "Tool (MiB)", "Disk (MiB)"]
+    for step in output["results"]:
+        if step["error"]:
+            raise SystemExit(f"{step['step']} failed: {step['error']}")
+        peaks = {name: each["peak_bytes"] // MIB for name, each in step["memory"].items()}
+        yield [
+            step["step"].capitalize(),
+            *(step["seconds"], step["cpu_seconds"], step["background_seconds"] or ""),
+            max(peak for name, peak in peaks.items() if name.startswith("node")),
+            max((peak for name, peak in peaks.items() if not name.startswith("node")), default=""),
+            step["disk_bytes"] // MIB,
+        ]
+
+
+class Table(NamedTuple):
+    """The source of one table."""
+
+    command: str
+    """The words after `python -m`."""
+    output_option: str
+    """The option that makes the benchmark write one JSON file into the folder `{}`."""
+    rows: Callable[[Any], Rows]
+
+
+_FOLDER, _FILE, _ROUNDS = "--output={}", "--json={}/result.json", "--rounds 7 --seconds 0.5"
+TABLES = {
+    "throughput": Table(
+        f"benchmarks --only compare ycsb --systems comity etcd valkey kvrocks {_ROUNDS}", _FOLDER, _throughput
+    ),
+    "applications": Table(f"benchmarks.cliffs --only '^({'|'.join(APPLICATIONS)})'", _FILE, _applications),
+    "modes": Table(f"benchmarks --only modes --systems comity {_ROUNDS}", _FOLDER, _modes),
+    "nodes": Table("benchmarks.scale --only nodes", _FILE, _nodes),
+    "shards": Table("benchmarks.scale --only shards", _FILE, _shards),
+    "bulk": Table("benchmarks.scale --only bulk", _FILE, _bulk),
+    "failover": Table("benchmarks --only failover", _FOLDER, _failover),
+    "sustained": Table("benchmarks.sustained", "--output={}/result.json", _sustained),
+    "sizing": Table("benchmarks.sizing --keys 30000000", "--out={}", _sizing),
+}

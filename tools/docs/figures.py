@@ -1,0 +1,93 @@
+"""Measure the manual's performance figures, and write them into its pages. Use an idle machine.
+
+    python -m tools.docs.figures [TABLE...] [OPTION OF THE BENCHMARK...]
+
+Without a name, every stale table is measured. The results are kept in figures.json, and the benchmarks' own
+output in results/. A figure is published even if it misses its goal.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from itertools import takewhile
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from tools.docs.figure_tables import TABLES, Cell
+from tools.provenance import FIGURES, is_current, stamp
+
+PAGES = (Path("README.md"), Path("docs/reference/benchmarks.md"), Path("docs/operating/sizing.md"))
+BLOCK = re.compile(r"(<!-- make figures: (\w+) -->\n).*?(<!-- end of \2 -->)", re.DOTALL)
+
+
+def text_of(cell: Cell) -> str:
+    """Format a figure with three significant digits, and those of several rounds as "median (range)"."""
+    if isinstance(cell, list):
+        return f"{text_of(median(cell))} ({text_of(min(cell))} to {text_of(max(cell))})"
+    return cell if isinstance(cell, str) else f"{round(float(f'{cell:.3g}'), 2):,.10g}"
+
+
+def _table(result: dict[str, Any]) -> str:
+    heading, *rows = (f"| {' | '.join(map(text_of, row))} |" for row in result["rows"])
+    columns = zip(*result["rows"], strict=True)
+    rule = "".join("|---" if all(isinstance(cell, str) for cell in each) else "|--:" for each in columns)
+    origin = "Measured at commit {commit} ({processor}) with `python -m {command}`.".format(**result)
+    return "\n".join([heading, f"{rule}|", *rows, "", origin])
+
+
+def _headline(results: dict[str, Any]) -> str:
+    result = results["throughput"]
+    own, etcd = ([text_of(row[2]) for row in result["rows"] if row[1] == name] for name in ("comity", "etcd"))
+    return (
+        f"| Operations per second on one machine ({result['processor']}) | comity | etcd |\n|---|--:|--:|\n"
+        f"| SET | {own[0]} | {etcd[0]} |\n| Linearizable GET | {own[1]} | {etcd[1]} |"
+    )
+
+
+def filled(page: str, results: dict[str, Any]) -> str:
+    """Return a page with the tables of `results` between its markers."""
+
+    def block(match: re.Match[str]) -> str:
+        start, name, end = match.groups()
+        return f"{start}\n{_headline(results) if name == 'headline' else _table(results[name])}\n\n{end}"
+
+    return BLOCK.sub(block, page)
+
+
+def measure(name: str, options: Sequence[str]) -> dict[str, Any]:
+    """Run the benchmark of a table, and return its result."""
+    table, origin, folder = TABLES[name], stamp(), Path("results", name)
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    words = [*shlex.split(table.command), *options]
+    subprocess.run([sys.executable, "-m", *words, table.output_option.format(folder)], check=False)
+    if not (output := next(folder.glob("*.json"), None)):
+        raise SystemExit(f"the benchmark of the table {name} failed")
+    figures = json.loads(output.read_text(), parse_float=lambda text: float(f"{float(text):.4g}"))
+    return {**origin, "command": shlex.join(words), "rows": [*table.rows(figures)]}
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Measure the named or stale tables, and then update the pages."""
+    results = json.loads(FIGURES.read_text())
+    names = [*takewhile(TABLES.__contains__, arguments)]
+    if arguments and not names:
+        raise SystemExit(f"{__doc__}\nThe tables are: {', '.join(TABLES)}")
+    stale = [name for name in TABLES if name not in results or not is_current(results[name]["commit"])]
+    for name in names or stale:
+        results[name] = measure(name, arguments[len(names) :])
+        lines = (f'"{each}": {json.dumps(results[each], ensure_ascii=False)}' for each in sorted(results))
+        FIGURES.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    for page in PAGES:
+        page.write_text(filled(page.read_text(), results))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
