@@ -231,7 +231,7 @@ class Host(Components):
             context.frames.setdefault(peer, []).append(envelope)
         for number, count in written.counts.items():
             group = self.router.replicas.get(number)
-            if group is not None:
+            if group is not None and not (group.steps and group.steps.on_persisted(count)):
                 group.core.persisted(context.now_ns, count)
                 self.scheduler.on_input(group)
         self.jobs.on_wal_written()
@@ -334,15 +334,17 @@ class Host(Components):
         if not dirty:
             return
         now = context.now_ns
-        for key in dirty:
+        for key, only_applies in dirty.items():
             group = self.router.replicas.get(key)
             if group is None:
                 # The group has no replica here, or was dropped after it was marked dirty.
                 if proxy := self.router.by_schedule_key(key):
                     self.scheduler.schedule(proxy)
                 continue
-            group.send_pending(now)
-            self._apply_effects(group, now)
+            if not only_applies:
+                group.send_pending(now)
+                if not group.steps or group.core.busy:
+                    self._apply_effects(group, now)
             if self._apply_entries(group) if group.committed_entries else group.apply(now, self._apply_bytes):
                 self._backlogged_groups[key] = None
             self.scheduler.schedule(group)

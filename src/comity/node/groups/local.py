@@ -40,6 +40,24 @@ clock skew.
 """
 
 
+class Steps(abc.ABC):
+    """Handles a replica's most frequent events without a run of its group. A method that returns 0 or False
+    has changed nothing.
+    """
+
+    @abc.abstractmethod
+    def append(self, payload: bytes) -> int:
+        """Append and send an entry as the leader, and return its index."""
+
+    @abc.abstractmethod
+    def receive(self, peer: int, message: object) -> bool:
+        """Handle a protocol message in place of `Core.receive`."""
+
+    @abc.abstractmethod
+    def on_persisted(self, records: int) -> bool:
+        """Handle a durable WAL write in place of `Core.persisted`."""
+
+
 class LocalReplica(ActiveGroup):
     """A replica on this node: a protocol core, its stored state, and the client requests that wait for it."""
 
@@ -62,6 +80,7 @@ class LocalReplica(ActiveGroup):
         super().__init__(context, number, name, protocol)
         self.core_callbacks: dict[int, Callable[[Outcome], None]] = {}
         """The callback of each request that the core has not answered yet, by request ID."""
+        self.steps: Steps | None = None
         self.installing_snapshot = False
         """Whether a snapshot is about to replace the state."""
         self.is_standby = False

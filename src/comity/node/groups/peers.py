@@ -449,8 +449,10 @@ class Peers:
             # Dropping is backpressure while the disk is behind. The sender retries.
             return False
         message = group.protocol.codec.decode(body)
-        if peer not in self.members and not number and self.members:
+        if not number and peer not in self.members and self.members:
             self._notify_removed(peer)
+        if group.steps and group.steps.receive(peer, message):
+            return True
         if group.keyed and group.delays_message(
             peer, message, len(body), partial(self._on_delayed_message, group, peer, message)
         ):

@@ -7,7 +7,7 @@ from heapq import heappop, heappush
 from comity.node.groups.base import ActiveGroup
 from comity.node.groups.local import Replica
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.context import NodeContext
+from comity.node.runtime.context import ONLY_APPLY, NodeContext
 from comity.replica import NEVER
 
 
@@ -58,7 +58,7 @@ class GroupScheduler:
 
     def on_input(self, group: Replica) -> None:
         """Include a group in the next turn if a peer's message or a disk write has given its core work."""
-        if group.key in self.context.dirty_groups:
+        if self.context.dirty_groups.get(group.key, ONLY_APPLY) is None:
             return
         core = group.core
         if core.busy or (group.machine.full if group.keyed else group.core.leader != group.leader):

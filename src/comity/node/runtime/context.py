@@ -34,6 +34,9 @@ from comity.store.state.change_feed import ChangeFeed
 
 Result = TypeVar("Result")
 
+ONLY_APPLY = True
+"""Marks a group in `NodeContext.dirty_groups` that has entries to apply, but nothing to send or to write."""
+
 
 class NodeContext:
     """The shared state and services of one node. Components receive this instead of the host."""
@@ -127,7 +130,7 @@ class NodeContext:
         """The IDs of the groups whose replicas may have postponed applying entries (see `LazyApply`), as an
         ordered set.
         """
-        self.dirty_groups: dict[int, None] = {}
+        self.dirty_groups: dict[int, bool | None] = {}
         """The scheduling keys (see `GroupHandle`) of the groups that have work in this turn, as an ordered
         set.
         """

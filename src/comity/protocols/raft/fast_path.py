@@ -62,6 +62,17 @@ class StableLeader:
         self.peers, self.rounds = core.followers.peers, core.rounds
         self.progress = {peer.node: peer for peer in self.peers}
 
+    def only_awaits_acks(self) -> bool:
+        """Return whether an acknowledgement can have no other effect than to commit commands. If so,
+        `on_append_reply` applies even without `is_stable`.
+        """
+        if self.peers is not self.core.followers.peers or self.elections.role is not LEADER:
+            return False
+        for peer in self.peers:
+            if peer.state is not REPLICATE or peer.next <= self.log.last:
+                return False
+        return not (self.role.conf_change_pending or self.role.transfer.target)
+
     def can_append(self) -> bool:
         """Return whether the whole log is committed, and flow control allows an Append to every follower."""
         for peer in self.peers:
@@ -118,7 +129,7 @@ class StableLeader:
 
 
 class StableFollower:
-    """The steps of a follower. An instance is valid for as long as `is_stable` holds without interruption.
+    """The steps of a follower. Of `is_stable`, they need only that it is awake and has queued no record.
 
     After a message was accepted, the caller must follow its commit index.
     """
@@ -145,7 +156,7 @@ class StableFollower:
             and log.ends_with(message.previous_index, message.previous_term)
         ):
             return None
-        log.matched += 1
+        log.matched = log.last + 1
         return log.write_one(entry)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> HeartbeatReply | None:

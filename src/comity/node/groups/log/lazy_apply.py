@@ -39,16 +39,20 @@ class LazyApply:
         """Return whether to postpone the unapplied entries, which end with `newest` and have this size. If
         not, the caller must apply them.
         """
-        new_entries = newest.index - self._checked_index
-        self._checked_index = newest.index
+        if self.try_postpone(now_ns, newest, size_bytes):
+            return True
+        self._applied_ns, self._checked_index = now_ns, newest.index
+        return False
+
+    def try_postpone(self, now_ns: int, newest: Committed, size_bytes: int) -> bool:
+        """Like `postpone`, but change nothing if the entries may not be postponed."""
         if (
             now_ns - self._applied_ns < APPLY_INTERVAL_NS
             and size_bytes <= MAX_POSTPONED_BYTES
-            and new_entries <= 1  # Entries that were committed together are a batch already.
+            and newest.index <= self._checked_index + 1  # Entries committed together are a batch already.
             and newest.kind == COMMAND
             and not has_control_command(newest.payload)  # Other components wait for these.
         ):
-            self.deadline_ns = self._applied_ns + MAX_DELAY_NS
+            self.deadline_ns, self._checked_index = self._applied_ns + MAX_DELAY_NS, newest.index
             return True
-        self._applied_ns = now_ns
         return False

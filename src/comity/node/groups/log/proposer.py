@@ -201,11 +201,14 @@ class Proposer:
     ) -> bool:
         """Propose the batches as one log entry. Return True if it is large, so that others must wait."""
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
-        request = self.context.next_request_id()
         payload = encode_proposal(stamp, batches, self.context.format, *self.context.request_limits.logged)
         on_outcome = self._on_proposal_outcome
         if len(payload) > LARGE_ENTRY_BYTES:
             on_outcome, self.large_entry_pending = self._on_large_proposal_outcome, True
+        elif self.replica.steps and (index := self.replica.steps.append(payload)):
+            on_outcome(own, origins, Accepted(index))
+            return False
+        request = self.context.next_request_id()
         self.replica.core_callbacks[request] = partial(on_outcome, own, origins)
         self.replica.core.propose(now_ns, request, payload)
         return self.large_entry_pending

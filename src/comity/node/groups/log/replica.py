@@ -29,16 +29,18 @@ from comity.node.groups.log.lazy_apply import LazyApply
 from comity.node.groups.log.pop_tickets import PopTickets
 from comity.node.groups.log.read_ahead import ReadAhead
 from comity.node.groups.log.reads import ReadPipeline
+from comity.node.groups.log.shard_steps import ShardSteps
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.groups.log.waves import Waves
 from comity.node.groups.log.writes import WritePipeline, awaited_count
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
-from comity.node.runtime.context import NodeContext
+from comity.node.runtime.context import ONLY_APPLY, NodeContext
 from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED, REPLICA_DAMAGED
 from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.outcome_messages import OutcomeReport
 from comity.node.runtime.timers import TimerId
+from comity.protocols.raft import RaftCore
 from comity.replica import (
     LINEARIZABLE,
     NEVER,
@@ -209,6 +211,8 @@ class LogReplica(LogReplicaBase):
         self.writes.wave, self.reads.wave = waves.writes, waves.reads
         self.writes.proposer.gathers = False
         self.writes.proposer.gathering.busy_until_ns.clear()
+        if type(self.core) is RaftCore:  # A subclass may have changed the methods that the steps skip.
+            self.steps = ShardSteps(self, self.core, self.jobs.wal, self._apply_soon)
 
     def replica_set(self) -> Hashable:
         members = self.core.members
@@ -332,6 +336,15 @@ class LogReplica(LogReplicaBase):
         if self.traced_entries:
             self.entry_tracer.on_committed(entries[-1].index)
 
+    def _apply_soon(self) -> None:
+        """Have the next turn apply the newest entries, unless they can join those that are postponed."""
+        if not (
+            self.lazy.deadline_ns != NEVER
+            and self.may_postpone_entries
+            and self.lazy.try_postpone(self.context.now_ns, self.committed_entries[-1], self.committed_bytes)
+        ):
+            self.context.dirty_groups.setdefault(self.key, ONLY_APPLY)
+
     def _pace_sender(self) -> None:
         """Delay acknowledgements while too many entries wait to be applied."""
         if not isinstance(self.core, LoggedCore):
@@ -411,7 +424,7 @@ class LogReplica(LogReplicaBase):
         if self.lazy.deadline_ns != NEVER and not self.installing_snapshot:
             self.lazy.deadline_ns = NEVER
             self.apply_entries(NEVER)
-            self.context.dirty_groups[self.key] = None
+            self.context.dirty_groups.setdefault(self.key, ONLY_APPLY)
 
     def apply_entries(self, limit: int) -> bool:
         """Do the work of `apply`, without throttling or postponing it."""
