@@ -62,16 +62,17 @@ class StableLeader:
         self.peers, self.rounds = core.followers.peers, core.rounds
         self.progress = {peer.node: peer for peer in self.peers}
 
-    def only_awaits_acks(self) -> bool:
-        """Return whether an acknowledgement can have no other effect than to commit commands. If so,
-        `on_append_reply` applies even without `is_stable`.
+    def only_awaits_ack(self, node: NodeId) -> bool:
+        """Return whether an acknowledgement by `node`, which may be this one, can have no other effect than
+        to commit commands. If so, `on_append_reply` applies even without `is_stable`.
         """
-        if self.peers is not self.core.followers.peers or self.elections.role is not LEADER:
-            return False
-        for peer in self.peers:
-            if peer.state is not REPLICATE or peer.next <= self.log.last:
-                return False
-        return not (self.role.conf_change_pending or self.role.transfer.target)
+        peer, role = self.progress.get(node), self.role
+        return (
+            self.peers is role.followers.peers
+            and self.elections.role is LEADER
+            and (peer is None or (peer.state is REPLICATE and peer.next > self.log.last))
+            and not (role.conf_change_pending or role.transfer.target)
+        )
 
     def can_append(self) -> bool:
         """Return whether the whole log is committed, and flow control allows an Append to every follower."""

@@ -4,12 +4,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from comity.node.groups.log.waves import MAX_WAVE_NS, MIN_WAVE_COMMANDS, WAVE_NS_PER_COMMAND, Waves
+from comity.node.groups.log.waves import (
+    MAX_SLOW_WAVE_NS,
+    MAX_WAVE_NS,
+    MIN_WAVE_COMMANDS,
+    WAVE_NS_PER_COMMAND,
+    Waves,
+)
 from comity.node.runtime.timers import TimerQueue
 
 
 def wave_in_flight(commands):
-    context = SimpleNamespace(now_ns=0, timers=TimerQueue(), dirty_groups={})
+    context = SimpleNamespace(
+        now_ns=0, timers=TimerQueue(), dirty_groups={}, flow=SimpleNamespace(distance_ns=lambda: 0)
+    )
     wave = Waves(context).writes
     wave.on_sent(1, commands - 1)
     wave.on_sent(2, 1)
@@ -83,3 +91,21 @@ def test_slow_clients_suspend_the_linger_unless_transactions_were_merged(is_merg
     wave.on_answered(1)
     wave.on_answered(2)
     assert wave.holds(3) == is_merged
+
+
+@pytest.mark.parametrize(
+    ("is_near", "slow_shards", "holds"), [(True, 3, True), (False, 3, False), (True, 1, False)]
+)
+def test_wave_gets_more_time_only_if_most_shards_are_slow_and_near(is_near, slow_shards, holds):
+    wave, context = wave_in_flight(2)
+    context.flow.distance_ns = lambda: 0 if is_near else MAX_WAVE_NS
+    for key in [0, 1, 2] * 30:
+        wave.on_sent(key, 1)
+        context.now_ns += 2 * MAX_WAVE_NS if key < slow_shards else 1000
+        wave.on_answered(key)
+    wave.on_sent(1, MIN_WAVE_COMMANDS)
+    wave.on_sent(2, 1)
+    for expected in (holds, False):
+        context.now_ns += MAX_SLOW_WAVE_NS // 2
+        context.timers.fire_due(context.now_ns)
+        assert wave.holds(3) == expected

@@ -13,10 +13,12 @@ from comity.store.payloads.batches import has_control_command
 from comity.units import MILLISECOND_NS
 
 APPLY_INTERVAL_NS = 25 * MILLISECOND_NS
-"""Entries are postponed only for this long after the last time that `LazyApply.postpone` returned False."""
+"""After `LazyApply.postpone` has returned False, entries are postponed until the next multiple of this time,
+so that all groups apply theirs in the same turn.
+"""
 MAX_DELAY_NS = 50 * MILLISECOND_NS
-"""The time, counted like `APPLY_INTERVAL_NS`, at which a timer applies the postponed entries if nothing else
-has. It exceeds that interval, so that steady writes need no timer.
+"""The time, counted from that call, at which a timer applies the postponed entries if nothing else has. It
+exceeds `APPLY_INTERVAL_NS`, so that steady writes need no timer.
 """
 MAX_POSTPONED_BYTES = 16 << 10
 """Unapplied entries are postponed only up to this total size."""
@@ -47,7 +49,7 @@ class LazyApply:
     def try_postpone(self, now_ns: int, newest: Committed, size_bytes: int) -> bool:
         """Like `postpone`, but change nothing if the entries may not be postponed."""
         if (
-            now_ns - self._applied_ns < APPLY_INTERVAL_NS
+            now_ns // APPLY_INTERVAL_NS == self._applied_ns // APPLY_INTERVAL_NS
             and size_bytes <= MAX_POSTPONED_BYTES
             and newest.index <= self._checked_index + 1  # Entries committed together are a batch already.
             and newest.kind == COMMAND

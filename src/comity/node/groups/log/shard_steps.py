@@ -59,7 +59,7 @@ class ShardSteps(Steps):
         if core.effects.write or core.quiescence.quiesced:
             return False
         if type(message) is AppendReply:
-            if not self._leader.only_awaits_acks():
+            if not self._leader.only_awaits_ack(peer):
                 return False
             if index := self._leader.on_append_reply(now_ns, peer, message):
                 self._commit(index)
@@ -89,7 +89,7 @@ class ShardSteps(Steps):
     def on_persisted(self, records: int) -> bool:
         if self._core.elections.role is FOLLOWER:
             self._log.persisted(records)
-        elif self._leader.only_awaits_acks():
+        elif self._leader.only_awaits_ack(self._core.node):
             self._log.persisted(records)
             if index := self._core.as_leader.committable_index():
                 self._commit(index)

@@ -22,6 +22,14 @@ WAVE_NS_PER_COMMAND, MAX_WAVE_NS = MILLISECOND_NS // 2, 25 * MILLISECOND_NS
 """How long commands wait for other shards. A wave that takes longer is waiting for a distant or stalled node
 and not for a processor, so it suspends the waves.
 """
+SLOW_WAVE_FACTOR, MAX_SLOW_WAVE_NS = 4, 100 * MILLISECOND_NS
+"""If most answers are late, the nodes are slow or busy, and smaller batches would make that worse. A wave may
+therefore take this many times as long as they need for the median batch, within this limit.
+"""
+MAX_ROUND_TRIPS = 4
+"""This many round trips of a batch's time are put down to distance."""
+MEDIAN_STEP_RATIO = 16
+"""Each answer moves the estimate of that median by one part in this many."""
 LINGER_NS_PER_MERGED_COMMAND = MILLISECOND_NS // 10
 """Merged transactions make a wave short, but each takes time to answer and to route."""
 STRAGGLER_RATIO = 16
@@ -42,6 +50,9 @@ class Wave:
         """The time after which new commands wait, or `NEVER` if they need not."""
         self._inflight: dict[int, int] = {}
         """The number of commands in each group's latest unanswered batch, by scheduling key."""
+        self._sent_ns: dict[int, int] = {}
+        """When each group sent that batch. It is kept while the waves are suspended."""
+        self._median_ns = MILLISECOND_NS
         self._held_groups: dict[int, None] = {}
         self._deferred_calls: list[Callable[[], None]] = []
         self._merged_commands: dict[int, int] = {}
@@ -89,6 +100,7 @@ class Wave:
         """Count a batch that a group has put in flight."""
         inflight = self._inflight
         inflight[key] = count + self._merged_commands.pop(key, 0)
+        self._sent_ns[key] = self.context.now_ns
         if self.closed_ns != NEVER or len(inflight) < 2 or sum(inflight.values()) < MIN_WAVE_COMMANDS:
             return
         if self._slow_shards.skips():
@@ -99,11 +111,20 @@ class Wave:
 
     def _limit_ns(self) -> int:
         commands = sum(self._inflight.values()) + self._answered_commands + self._arrived_commands
-        return self.closed_ns + min(commands * WAVE_NS_PER_COMMAND, MAX_WAVE_NS)
+        slow_ns = min(SLOW_WAVE_FACTOR * self._processing_ns(), MAX_SLOW_WAVE_NS)
+        return self.closed_ns + max(min(commands * WAVE_NS_PER_COMMAND, MAX_WAVE_NS), slow_ns)
+
+    def _processing_ns(self) -> int:
+        """Return how long the median batch takes beyond what distance may explain."""
+        return max(0, self._median_ns - MAX_ROUND_TRIPS * self.context.flow.distance_ns())
 
     def on_answered(self, key: int) -> bool:
         """Count a group's answer. Return whether the wave decides when the group sends its next batch."""
         count = self._inflight.pop(key, 0)
+        if self.context.now_ns - self._sent_ns.pop(key, NEVER) > self._median_ns:
+            self._median_ns += self._median_ns // MEDIAN_STEP_RATIO
+        elif self._median_ns > MILLISECOND_NS:
+            self._median_ns -= self._median_ns // MEDIAN_STEP_RATIO
         if self.closed_ns == NEVER:
             self._extra_linger_ns = 0
             return False
@@ -116,7 +137,8 @@ class Wave:
                 self._open()
             else:
                 now_ns, self._is_lingering = self.context.now_ns, True
-                linger_ns = min(2 * (now_ns - self.closed_ns), MAX_LINGER_NS) + self._extra_linger_ns
+                limit_ns = max(MAX_LINGER_NS, self._processing_ns())
+                linger_ns = min(2 * (now_ns - self.closed_ns), limit_ns) + self._extra_linger_ns
                 self._set_timer(now_ns + min(linger_ns, MAX_WAVE_NS))
         return True
 

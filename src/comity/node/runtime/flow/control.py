@@ -219,6 +219,10 @@ class FlowControl:
         windows = [link.window for link in self.links.values()]
         return max([(window.round_trip_ns, window.size_bytes) for window in windows], default=(0, 0))
 
+    def distance_ns(self) -> int:
+        """Return the largest `Window.distance_ns` that has been measured, or else `NEVER`."""
+        return max({link.window.distance_ns for link in self.links.values()} - {NEVER}, default=NEVER)
+
     def is_moving(self, group: int) -> bool:
         """Return whether a group's client data has just advanced on any link that delays it."""
         return group in self._moved_ns and self._node.now_ns - self._moved_ns[group] < ARRIVING_NS

@@ -47,6 +47,8 @@ class Window:
     def __init__(self) -> None:
         self.size_bytes = INITIAL_WINDOW_BYTES
         self._min_delay_ns = self._min_round_trip_ns = NEVER
+        self.distance_ns = NEVER
+        """The round trip without the delays of busy nodes: the shortest, which rises by 3 % per receipt."""
         self._needed_ns = self._receipt_ns = 0
         self._pause_ns = self._pause_end_ns = 0
         """The longest pause between the receipts of the last round trip, and when it ended."""
@@ -75,6 +77,7 @@ class Window:
         self._count_round(now_ns, sample)
         self._min_delay_ns = min(self._min_delay_ns, delay_ns)
         self._min_round_trip_ns = min(self._min_round_trip_ns, round_trip_ns)
+        self.distance_ns = min(self.distance_ns * 33 // 32, round_trip_ns)
         unqueued_ns = max(0, round_trip_ns - (delay_ns - self._min_delay_ns))
         wanted_ns = unqueued_ns + TARGET_DELAY_NS + 2 * self._longest_pause_ns(now_ns, sample)
         flight = sample.flight_bytes
