@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 
 from xxhash import xxh3_64_intdigest
 
@@ -45,7 +46,9 @@ def used_keys(commands: Iterable[list[bytes]]) -> Iterator[bytes]:
     none, because its keys are counted where it runs.
     """
     for args in commands:
-        for each in (args,) if args and args[0] in _COUNTED_COMMANDS else _unwrapped(args):
+        if not args or args[0] in _REPLACING:
+            continue
+        for each in (args,) if args[0] in _COUNTED_COMMANDS else _unwrapped(args):
             command = _COUNTED_COMMANDS.get(each[0].upper()) if each else None
             if command is not None and arity_fits(command, len(each)):
                 yield from keys_of(command, each)
@@ -130,14 +133,16 @@ class AccessTracker:
         """Forget the previous period."""
         self._older_counts, self._older_moments = Counter(), {}
 
-    def lru_rank(self, key: bytes, written: int) -> Moment:
-        """Return a sort key that puts the least recently used key first. `written` is the index of its last
-        write.
+    def lru_ranks(self, keys: Iterable[bytes], written: Iterable[int]) -> Iterator[Moment]:
+        """Yield sort keys that put the least recently used key first. `written` has the index of each key's
+        last write.
         """
-        hashed = xxh3_64_intdigest(key)
-        return max((written, 0), self._recent_moments.get(hashed) or self._older_moments.get(hashed, _NEVER))
+        hashes = list(map(xxh3_64_intdigest, keys))
+        used = map(self._recent_moments.get, hashes, map(self._older_moments.get, hashes, repeat(_NEVER)))
+        return map(max, zip(written, repeat(0)), used)
 
-    def lfu_rank(self, key: bytes, written: int) -> tuple[int, int]:
-        """Return a sort key that puts the least frequently used key first."""
-        hashed = xxh3_64_intdigest(key)
-        return 2 * self._recent_counts.get(hashed, 0) + self._older_counts.get(hashed, 0), written
+    def lfu_ranks(self, keys: Iterable[bytes], written: Iterable[int]) -> Iterator[tuple[int, int]]:
+        """Yield sort keys that put the least frequently used key first."""
+        recent, older = self._recent_counts.get, self._older_counts.get
+        counts = [2 * recent(hashed, 0) + older(hashed, 0) for hashed in map(xxh3_64_intdigest, keys)]
+        return zip(counts, written, strict=False)

@@ -129,6 +129,7 @@ INTERNAL_COMMAND_PREFIX = b"COMITY."
 """The start of the names of internal commands, which change the catalogue, locks or migrations."""
 
 _SCRIPT_COMMIT = INTERNAL_COMMAND_PREFIX + b"EFFECTS"
+_EVICTION = INTERNAL_COMMAND_PREFIX + b"EVICT"
 
 MIN_COMPACT_COMMANDS = 2
 """Batches with fewer commands do not use the compact encoding of plain SETs."""
@@ -156,11 +157,11 @@ def decode_batch(data: bytes | memoryview) -> Batch:
 
 
 def has_control_command(payload: bytes) -> bool:
-    """Return whether an entry may contain an internal command other than the commit of a script, which like
-    a client's command changes only keys.
+    """Return whether an entry may contain an internal command other than the commit of a script or an
+    eviction, which like a client's command change only keys.
     """
     count = payload.count(INTERNAL_COMMAND_PREFIX)
-    return count > 0 and count > payload.count(_SCRIPT_COMMIT)
+    return count > 0 and count > payload.count(_SCRIPT_COMMIT) + payload.count(_EVICTION)
 
 
 def command_count(data: bytes) -> int:

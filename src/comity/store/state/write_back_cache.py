@@ -12,8 +12,8 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import chain, filterfalse, islice
-from operator import add
+from itertools import chain, filterfalse, groupby, islice
+from operator import add, itemgetter
 from typing import Any
 
 from xxhash import xxh3_64_digest
@@ -58,6 +58,18 @@ class CreatedKeys:
         for place in places:
             buckets[place[0]].append(place)
 
+    def discard(self, place: bytes) -> None:
+        """Forget a deleted key that `hashed_keys_from` has just yielded, so that later scans skip it."""
+        if part := self._buckets.get(place[0]):
+            at = bisect_left(part, place)
+            if part[at : at + 1] == [place]:
+                del part[at]
+            if not part:
+                del self._buckets[place[0]]
+
+    def __bool__(self) -> bool:
+        return bool(self._buckets)
+
     def joined(self, other: CreatedKeys) -> CreatedKeys:
         """Return an independent collection of the keys of both."""
         both = CreatedKeys()
@@ -76,11 +88,14 @@ class CreatedKeys:
 
     def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
+        return chain.from_iterable(self._sorted_buckets_from(start))
+
+    def _sorted_buckets_from(self, start: bytes) -> Iterator[list[bytes]]:
         for number in range(start[0], 256):
             part = self._buckets.get(number)
             if part is not None:
                 part.sort()
-                yield from part[bisect_left(part, start) :]
+                yield part[bisect_left(part, start) :]
 
 
 class WriteBackCache:
@@ -338,6 +353,8 @@ class WriteBackCache:
                 cell = self._unflushed_cell(place[8:])
                 if cell is not None and cell[0] is not None:
                     yield place, cell
+                else:
+                    self.created_keys.discard(place)
                 place = next(above, None)
             if place == below:
                 place = next(above, None)
@@ -351,6 +368,8 @@ class WriteBackCache:
             cell = self._unflushed_cell(place[8:])
             if cell is not None and cell[0] is not None:
                 yield place, cell
+            else:
+                self.created_keys.discard(place)
             place = next(above, None)
 
     def walk_records(self, position: int) -> Iterator[tuple[bytes, bytes]]:
@@ -386,13 +405,10 @@ class WriteBackCache:
 
     def _unflushed_hashed_keys(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key once for each key that may not be in the engine yet, in order."""
-        previous = b""
-        for place in merge(
-            self.created_keys.hashed_keys_from(start), self.flushing_created.hashed_keys_from(start)
-        ):
-            if place != previous:
-                yield place
-                previous = place
+        places: Iterable[bytes] = self.created_keys.hashed_keys_from(start)
+        if self.flushing_created:
+            places = merge(places, self.flushing_created.hashed_keys_from(start))
+        return map(itemgetter(0), groupby(places))
 
     def estimate_total_weight(self, keys: int) -> int:
         """Estimate the total memory size of a group with `keys` keys, from a sample of its first 1000."""

@@ -20,7 +20,7 @@ def test_lru_ranks_keys_by_their_last_read_or_write_across_generations():
     written = {b"hot": 1, b"warmer": 1, b"warm": 2, b"cold": 3, b"new": 8}
     for keys in ([b"warm", b"hot"], [b"warmer"], numbered(b"other", MIN_GENERATION_KEYS), [b"hot"]):
         tracker.record_local(keys)
-    ranked = sorted(written, key=lambda key: tracker.lru_rank(key, written[key]))
+    ranked = sorted(written, key=lambda key: next(tracker.lru_ranks([key], [written[key]])))
     assert ranked == [b"cold", b"warm", b"warmer", b"new", b"hot"]
 
 
@@ -30,7 +30,7 @@ def test_a_larger_shard_remembers_more_reads(key_count, expected):
     tracker.record_local([b"first"])
     for prefix in (b"a", b"b"):
         tracker.record_local(numbered(prefix, MIN_GENERATION_KEYS + 1))
-    assert tracker.lfu_rank(b"first", 0)[0] == expected
+    assert next(tracker.lfu_ranks([b"first"], [0]))[0] == expected
 
 
 def test_only_local_accesses_are_reported_and_their_number_is_limited():

@@ -163,8 +163,9 @@ class LeaderlessEviction:
             return
         keys = list(weights)
         if (uses := replica.access_tracker) is not None:
-            rank = uses.lru_rank if budget.policy.endswith("lru") else uses.lfu_rank
-            keys.sort(key=lambda key: rank(key, replica.machine.written_at(CLIENT + key)))
+            ranks = uses.lru_ranks if budget.policy.endswith("lru") else uses.lfu_ranks
+            written = [replica.machine.written_at(CLIENT + key) for key in keys]
+            keys.sort(key=dict(zip(keys, ranks(keys, written), strict=True)).__getitem__)
         victims: list[bytes] = []
         bytes_to_evict = self._bytes_to_evict
         for key in keys[: -(-len(keys) // EVICT_ONE_IN)]:

@@ -8,8 +8,9 @@ while writes are far ahead and the next eviction waits for the previous one, or 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
+from operator import itemgetter
 
 from comity.node.clients.command_info import LOG
 from comity.node.clients.request import ClientRequest
@@ -41,6 +42,10 @@ MAX_LEAD = 1 / 8
 """The part of a shard's size by which writes may run ahead of eviction before they wait."""
 MAX_HOLD_NS = 500 * MILLISECOND_NS
 """The longest such wait for one eviction, since the metadata group may be unavailable."""
+MAX_HEADROOM = 1 / 32
+"""The part of a shard's limit that an eviction may leave free, so that the next writes need none."""
+HEADROOM_NS = 20 * MILLISECOND_NS
+"""The headroom is for the writes of about this long, so a shard that is seldom written gets none."""
 EVICT_ONE_IN = 4
 """At most one in this many keys of a sample is evicted, rounded up."""
 MAX_PROBE_KEYS = 1000
@@ -49,6 +54,8 @@ evicted, are subtracted before deciding whether anything can be evicted. A large
 clients' keys.
 """
 OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
+
+_key_of = itemgetter(slice(HASH_BYTES, None))
 
 
 class Eviction:
@@ -85,6 +92,7 @@ class Eviction:
         """
         self._in_flight_bytes = 0
         """The size of the victims of `_request`."""
+        self._last_submitted_ns = self._last_freed_bytes = 0
         self._awaits_disk = self._is_out_of_time = False
 
     def configure(self, budget: MemoryBudget | None) -> None:
@@ -92,6 +100,7 @@ class Eviction:
         self.budget = budget
         self.policy = "noeviction" if budget is None else budget.policy
         self.restart()
+        self._last_freed_bytes = 0
         if budget is not None:
             self.context.dirty_groups[self.replica.key] = None
 
@@ -155,7 +164,7 @@ class Eviction:
         if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
             excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
         self._is_out_of_time = False
-        found = self._choose(self._sampled_candidates(), excess)
+        found = self._choose(self._sampled_candidates(), excess + self._headroom_bytes())
         may_find_more = found >= (1 if self._is_out_of_time else MAX_SAMPLES)
         if not may_find_more and self.policy.startswith("volatile"):
             self._choose_expiring(excess)  # Too few keys have a TTL for sampling.
@@ -166,6 +175,12 @@ class Eviction:
             return True
         self._submit()
         return False
+
+    def _headroom_bytes(self) -> int:
+        """Return the bytes to free for the coming writes, if they have soon filled what was freed last."""
+        if self.context.now_ns - self._last_submitted_ns >= HEADROOM_NS:
+            return 0
+        return min(self._last_freed_bytes, int(MAX_HEADROOM * max(0, self.weight - self.excess_bytes())))
 
     def _holds_writes(self, excess: int) -> bool:
         """Return whether writes must wait until an eviction of `excess` bytes can begin."""
@@ -206,7 +221,8 @@ class Eviction:
         self.restart()
         self._settled_weight -= freed_bytes + unconfirmed_bytes
         self._settled_keys -= len(victims) + context.keys * unconfirmed_bytes // max(1, context.weight)
-        self._in_flight_bytes = freed_bytes
+        self._in_flight_bytes = self._last_freed_bytes = freed_bytes
+        self._last_submitted_ns = self.context.now_ns
         commands = [[NAME, *chain.from_iterable([(key, b"%d" % at) for key, at in victims.items()])]]
         info, now_ns = COMMAND_INFO_BY_NAME[NAME], self.context.now_ns
         request = ClientRequest(anonymous_session(), replica, info, LOG, replica.level, commands, now_ns)
@@ -229,14 +245,15 @@ class Eviction:
             if not cells:
                 return
             self._position = int.from_bytes(next(reversed(cells))[:HASH_BYTES])
-            yield from self._lowest_ranked(cells.items())
+            yield from self._lowest_ranked(cells)
             if self.context.has_slow_disk and clock_ns() > end_ns:
                 self._is_out_of_time = True
                 return
 
     def _unchosen_from(self, position: int) -> Iterator[tuple[bytes, Cell]]:
-        cells = without_probe_keys(self.machine.context.walk(position))
-        return (each for each in cells if each[0][HASH_BYTES:] not in self._victims)
+        cells, victims = without_probe_keys(self.machine.context.walk(position)), self._victims
+        # One scan yields no key twice, so only the victims of earlier scans can recur.
+        return (each for each in cells if _key_of(each[0]) not in victims) if victims else cells
 
     def _choose_expiring(self, excess: int) -> None:
         """Choose the clients' keys that expire first, once they are in memory."""
@@ -261,18 +278,18 @@ class Eviction:
         self._awaits_disk, fetch = True, self.context.disk_reads.fetch(state)
         fetch.start(missing, on_fetched)
 
-    def _lowest_ranked(self, cells: Iterable[tuple[bytes, Cell]]) -> list[tuple[bytes, Cell]]:
+    def _lowest_ranked(self, sample: dict[bytes, Cell]) -> list[tuple[bytes, Cell]]:
         """Return the keys of a sample that the policy evicts first."""
-        found = [(place[HASH_BYTES:], cell) for place, cell in cells]
         if self.policy.startswith("volatile"):
-            found = [(key, cell) for key, cell in found if cell[2]]
-        uses = self.machine.access_tracker
+            sample = {place: cell for place, cell in sample.items() if cell[2]}
+        keys, cells, uses = list(map(_key_of, sample)), list(sample.values()), self.machine.access_tracker
+        order = list(range(len(keys)))
         if self.policy == "volatile-ttl":
-            found.sort(key=lambda each: each[1][2])
+            order.sort(key=[cell[2] for cell in cells].__getitem__)
         elif uses is not None:
-            rank = uses.lru_rank if self.policy.endswith("lru") else uses.lfu_rank
-            found.sort(key=lambda each: rank(each[0], each[1][1] & INDEX_MASK))
-        return found[: -(-len(found) // EVICT_ONE_IN)]
+            ranks = uses.lru_ranks if self.policy.endswith("lru") else uses.lfu_ranks
+            order.sort(key=list(ranks(keys, [cell[1] & INDEX_MASK for cell in cells])).__getitem__)
+        return [(keys[at], cells[at]) for at in order[: -(-len(keys) // EVICT_ONE_IN)]]
 
     def _on_evicted(self, replies: list[bytes]) -> None:
         self._request, self._in_flight_bytes = None, 0
