@@ -330,6 +330,8 @@ class Host(Components):
             self.client_input.resume()
         if self.coordinator.has_pending_work:
             self.coordinator.tick()
+        if self.speculator.dirty_groups:
+            self.speculator.tick_if_current()
         dirty, context.dirty_groups = context.dirty_groups, {}
         if not dirty:
             return

@@ -24,7 +24,8 @@ from comity.store.scripts.overlay import Overlay, speculate
 WITH_FORMS = [name.decode() for name, command in TABLE.items() if command.script is not NO_FORM]
 USUAL = forms.parse(
     "SET key value; LREM key 1 element; ZADD key count member; ZRANGEBYSCORE key count count; "
-    "XADD key * field value; XADD key {MAXLEN} ~ count * field value; XTRIM key {MAXLEN} ~ count; SPOP key"
+    "LPOP key; RPOP key; XADD key * field value; "
+    "XADD key {MAXLEN} ~ count * field value; XTRIM key {MAXLEN} ~ count; SPOP key"
 )
 """Forms that are too rare among all that a command's syntax allows."""
 SCRIPT = b"return {redis.pcall(unpack(ARGV))}"
@@ -108,7 +109,49 @@ def compare(name: str, trial: Trial) -> set[str]:
     if any(args[0] == name.encode() and args not in merged for args in overlay.effects):
         used.add("merge")
     assert trial.content_after(overlay.effects) == trial.content_after(merged) == trial.content(handlers)
+    assert_renewed_is_new(overlay, handlers)
     return used
+
+
+def state_of(held):
+    """Return everything that an overlay holds, in a form that can be compared."""
+    names = [name for kind in type(held).__mro__ for name in getattr(kind, "__slots__", ())]
+    if callable(held) or not (names := [*names, *getattr(held, "__dict__", ())]):
+        return held
+    shared = {"underlying", "clients", "limits"}
+    return {name: (id if name in shared else state_of)(getattr(held, name, None)) for name in names}
+
+
+def assert_renewed_is_new(overlay: Overlay, below) -> None:
+    overlay.set_protocol(3)
+    renewed, new = state_of(overlay.renewed(below)), state_of(Overlay(below))
+    assert {name: state for name, state in renewed.items() if state != new[name]} == {}
+
+
+@pytest.mark.parametrize("name", ["GET", "LLEN", "ZCARD", "HGET", "SADD", "XADD"])
+def test_renewed_overlay_keeps_nothing_of_any_command(name):
+    trial, reused = Trial(name, 0), 0
+    below = trial.context()
+    for form in trial.choices[-1]:
+        overlay = Overlay(below)
+        overlay.call(trial.words([form]))
+        assert_renewed_is_new(overlay, below)
+        reused += overlay.renewed(below) is overlay
+    assert reused
+
+
+@pytest.mark.parametrize("stored", [[], [b"5"]])
+@pytest.mark.parametrize("added", [[], [b"4"], [b"6"], [b"4", b"7"]])
+def test_search_for_due_jobs_sees_stored_and_deferred_scores(stored, added):
+    below = StateMachine(1, MemoryEngine()).context
+    for score in stored:
+        execute(below, [b"ZADD", b"z", score, b"old"])
+    for high in b"3 (4 4 (5 5 6 +inf -inf x".split():
+        overlay, plain = Overlay(below), Overlay(below)
+        call = with_fast_path(overlay.call, overlay, 1 << 30, None)
+        writes = [[b"ZADD", b"z", score, b"m" + score] for score in added]
+        for args in (*writes, [b"zrangebyscore", b"z", b"-inf", high, b"limit", b"0", b"-1"]):
+            assert as_script_sees(call(args), overlay) == as_script_sees(plain.call(args), plain)
 
 
 @pytest.mark.parametrize("name", WITH_FORMS)

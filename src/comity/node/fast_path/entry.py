@@ -123,7 +123,7 @@ class FastPath:
                 if not (replica.clients.plain_replies or replica.has_other_work()):
                     replica.send_pending()
                     return
-            elif not self.node.clients.has_work and (replica := self._find(number)):
+            elif replica := self._find_after_dispatch(number):
                 if not replica.has_other_work():
                     replica.send_pending()
                 replica.schedule()  # An earlier event may have marked the group instead of scheduling it.
@@ -132,6 +132,13 @@ class FastPath:
         elif not (dirty or context.frames or context.background_due or self.node.clients.has_work):
             return  # The commands wait for a batch in flight.
         context.on_fast_path = False
+
+    def _find_after_dispatch(self, number: int) -> StableReplica | None:
+        """Run the scripts that have arrived. Return a group's stable replica if nothing else has work."""
+        node = self.node
+        if node.speculator.dirty_groups and not node.clients.has_work:
+            node.speculator.tick_if_current()
+        return None if node.clients.has_work or len(self.context.dirty_groups) > 1 else self._find(number)
 
     def on_wal_written(self, sequence: int) -> None:
         """Handle a durable WAL write."""

@@ -32,7 +32,7 @@ from comity.store.scripts.listings import as_read, digest_of, listing_of
 from comity.store.search.transaction_cost import indexing_visits
 from comity.store.state.context import CommandContext
 from comity.store.values.node import Node
-from comity.store.values.rows import Rows
+from comity.store.values.rows import STEPS_PER_REPORT, Rows
 
 FIRST_OVERLAY_VALUE_ID = 1 << 60
 """The first ID for collections created in an overlay, higher than any in the underlying state."""
@@ -64,9 +64,15 @@ class _OverlayRows(Rows):
 
     def __init__(self, below: Rows) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes)
-        self.underlying, self.on_progress = below, below.on_progress
-        self.set_inline_limit(below.max_inline_entries)
         self.last_collection_id, self.epoch = FIRST_OVERLAY_VALUE_ID, EPOCH
+        self.cover(below)
+
+    def cover(self, below: Rows) -> None:
+        """Read through to `below` from now on."""
+        self.underlying, self.on_progress, self.steps_left = below, below.on_progress, STEPS_PER_REPORT
+        self.cache_bytes = below.cache_bytes
+        if self.max_inline_entries != below.max_inline_entries:
+            self.set_inline_limit(below.max_inline_entries)
 
     def load(self, number: int) -> Node:
         return self.dirty.get(number) or self.underlying.load(number)
@@ -115,8 +121,27 @@ class Overlay(CommandContext):
 
     def __init__(self, below: CommandContext) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes, below.clients)
-        self.underlying = below
         self.rows = _OverlayRows(below.rows)
+        self._begin_run(below)
+
+    def renewed(self, below: CommandContext) -> Overlay:
+        """End the use of this overlay, and return an empty one above `below`. Building one costs as much as a
+        short script, so this one serves again unless a command handler has written to it.
+        """
+        rows = cast("_OverlayRows", self.rows)
+        has_rows = rows.dirty or rows.last_collection_id != FIRST_OVERLAY_VALUE_ID
+        if self.dirty or has_rows or self.cold or self.all_keys_deleted or self.abort_reason:
+            return Overlay(below)
+        rows.cover(below.rows)
+        self.clients, self.limits = below.clients, below.clients.limits
+        self.hot, self.hot_bytes, self.has_local_reply = {}, 0, False
+        self.cache_bytes, self.reply_budget = below.cache_bytes, self.limits.answer_bytes
+        self.set_protocol(2)
+        self._begin_run(below)
+        return self
+
+    def _begin_run(self, below: CommandContext) -> None:
+        self.underlying = below
         self.now_ms = below.now_ms
         self.index = below.index + 1
         self.format, self.encoding_limits = below.format, below.encoding_limits

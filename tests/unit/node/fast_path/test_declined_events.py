@@ -380,7 +380,7 @@ def test_deposed_leader_takes_no_step_for_a_command(cluster, monkeypatch, comman
         ("context.dirty_groups", {0: None, 1: None}, False),
         ("context.timers.cached_deadline_ns", 0, False),
         ("speculator.dirty_groups", True, False),
-        ("speculator.dirty_groups", True, True),
+        ("speculator.dirty_groups", {99: None}, True),
     ],
 )
 def test_command_is_left_to_a_turn_if_other_work_waits(cluster, monkeypatch, path, value, is_entering):

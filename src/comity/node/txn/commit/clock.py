@@ -25,9 +25,9 @@ class ScriptClock:
         self._lead_ms: dict[int, int] = {}
         """How far this node's clock is ahead of the leader's, by group number, if it is."""
 
-    def new_overlay(self, group: LogReplicaBase) -> Overlay:
-        """Return an overlay above a replica's state, at the estimated time."""
-        overlay = Overlay(group.machine.context)
+    def new_overlay(self, group: LogReplicaBase, used: Overlay | None = None) -> Overlay:
+        """Return an overlay above a replica's state, at the estimated time. It may be `used`, renewed."""
+        overlay = (Overlay if used is None else used.renewed)(group.machine.context)
         if self._context.format >= WITH_SCRIPT_CLOCKS:
             overlay.now_ms = max(overlay.now_ms, self._context.wall_ms - self._lead_ms.get(group.number, 0))
         return overlay

@@ -79,13 +79,18 @@ class SpeculationQueue(msgspec.Struct, eq=False):
         found: list[Transaction] = []
         while self.incoming and len(found) < MAX_BATCH_REQUESTS and not self.blocked:
             txn = self.incoming.popleft()
-            if not self.in_flight or (txn.footprint and self.busy_footprint.isdisjoint(txn.footprint)):
+            if not (self.in_flight and self.defers(txn)):
                 found.append(txn)
-            else:
-                self.deferred.append(txn)
-                self.busy_footprint |= txn.footprint
-                self.blocked = not txn.footprint
         return found
+
+    def defers(self, txn: Transaction) -> bool:
+        """Defer the next request if it has to wait for those in flight, and return whether it does."""
+        if txn.footprint and not self.blocked and self.busy_footprint.isdisjoint(txn.footprint):
+            return False
+        self.deferred.append(txn)
+        self.busy_footprint |= txn.footprint
+        self.blocked |= not txn.footprint
+        return True
 
     def on_proposed(self, conflict_set: ConflictSet) -> None:
         """Record that the writes of a set of requests have been proposed to the log, so that later requests

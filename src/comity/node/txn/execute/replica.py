@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 
 from comity.formats import resp
 from comity.formats.versions import WITH_VALIDATED_LISTINGS
@@ -50,6 +51,8 @@ HOLD_DELAY_NS = 20 * MILLISECOND_NS
 DIVERSIONS = (NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA)
 """The reasons for which a run is discarded, and `_divert` arranges another."""
 
+_conflicts = attrgetter("conflicts")
+
 
 @dataclass(eq=False)
 class ReplicaExecutor(Stage):
@@ -64,6 +67,8 @@ class ReplicaExecutor(Stage):
     """The requests that are waiting or in flight, by group number."""
     dirty_groups: dict[int, None] = field(default_factory=dict)
     """The groups whose queues may have a runnable request, as an ordered set."""
+    _used_overlay: Overlay | None = None
+    """The overlay of the last batch."""
 
     def __post_init__(self) -> None:
         self._statuses = self.runner.long_scripts.statuses
@@ -75,8 +80,10 @@ class ReplicaExecutor(Stage):
         if self._backlog.size_bytes >= self.context.bounds.waiting_bytes:
             return OVERLOADED
         self._accept(txn, group)
-        self._queues.setdefault(group.number, SpeculationQueue()).incoming.append(txn)
-        self._schedule(group.number)
+        queue = self._queues.get(group.number) or self._queues.setdefault(group.number, SpeculationQueue())
+        if queue.incoming or not (queue.in_flight and queue.defers(txn)):
+            queue.incoming.append(txn)
+            self._schedule(group.number)
         return None
 
     def _accept(self, txn: Transaction, group: GroupHandle) -> None:
@@ -98,6 +105,15 @@ class ReplicaExecutor(Stage):
             self.retries.fail_all(txns, HELD)
             self.runner.long_scripts.interrupt(number, HELD)
             self._schedule(number)
+
+    def tick_if_current(self) -> None:
+        """Call `tick` before the groups send their batches, unless committed changes are not applied yet."""
+        for number in self.dirty_groups:
+            group = self.router.replicas.get(number)
+            if group is None or group.committed_entries:
+                return
+        if not self.context.reconcile_due:
+            self.tick()
 
     def tick(self) -> None:
         """For each group, speculatively execute one batch of queued scripts and transactions that share no
@@ -133,12 +149,12 @@ class ReplicaExecutor(Stage):
                         [txn for txn in txns if txn.request.arrived_ns < timed_out_ns], NO_QUORUM
                     )
                     txns = [txn for txn in txns if not txn.request.done]
-                disconnected = [txn for txn in txns if txn.request.connection.closed]
-                # Only releases them: the clients have disconnected.
-                self.order.send_all(disconnected, [resp.OK] * len(disconnected))
-                if live := [txn for txn in txns if not txn.request.connection.closed]:
+                if disconnected := [txn for txn in txns if txn.request.connection.closed]:
+                    self.order.send_all(disconnected, [resp.OK] * len(disconnected))  # Only releases them.
+                    txns = [txn for txn in txns if not txn.request.connection.closed]
+                if txns:
                     assert isinstance(group, LogReplicaBase)  # Any other group was rejected above.
-                    self._speculate(group, queue, live)
+                    self._speculate(group, queue, txns)
                     break
             if self._statuses.holds_writes(number) and not queue.has_starving_request:
                 self._statuses.update(number, holds_writes=False)
@@ -208,9 +224,9 @@ class ReplicaExecutor(Stage):
         queue.on_completed(pop)
         self._schedule(number)
 
-    def _new_overlay(self, group: LogReplicaBase) -> Overlay:
+    def _new_overlay(self, group: LogReplicaBase, used: Overlay | None = None) -> Overlay:
         """Return an overlay for a run that the log will validate."""
-        overlay = self.committer.clock.new_overlay(group)
+        overlay = self.committer.clock.new_overlay(group, used)
         if (overlay.format if overlay.has_fixed_format else self.context.format) >= WITH_VALIDATED_LISTINGS:
             overlay.listings = {}
         return overlay
@@ -224,17 +240,17 @@ class ReplicaExecutor(Stage):
             queue.incoming.extendleft(reversed(txns[1:]))
             self._start_long_script(group, queue, txns[0])
             return
-        if any(is_starving(txn) for txn in txns):
+        if any(map(_conflicts, txns)) and any(is_starving(txn) for txn in txns):
             self._statuses.update(group.number, holds_writes=True)
         below = group.machine.context
-        if below.missing_records(declared_keys(txns)):
+        if below.highest_evicted_hash and below.missing_records(declared_keys(txns)):
             txns = [txn for txn in txns if not self._awaits_declared_keys(group, txn)]
             self._schedule(group.number)
-        overlay = self._new_overlay(group)
+        overlay = self._used_overlay = self._new_overlay(group, self._used_overlay)
         overlay.skips_uncached = True
         # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
         # cannot keep aborting unrelated ones.
-        split = any(txn.conflicts for txn in txns)
+        split = any(map(_conflicts, txns))
         combined, size, position = ConflictSet(), 0, 0
         by_key: dict[object, ConflictSet] = {None: combined}
         max_size, max_work = self.context.bounds.batch_bytes, self.runner.work + MAX_BATCH_WORK
@@ -288,8 +304,8 @@ class ReplicaExecutor(Stage):
         if waiting:
             queue.incoming.extendleft(reversed(waiting))
             self._schedule(group.number)
-        may_merge = position > 1 and not (split or overlay.abort_reason)
         for conflict_set in dict.fromkeys([each for each in by_key.values() if each.items]):
+            may_merge = len(conflict_set.items) == position > 1 and not overlay.abort_reason
             self._propose(group, queue, overlay, conflict_set, may_merge)
 
     def _awaits_declared_keys(self, group: LogReplicaBase, txn: Transaction) -> bool:

@@ -26,6 +26,8 @@ MAX_SEARCHED_ELEMENTS = 128
 """The length limit of a list that the prediction of LREM searches."""
 MAX_MOVED_BYTES = 128
 """The size limit of an element that the prediction of RPOPLPUSH moves, and so adds to the log."""
+MIN_TRIMMED_POPS = 3
+"""Fewer pops cost less than one LTRIM."""
 MAX_REWRITTEN_ELEMENTS_PER_WRITE = 8
 """The limit on the elements that `_list_writes` logs, some of which the list may have had before."""
 
@@ -151,7 +153,10 @@ def _move_tail_to_head(
 
 def _list_writes(key: bytes, draft: Draft) -> Commands:
     """Return commands that turn the list as it was before the deferred writes into its model."""
-    model = draft.content
+    model, first, count = draft.content, draft.writes[0], len(draft.writes)
+    if count >= MIN_TRIMMED_POPS and len(first) == 2 and draft.writes.count(first) == count:  # Equal pops.
+        start, last = (count, -1) if first[0].upper() == b"LPOP" else (0, -count - 1)
+        return [[b"LTRIM", key, b"%d" % start, b"%d" % last]]
     if model is None or not (model.head or model.tail or model.length() < len(model.tree)):
         return draft.writes  # They may cancel out, and WATCH must still notice them.
     head, tail = model.head, model.tail

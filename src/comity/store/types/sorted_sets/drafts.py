@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from itertools import chain
 from operator import itemgetter
@@ -18,8 +19,8 @@ from comity.store.script_forms import (
     ScriptForm,
     count_elements,
 )
-from comity.store.types.elements import MAX_DIGITS, member_key
-from comity.store.values.tree import Tree
+from comity.store.types.elements import member_key
+from comity.store.types.sorted_sets.order import parse_score_bounds, sortable_score
 from comity.store.values.value import SORTED_SET, Value
 
 _MAX_EXACT_DIGITS = 15
@@ -29,10 +30,12 @@ _MAX_EXACT_DIGITS = 15
 class _Scores(msgspec.Struct):
     """The model of a sorted set."""
 
-    members: Tree | None
-    """The scores before the deferred writes, by `member_key`, or None if the key was missing."""
+    stored: Value | None
+    """The sorted set before the deferred writes, or None if the key was missing."""
     known: dict[bytes, float]
     """The current scores of the members that have been used since."""
+    lowest: float = math.inf
+    """A lower bound on the scores in `known`."""
 
 
 def _zadd(draft: Draft, args: list[bytes]) -> Reply | None:
@@ -42,23 +45,29 @@ def _zadd(draft: Draft, args: list[bytes]) -> Reply | None:
     if type(scores) is not _Scores:
         if scores is not None and (type(scores) is not Value or scores.kind is not SORTED_SET):
             return None
-        scores = draft.content = _Scores(None if scores is None else scores.trees[0], {})
+        scores = draft.content = _Scores(scores, {})
     old = scores.known.get(member)
-    if old is None and scores.members is not None:
-        old = scores.members.get(member_key(member))
-    scores.known[member] = score
+    if old is None and scores.stored is not None:
+        old = scores.stored.trees[0].get(member_key(member))
+    scores.known[member], scores.lowest = score, min(scores.lowest, score)
     return 1 if old is None else UNCHANGED if old == score else 0
 
 
 def _zrangebyscore(draft: Draft, args: list[bytes]) -> Reply | None:
-    """Answer a query of a missing key, such as a job queue's search for delayed jobs that are due."""
-    if draft.content is not None or not (len(args) == 4 or (len(args) == 7 and args[4] == b"LIMIT")):
-        return None
-    if not (args[2].isdigit() and args[3].isdigit() and len(args[2]) + len(args[3]) <= MAX_DIGITS):
+    """Answer a query that ends below all scores, such as a job queue's search for jobs that are due."""
+    if not (len(args) == 4 or (len(args) == 7 and args[4].upper() == b"LIMIT")):
         return None
     for text in args[5:]:
         recurring_integer(text)
-    return EMPTY_ARRAY
+    stored, (_, stop) = draft.content, parse_score_bounds(draft.format, args[2], args[3])
+    if type(stored) is _Scores:
+        if sortable_score(stored.lowest) < stop:
+            return None
+        stored = stored.stored
+    if stored is None:
+        return EMPTY_ARRAY
+    is_empty = type(stored) is Value and stored.kind is SORTED_SET and not stored.trees[1].rank(stop)
+    return EMPTY_ARRAY if is_empty else None
 
 
 def _sorted_set_writes(key: bytes, draft: Draft) -> Commands:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
+from functools import lru_cache
 from itertools import starmap
 from operator import itemgetter, neg
 from struct import Struct, unpack
@@ -222,10 +223,11 @@ def decode_scored_members(ctx: CommandContext, places: list[bytes]) -> list[Scor
     return [(place[SCORE_BYTES:], score_of(place)) for place in check_bytes(ctx, places)]
 
 
-def parse_score_bounds(ctx: CommandContext, low: bytes, high: bytes) -> tuple[bytes, bytes]:
+@lru_cache(maxsize=64)
+def parse_score_bounds(cluster_format: int, low: bytes, high: bytes) -> tuple[bytes, bytes]:
     """Parse a score range such as `(1` to `+inf` into the keys [start, stop) of the score-ordered tree."""
     first, last = low.removeprefix(b"("), high.removeprefix(b"(")
-    if ctx.format >= WITH_CORRECTED_REPLIES:
+    if cluster_format >= WITH_CORRECTED_REPLIES:
         first, last = first or b"0", last or b"0"
     low_score, high_score = parse_double(first, NOT_A_RANGE), parse_double(last, NOT_A_RANGE)
     return sortable_score(low_score, low[:1] == b"("), sortable_score(high_score, high[:1] != b"(")
@@ -238,7 +240,7 @@ def find_ranks(ctx: CommandContext, by: bytes, key: bytes, low: bytes, high: byt
     if by == BY_RANK:
         indexes = recurring_integer(low), recurring_integer(high)
     elif by == BY_SCORE:
-        low, high = parse_score_bounds(ctx, low, high)
+        low, high = parse_score_bounds(ctx.format, low, high)
     elif any(text not in (b"-", b"+") and text[:1] not in (b"[", b"(") for text in (low, high)):
         raise CommandError(NOT_A_STRING_RANGE)
     value = ctx.value(key, SORTED_SET)

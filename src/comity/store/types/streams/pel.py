@@ -40,7 +40,7 @@ class PendingEntries:
         self.tree = value.trees[1]
         self.prefix = b"\0" + group.number.to_bytes(8, "big")
         """The prefix of the tree keys that index the group's pending entries by ID."""
-        self.consumer_numbers = [consumer.number for consumer in group.consumers.values()]
+        self._consumers = group.consumers
 
     @staticmethod
     def _prefix_of(consumer: int) -> bytes:
@@ -186,5 +186,5 @@ class PendingEntries:
 
     def clear(self) -> None:
         """Remove all pending entries of the group."""
-        for prefix in (self.prefix, *map(self._prefix_of, self.consumer_numbers)):
+        for prefix in (self.prefix, *[self._prefix_of(each.number) for each in self._consumers.values()]):
             self.tree.cut(self.tree.rank(prefix), self.tree.rank(prefix + LAST_ID + b"\0"))
