@@ -117,7 +117,7 @@ def state_of(held):
     """Return everything that an overlay holds, in a form that can be compared."""
     names = [name for kind in type(held).__mro__ for name in getattr(kind, "__slots__", ())]
     if callable(held) or not (names := [*names, *getattr(held, "__dict__", ())]):
-        return held
+        return getattr(held, "__func__", held)
     shared = {"underlying", "clients", "limits"}
     return {name: (id if name in shared else state_of)(getattr(held, name, None)) for name in names}
 

@@ -78,6 +78,8 @@ class ClientRequest(msgspec.Struct, eq=False):
     """Whether there are several commands, and `info` is known to describe all of them."""
     pop_ticket: tuple[bytes, int] | None = None
     """The channel and sequence under which the log records the reply to a blocking pop."""
+    pop_position: int = 0
+    """The place of that reply among those of the ticket."""
 
     @property
     def trace(self) -> ActiveSpan | None:

@@ -212,7 +212,8 @@ class BlockedClients(Commands):
             if not self._spans_groups(group):
                 request.finish = partial(self._on_pop_ended, waiter, group.number, finish)
             if isinstance(group, LogReplicaBase):
-                group.keep_reply(request)
+                group.submit_pop(request, [key for _, key in waiter.keys])
+                return
         if self._spans_groups(group):
             keys = keys_of(request.info.command, waiter.args)
             self.attempt_across_groups(request, keys, waiter.found_nothing)

@@ -43,10 +43,10 @@ class LostPop:
     def _on_settled(self, owner: GroupHandle, session: Session, results: list[bytes]) -> None:
         if results[0][:1] != b"$":
             self.retry_later(self)
-        elif known := settled_replies(results[0]):
+        elif (known := settled_replies(results[0])) and self.request.pop_position < len(known):
             owner.advance_session(session)
             self.request.session.include(session)
-            self._deliver(known[0] or INDETERMINATE)
+            self._deliver(known[self.request.pop_position] or INDETERMINATE)
         else:
             # Another group may have got the key without the ticket, as after a drop or SWAPDB.
             self._deliver(HELD if known is not None and owner.number == self.group_id else INDETERMINATE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 
 import msgspec
 
@@ -21,6 +22,7 @@ from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.streams.read_options import option_value, streams_position
 from comity.units import MILLISECOND_NS
 
+MAX_REMEMBERED_POP_BYTES = 1024
 NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The null replies with which a blocking command reports that it found nothing."""
 
@@ -108,7 +110,13 @@ def is_valid_pop(command: Command, args: list[bytes], cluster_format: int) -> bo
     """Return whether a command pops from lists or sorted sets, and replies null if its keys are missing."""
     if "streams" in command.flags:
         return False
-    return execute_guarded(FetchedKeys(0, 0, cluster_format), args) in NULL_REPLIES
+    is_short = len(args) + sum(map(len, args)) <= MAX_REMEMBERED_POP_BYTES
+    return (_finds_nothing if is_short else _finds_nothing.__wrapped__)(cluster_format, *args)
+
+
+@lru_cache(maxsize=64)  # A worker repeats its command.
+def _finds_nothing(cluster_format: int, *args: bytes) -> bool:
+    return execute_guarded(FetchedKeys(0, 0, cluster_format), [*args]) in NULL_REPLIES
 
 
 def pop_of_first_key(command: Command, args: list[bytes]) -> list[bytes] | None:

@@ -293,8 +293,12 @@ class LogReplicaBase(LocalReplica):
         """
 
     @abc.abstractmethod
-    def keep_reply(self, request: ClientRequest) -> None:
-        """Before `submit`: make the reply to a blocking pop survive a snapshot that skips its entry."""
+    def submit_pop(self, request: ClientRequest, keys: list[bytes]) -> None:
+        """Submit a blocking pop from `keys`, whose reply must survive a snapshot that skips its entry."""
+        self.submit(request)
+
+    def advance_commit(self, command: list[bytes]) -> None:
+        """See `BatchQueue.advance_commit`."""
 
     @abc.abstractmethod
     def send_snapshot_replies(self, peer: int, index: int, term: int) -> None:

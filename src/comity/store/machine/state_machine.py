@@ -480,6 +480,9 @@ class StateMachine:
         If the budget ends before a prepare that is followed by an executed command, that prepare gets an
         error, and its coordinator repeats it.
         """
+        if PREPARE not in map(_name_of, filter(None, commands)):
+            execute(context, commands, replies, self._on_command_failure)
+            return
         places = [at for at, args in enumerate(commands) if not args or args[0] != PREPARE]
         execute(context, [commands[at] for at in places], replies, self._on_command_failure)
         if len(replies) < len(places):

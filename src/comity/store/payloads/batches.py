@@ -164,6 +164,11 @@ def has_control_command(payload: bytes) -> bool:
     return count > 0 and count > payload.count(_SCRIPT_COMMIT) + payload.count(_EVICTION)
 
 
+def may_commit_scripts(batch: bytes) -> bool:
+    """Return False if an encoded batch certainly has no commit of scripts."""
+    return _SCRIPT_COMMIT in batch
+
+
 def command_count(data: bytes) -> int:
     """Return the number of commands in an encoded batch, or 0 if it is malformed."""
     try:

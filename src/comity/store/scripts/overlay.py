@@ -15,7 +15,7 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_LARGE_REQUESTS, WITH_LONG_SCRIPTS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import FIRST, WITH_LARGE_REQUESTS, WITH_LONG_SCRIPTS, WITH_WHOLE_REQUESTS
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
 from comity.store.commands.keys import scan_options
@@ -70,7 +70,7 @@ class _OverlayRows(Rows):
     def cover(self, below: Rows) -> None:
         """Read through to `below` from now on."""
         self.underlying, self.on_progress, self.steps_left = below, below.on_progress, STEPS_PER_REPORT
-        self.cache_bytes = below.cache_bytes
+        self.cache_bytes, self.format = below.cache_bytes, FIRST
         if self.max_inline_entries != below.max_inline_entries:
             self.set_inline_limit(below.max_inline_entries)
 
@@ -130,7 +130,8 @@ class Overlay(CommandContext):
         """
         rows = cast("_OverlayRows", self.rows)
         has_rows = rows.dirty or rows.last_collection_id != FIRST_OVERLAY_VALUE_ID
-        if self.dirty or has_rows or self.cold or self.all_keys_deleted or self.abort_reason:
+        has_writes = self.dirty or has_rows or self.all_keys_deleted or self.deletions.is_changed
+        if has_writes or self.cold or self.abort_reason:
             return Overlay(below)
         rows.cover(below.rows)
         self.clients, self.limits = below.clients, below.clients.limits

@@ -82,7 +82,6 @@ class Deletions:
         "_flushed_blocks",
         "_forgotten",
         "_full",
-        "_is_changed",
         "_keys",
         "_min_stamp",
         "_open",
@@ -90,6 +89,7 @@ class Deletions:
         "_packed_count",
         "_read_row",
         "by_bucket",
+        "is_changed",
     )
 
     def __init__(self) -> None:
@@ -110,7 +110,8 @@ class Deletions:
         """Keeps the stamps of quiet buckets within reach of the blocks."""
         self._flushed_blocks = 0
         """The number of the first block that was not full at the last flush."""
-        self._is_changed = False
+        self.is_changed = False
+        """Whether anything was recorded since the last flush began."""
 
     def load(self, buckets: bytes, rows: Iterable[bytes], read_row: Callable[[bytes], bytes | None]) -> None:
         """Restore the state from the meta record's `buckets` and the stored blocks. `read_row` returns one of
@@ -136,7 +137,7 @@ class Deletions:
         """
         hashed = xxh3_64_intdigest(key)
         self.by_bucket[hashed % WATCH_BUCKETS] = index
-        self._is_changed = True
+        self.is_changed = True
         if cluster_format < WITH_EXACT_WATCHES:
             self._forgotten = self._min_stamp = index
             return
@@ -170,7 +171,7 @@ class Deletions:
         """Record that the log entry `index` may have deleted any key."""
         self.by_bucket = [index] * WATCH_BUCKETS
         self._forgotten = self._min_stamp = index
-        self._is_changed = True
+        self.is_changed = True
 
     def stamp(self, key: bytes, cluster_format: int) -> int:
         """Return the stamp of a key."""
@@ -221,8 +222,8 @@ class Deletions:
 
     def begin_flush(self) -> list[tuple[bytes, bytes]]:
         """Return the `rows` that have changed since the last call."""
-        changed = list(self.rows(self._flushed_blocks)) if self._is_changed else []
-        self._flushed_blocks, self._is_changed = self._open_number, False
+        changed = list(self.rows(self._flushed_blocks)) if self.is_changed else []
+        self._flushed_blocks, self.is_changed = self._open_number, False
         return changed
 
     def end_flush(self) -> None:

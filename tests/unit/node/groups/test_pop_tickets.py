@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import encode
 
 from comity.formats.versions import Formats
 from comity.node.runtime import messages
@@ -162,3 +163,43 @@ def test_large_job_of_a_worker_that_has_left_does_not_block_later_pops(node):
     cluster.cut = set()
     cluster.run(2000)
     assert Client(cluster, node)("BLPOP q:l 1") == [b"q:l", b"b"]
+
+
+def pop_in_one_batch(cluster, node, count):
+    """Return workers that have sent their pops together, with another client's write after each."""
+    clients = [Client(cluster, node) for _ in range(2 * count)]
+    for client, command in zip(clients, ["BLPOP q:l 0", "INCR q:n"] * count, strict=True):
+        cluster.hosts[node].client_input.on_data(client.connection, encode(command.split()))
+    cluster.turn(node)
+    return clients[::2]
+
+
+def test_pops_of_one_batch_share_one_channel_and_reuse_it():
+    cluster = started(1)
+    for _ in range(2):
+        assert Client(cluster)("RPUSH q:l a b c") == 3
+        assert [each.receive()[0][1] for each in pop_in_one_batch(cluster, 1, 3)] == [b"a", b"b", b"c"]
+    assert Client(cluster)("GET q:n") == b"6"
+    assert len(machine_of(cluster, 1).context.clients.channels.sizes) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moves", [False, True])
+def test_pops_that_share_a_ticket_each_recover_their_own_job_although_one_has_left(moves):
+    cluster = queue_cluster("raft")
+    assert Client(cluster, MEMBER)("RPUSH q:l a b c d") == 4
+    cut_off_at_pop(cluster, MEMBER)
+    first, *workers = pop_in_one_batch(cluster, MEMBER, 3)
+    assert first.receive(within_ms=20) == []
+    assert len(machine_of(cluster, 1).context.clients.channels.sizes) == 1
+    cluster.hosts[MEMBER].client_input.on_disconnect(first.connection)
+    if moves:
+        del cluster.turned
+        cluster.cut |= {(MEMBER, peer) for peer in cluster.hosts}
+        assert Client(cluster)("KEYSPACE ALTER q SHARDS 2") == OK
+        cluster.run(20_000)
+        cluster.cut = set()
+    else:
+        reconnect_after_others_forget(cluster, MEMBER)
+    assert [each.receive(within_ms=15_000)[0][1] for each in workers] == [b"b", b"c"]
+    assert workers[0]("LRANGE q:l 0 -1") == [b"d"]

@@ -164,3 +164,20 @@ def test_conflict_after_a_wait_in_vain_starts_no_rotation():
     assert may_run(order, 50) == [1, 2, 3]
     order.on_batch(60, 1, READS, False)
     assert may_run(order, 60) == [1]
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_script_commits_ahead_of_an_unproposed_write_and_runs_once(monkeypatch, is_forwarded):
+    cluster = settled_cluster(Race())
+    leader = cluster.elect()
+    host, other = cluster.hosts[leader], leader % 3 + 1 if is_forwarded else leader
+    monkeypatch.setattr(host.scripts.lua, "run", cluster._counted(host.scripts.lua.run))
+    writer, caller = cluster.connect(other), cluster.connect(leader)
+    cluster.hosts[other].client_input.on_data(writer, encode(("INCR", "k")))
+    if is_forwarded:
+        for _, envelopes in cluster.hosts[other].turn().frames:
+            host.peer_input.on_frame(other, envelopes)
+    cluster.send(leader, caller, ("EVAL", INCR, 1, "k"))
+    cluster.run(20)
+    assert (cluster.received(leader, caller), cluster.received(other, writer)) == (b":1\r\n", b":2\r\n")
+    assert cluster.runs == 1

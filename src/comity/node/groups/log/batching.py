@@ -14,13 +14,16 @@ from comity.node.clients.request import ClientRequest, begin_writes
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.spans import ActiveSpan
+from comity.units import MILLISECOND_NS
 
 COUNTED_BATCH_BYTES = 128 << 10
 """A smaller batch cannot have enough arguments to need a `TimeoutExtension`, so its arguments are not
 counted.
 """
+MAX_OVERTAKEN_AGE_NS = 100 * MILLISECOND_NS
+"""A request takes over the deadline of those that it overtakes, so it stays behind older ones."""
 
-_size = attrgetter("size")
+_size, _count, _finish = attrgetter("size"), attrgetter("count"), attrgetter("finish")
 _commands = attrgetter("commands")
 
 
@@ -38,6 +41,15 @@ class BatchBuilder(msgspec.Struct, eq=False):
     commands: list[list[bytes]] = []
     requests: list[ClientRequest] = []
     size: int = 0
+
+    def advance_last(self, place: int) -> None:
+        """Move the last request to `place` among the requests, unless it would overtake one with a `finish`.
+        It must have one command, and be the only one of its sender.
+        """
+        overtaken = self.requests[place:-1]
+        if overtaken and not any(map(_finish, overtaken)):
+            self.requests.insert(place, self.requests.pop())
+            self.commands.insert(-sum(map(_count, overtaken)), self.commands.pop())
 
     def remove(self, is_removed: Callable[[ClientRequest], bool]) -> list[ClientRequest]:
         """Remove and return the client requests for which `is_removed` is true."""
@@ -120,6 +132,17 @@ class BatchQueue:
         builder.commands += request.commands
         builder.requests.append(request)
         builder.size += request.size
+
+    def advance_commit(self, command: list[bytes]) -> None:
+        """Move a commit of scripts that was just submitted ahead of the recent writes in its batch.
+        The scripts have not seen those, and would have to run again.
+        """
+        builder = self.builders[2]
+        if len(builder.requests) > 1 and builder.commands[-1] is command:
+            first, commit = builder.requests[0], builder.requests[-1]
+            if commit.arrived_ns - first.arrived_ns < MAX_OVERTAKEN_AGE_NS:
+                commit.arrived_ns = first.arrived_ns  # The first request of a batch counts as its oldest.
+                builder.advance_last(0)
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Add commands to the open batch, as described at `GroupHandle.submit_all`."""

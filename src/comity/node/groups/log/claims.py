@@ -28,10 +28,18 @@ class ClaimBuilder:
             if session.ticket is not None:
                 self._add(request, request.commands[0], at, request.count, [])
             elif request.pop_ticket is not None:
-                self.claims.append(Claim(*request.pop_ticket, at, request.count, 0, []))
+                self._add_pop(request.pop_ticket, at, request.pop_position)
             for claim in session.claims:
                 self.claims.append(replace(claim, at=at, replies=self._kept(claim.replies)))
             at += request.count
+
+    def _add_pop(self, ticket: tuple[bytes, int], at: int, position: int) -> None:
+        """Add the claim for a pop. It joins that of the preceding command, if it is next in its ticket."""
+        count = self.claims[-1].count if self.claims else 0
+        if count and self.claims[-1] == Claim(*ticket, at - count, count, position - count, []):
+            self.claims[-1] = replace(self.claims[-1], count=count + 1)
+        else:
+            self.claims.append(Claim(*ticket, at, 1, position, []))
 
     def add_scripts(self, request: ClientRequest, first: list[bytes], replies: list[bytes]) -> None:
         """Add the claim for consecutive scripts of one sender, which begin with the command `first`."""

@@ -1,17 +1,36 @@
 """Gives tickets to the blocking pops of this node's own clients; see `store.sessions.tickets`.
 
 A snapshot can take the place of a pop's log entry. The ticket puts the popped element into that snapshot.
+Recording a ticket costs each replica more than a pop does, so the pops of one batch share one.
 """
 
 from __future__ import annotations
 
 from functools import cached_property
 
+import msgspec
+
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.idempotency import ProxyRequestIds
 from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log.batching import BatchBuilder
 from comity.node.runtime.errors import HELD, INDETERMINATE, REPLY_NOT_STORED
 from comity.store.sessions.tickets import FENCED, known_attempt
+from comity.store.state.write_back_cache import weight_of
+
+
+class _SharedTicket(msgspec.Struct, eq=False):
+    """The ticket of some pops in one batch."""
+
+    ticket: tuple[bytes, int]
+    first_place: int
+    """The place of the first pop among the requests of the batch."""
+    count: int = 0
+    users: int = 0
+    """The number of pops that may still need the recorded replies."""
+    keys: set[bytes] = set()
+    weight: int = 0
+    """The size of `keys`, as an estimate of the most that the pops can return."""
 
 
 class PopTickets:
@@ -19,38 +38,70 @@ class PopTickets:
 
     def __init__(self, replica: LogReplicaBase) -> None:
         self._replica = replica
+        self._open: tuple[BatchBuilder, _SharedTicket] | None = None
+        """The ticket that further pops of this batch may join."""
 
     @cached_property
     def _pool(self) -> ProxyRequestIds:
         return ProxyRequestIds(self._replica.context)
 
-    def attach(self, request: ClientRequest) -> None:
-        """Give a pop a ticket. Its `finish` gets `HELD` if the pop was not executed and must be repeated."""
-        ticket, finish = self._pool.next_ticket(), request.finish
+    def submit(self, request: ClientRequest, keys: list[bytes], batch: BatchBuilder) -> None:
+        """Submit a pop from `keys` with a ticket, while `batch` is open. Its `finish` gets `HELD` if the pop
+        was not executed and must be repeated.
+        """
+        shared, finish = self._ticket_for(request, keys, batch), request.finish
         assert finish is not None
-        self._replica.serves_tickets = True
-        request.pop_ticket = ticket
+        request.pop_ticket, request.pop_position = shared.ticket, shared.count
+        shared.count += 1
+        shared.users += 1
 
         def on_replies(replies: list[bytes]) -> list[bytes] | None:
             request.finish = finish  # Leave no reference cycle.
-            return finish([self._end_attempt(request, ticket, replies[0])])
+            return finish([self._end_attempt(request, shared, replies[0])])
 
         request.finish = on_replies
+        self._replica.submit(request)
+        if request.pop_position:  # Adjacent pops need only one claim.
+            batch.advance_last(shared.first_place + request.pop_position)
 
-    def _end_attempt(self, request: ClientRequest, ticket: tuple[bytes, int], reply: bytes) -> bytes:
-        """Free a ticket's channel, and return the reply that counts for its pop."""
+    def _ticket_for(self, request: ClientRequest, keys: list[bytes], batch: BatchBuilder) -> _SharedTicket:
+        fits = batch.size + request.size <= self._replica.context.bounds.batch_bytes
+        if fits and self._open and self._open[0] is batch and self._add_keys(self._open[1], keys):
+            return self._open[1]
+        self._replica.serves_tickets = True
+        shared = _SharedTicket(self._pool.next_ticket(), len(batch.requests))
+        self._open = (batch, shared) if fits and self._add_keys(shared, keys) else None
+        return shared
+
+    def _add_keys(self, shared: _SharedTicket, keys: list[bytes]) -> bool:
+        """Count keys toward a ticket, and return whether it has room for all their content."""
+        if shared.keys.issuperset(keys):
+            return True
+        if any(map(self._replica.is_cold, keys)):
+            return False
+        state = self._replica.machine.context
+        shared.keys.update(keys)
+        shared.weight += sum([weight_of(key, cell[0]) for key in keys if (cell := state.cell(key))])
+        return shared.weight < state.limits.clients_answer_bytes
+
+    def _end_attempt(self, request: ClientRequest, shared: _SharedTicket, reply: bytes) -> bytes:
+        """Return the reply that counts for a pop. The last pop of a ticket frees its channel."""
+        if self._open and self._open[1] is shared:
+            self._open = None
         is_lost = reply == INDETERMINATE and request.awaits_outcome(self._replica.context)
         if not is_lost:  # Otherwise `LostPop` needs the record.
-            self._pool.free_channel(ticket)
+            shared.users -= 1
+            if not shared.users:
+                self._pool.free_channel(shared.ticket)
         if reply not in (FENCED, REPLY_NOT_STORED):
             return reply
         # The pop's batch has been applied, so the record is final without a COMITY.SETTLE.
-        attempt = known_attempt(self._replica.machine.context.clients, *ticket)
+        attempt = known_attempt(self._replica.machine.context.clients, *shared.ticket)
         if attempt is None:
             self._pool.discard_channels()
             return HELD if reply == FENCED else reply
-        if attempt.replies:
-            return attempt.replies[0] or REPLY_NOT_STORED
+        if request.pop_position < len(attempt.replies):
+            return attempt.replies[request.pop_position] or REPLY_NOT_STORED
         if attempt.is_fenced:  # There was no room for the reply.
             self._pool.release_tickets(self._replica, self._replica.context.bounds.batch_commands)
         return HELD

@@ -16,7 +16,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.spans import parse_traceparent
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.replica.logged.core import LARGE_ENTRY_BYTES
-from comity.store.payloads.batches import batch_has_origin, command_count, encode_proposal
+from comity.store.payloads.batches import batch_has_origin, command_count, encode_proposal, may_commit_scripts
 
 MAX_EXPIRY_ENTRIES = 8
 """The most empty entries that are proposed at a time to reclaim expired keys."""
@@ -200,6 +200,10 @@ class Proposer:
         self, batches: list[bytes], own: list[InflightBatch], origins: list[Forwarded], now_ns: int
     ) -> bool:
         """Propose the batches as one log entry. Return True if it is large, so that others must wait."""
+        if own and origins and may_commit_scripts(own[0].payload):
+            forwarded = batches[: len(origins)]
+            if not any(map(may_commit_scripts, forwarded)):  # Their writes could make the scripts run again.
+                batches = batches[len(origins) :] + forwarded
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
         payload = encode_proposal(stamp, batches, self.context.format, *self.context.request_limits.logged)
         on_outcome = self._on_proposal_outcome

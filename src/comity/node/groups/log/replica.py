@@ -533,9 +533,14 @@ class LogReplica(LogReplicaBase):
     def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entry_tracer.on_wal_write(records)
 
-    def keep_reply(self, request: ClientRequest) -> None:
+    def submit_pop(self, request: ClientRequest, keys: list[bytes]) -> None:
         if self.context.format >= WITH_TICKETS and isinstance(self.core, LoggedCore):  # Not Byzantine.
-            self._pop_tickets.attach(request)
+            self._pop_tickets.submit(request, keys, self.writes.queue.builders[request.protocol])
+        else:
+            self.submit(request)
+
+    def advance_commit(self, command: list[bytes]) -> None:
+        self.writes.queue.advance_commit(command)
 
     def send_snapshot_replies(self, peer: int, index: int, term: int) -> None:
         incarnation, recent = self.machine.recent_replies(peer)

@@ -153,6 +153,7 @@ class GroupCommitter(Stage):
             lambda replies: done(self._on_applied(group, proposed_ms, conflict_set, replies[0])),
             sender,
         )
+        group.advance_commit(command)
 
     def expect_commit(self, overlay: Overlay, write_count: int, size: int) -> None:
         """Extend the cluster's timeouts if replicas will take long to apply an overlay's writes."""

@@ -12,14 +12,15 @@ from comity.store.state.context import CommandContext
 from comity.store.types.blocking import blocking, parse_timeout_seconds
 from comity.store.types.lists import commands as lists
 from comity.store.types.lists.commands import lmove_events
+from comity.store.values.value import LIST
 
 
 def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     """BLPOP and BRPOP: pop from the first list that exists."""
     parse_timeout_seconds(args[-1], ctx.format)
     for key in args[1:-1]:
-        if lists.list_tree(ctx, key) is not None:
-            return array([bulk(key), bulk(lists.pop(ctx, key, 1, left)[0])])
+        if (value := ctx.value(key, LIST)) is not None:
+            return array([bulk(key), bulk(lists.pop_one(ctx, key, value, left))])
     return ctx.null_array
 
 

@@ -94,7 +94,7 @@ def _push_if_exists(left: bool, ctx: CommandContext, args: list[bytes]) -> bytes
     return ZERO if list_tree(ctx, args[1]) is None else _push_command(left, ctx, args)
 
 
-def _pop_one(ctx: CommandContext, key: bytes, value: Value, left: bool) -> bytes:
+def pop_one(ctx: CommandContext, key: bytes, value: Value, left: bool) -> bytes:
     """Remove and return the first or last element of the list `value`, which is stored at `key`."""
     if value.epoch != ctx.rows.epoch:
         value = value.writable()
@@ -109,7 +109,7 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     """
     value = ctx.for_update(key, LIST)
     if count == 1:
-        return [_pop_one(ctx, key, value, left)]
+        return [pop_one(ctx, key, value, left)]
     tree = value.trees[0]
     size = len(tree)
     count = check_removal(ctx, min(count, size))
@@ -125,7 +125,7 @@ def _pop_command(left: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
     """LPOP and RPOP: remove and return the first or last elements of a list."""
     if len(args) == 2:
         value = ctx.value(args[1], LIST)
-        return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left))
+        return ctx.null if value is None else bulk(pop_one(ctx, args[1], value, left))
     if len(args) > 3:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
     count = integer_at_least(args[2], NOT_POSITIVE)
@@ -351,8 +351,8 @@ def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, p
     if source == target and len(value.trees[0]) == 1 and ctx.format >= WITH_CORRECTED_REPLIES:
         # Popping first would delete the key, and its TTL with it.
         _push(ctx, source, value.trees[0].span_values()[0], put_left)
-        return bulk(_pop_one(ctx, source, ctx.for_update(source, LIST), taken_left))
-    element = _pop_one(ctx, source, value, taken_left)
+        return bulk(pop_one(ctx, source, ctx.for_update(source, LIST), taken_left))
+    element = pop_one(ctx, source, value, taken_left)
     _push(ctx, target, element, put_left)
     return bulk(element)
 
