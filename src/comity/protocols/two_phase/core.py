@@ -162,7 +162,7 @@ class CommitProtocol:
             return
         txn.acknowledged.add(participant)
         txn.retry_at_ns.pop(participant, None)
-        if txn.missing_participants:
+        if not txn.acknowledged.issuperset(txn.participants):
             return
         # Normally no FORGET round is needed, because a later floor of the coordinator covers the transaction.
         if step is Step.FORGET or not txn.ends_with_forget:

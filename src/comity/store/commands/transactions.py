@@ -8,6 +8,7 @@ node has already computed (such as for PING).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import starmap
 
 import msgspec
 
@@ -57,7 +58,7 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         watches, commands = _decode_watches(args[1]), _decode_commands(args[2])
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
-    if not all(ctx.unchanged(*watch) for watch in watches):
+    if not all(starmap(ctx.unchanged, watches)):
         return ctx.null_array
     if ctx.format < WITH_WHOLE_REQUESTS:
         return _exec_within_budgets(ctx, commands)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from operator import itemgetter, methodcaller
 
 import msgspec
 
@@ -67,6 +68,7 @@ FLUSH_COMMANDS = frozenset({b"FLUSHDB", b"FLUSHALL"})
 WHOLE_GROUP_COMMANDS = FLUSH_COMMANDS | {b"DBSIZE", b"KEYS", b"SCAN", b"RANDOMKEY"}
 """The commands that lock all keys of a group when a transaction is prepared, from format 9 on."""
 
+_key_of, _is_work_limit_error = itemgetter(0), methodcaller("startswith", WORK_LIMIT_PREFIX)
 _encode = msgspec.msgpack.Encoder().encode
 _decode_versions = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 _decode_watches = msgspec.msgpack.Decoder(list[Read]).decode
@@ -178,7 +180,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(MALFORMED) from None
     name, participants = _decode_txn_and_participants(args)
     txns = ctx.txns
-    if ctx.format >= WITH_RUN_FORMATS:
+    if watches and ctx.format >= WITH_RUN_FORMATS:
         watches = [watch for watch in watches if watch[2] not in format_checks(ctx.format)]
     once: list[bytes] = []
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
@@ -191,8 +193,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         if once and (known := _stored_replies(ctx, once)):
             return known
         again = _speculate_again(ctx, commands, vote)
-        crowded = next((reply for reply in again if reply[:9] == WORK_LIMIT_PREFIX), b"")
-        return crowded or bulk(_encode(again))  # The coordinator retries if a work limit was hit.
+        return _work_limit_error(again) or bulk(_encode(again))  # The coordinator retries after that error.
     outcome = txns.outcomes.get(name)
     if outcome is not None:
         return txns.replies.get(name, COMMITTED) if outcome.committed else REFUSED
@@ -209,14 +210,12 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
             return known
     elif receipt and (known := _vote_against_retry(ctx, receipt)):
         no_vote = known
-    elif not _are_unchanged(ctx, watches):
+    elif watches and not _are_unchanged(ctx, watches):
         no_vote = CHANGED
     else:
         tried = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index)
-        reads = tried.reads.union(watch[0] for watch in watches) - tried.writes
-        error = tried.rejection or next(
-            (reply for reply in tried.replies if reply[:9] == WORK_LIMIT_PREFIX), b""
-        )
+        reads = tried.reads.union(map(_key_of, watches)) - tried.writes
+        error = tried.rejection or _work_limit_error(tried.replies)
         no_vote = error and CLIENT_ERROR + error[1:]
         whole = _whole_group_commands(commands) if ctx.format >= WITH_GROUP_LOCKS else frozenset()
         flushes = not whole.isdisjoint(FLUSH_COMMANDS)
@@ -224,7 +223,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
             (tried.writes if flushes else reads).add(WHOLE_GROUP)
         if (
             txns.blocks(tried.writes, writes=True)
-            or txns.blocks(reads, writes=False)
+            or (reads and txns.blocks(reads, writes=False))
             or (whole and txns.blocks(None, writes=flushes))
         ):
             no_vote = LOCKED
@@ -247,6 +246,10 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
             ctx.changes.locked_keys += writes
     txns.keep_replies(name, replies := bulk(_encode(tried.replies)))
     return replies
+
+
+def _work_limit_error(replies: list[bytes]) -> bytes:
+    return next(filter(_is_work_limit_error, replies), b"")
 
 
 def _vote_against_retry(ctx: CommandContext, receipt: list[bytes]) -> bytes:

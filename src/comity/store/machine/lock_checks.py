@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import repeat, starmap
 
 from comity.formats.versions import SUPPORTED, WITH_PACED_CLEANUP
 from comity.store.command_table import (
@@ -34,16 +35,14 @@ def touches_locked(txns: TxnTable, batch: Batch, cluster_format: int) -> bool:
     """Return True if any command of a batch conflicts with a transaction's locks."""
     if batch.keys and txns.blocks(batch.keys, writes=True):
         return True
-    return any(
-        is_blocked(txns, args, cluster_format)
-        for args in batch.commands
-        if args and args[0] not in (PREPARE, DECIDE)  # These have no key accesses.
-    )
+    return any(map(is_blocked, repeat(txns), batch.commands, repeat(cluster_format)))
 
 
 def is_blocked(txns: TxnTable, args: list[bytes], cluster_format: int = SUPPORTED.newest) -> bool:
     """Return True if a command conflicts with a transaction's locks."""
-    return any(txns.blocks(keys, writes) for keys, writes in key_accesses(args, cluster_format))
+    if not args or args[0] in (PREPARE, DECIDE):  # These have no key accesses.
+        return False
+    return any(starmap(txns.blocks, key_accesses(args, cluster_format)))
 
 
 def key_accesses(args: list[bytes], cluster_format: int = SUPPORTED.newest) -> Iterator[KeyAccess]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from heapq import merge
+from operator import itemgetter
 from typing import NamedTuple, cast
 
 import msgspec
@@ -17,7 +18,7 @@ from xxhash import xxh3_64_digest
 from comity.formats.resp import OK
 from comity.formats.versions import FIRST, WITH_LARGE_REQUESTS, WITH_LONG_SCRIPTS, WITH_WHOLE_REQUESTS
 from comity.store.command import Command
-from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
+from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_of
 from comity.store.commands.keys import scan_options
 from comity.store.compat.cursors import parse_cursor
 from comity.store.engines.layout import ABSENT, Cell
@@ -438,9 +439,19 @@ class SpeculativeResult(NamedTuple):
     rejection: bytes = b""
 
 
-def _is_overwrite(given: list[bytes] | bytes) -> bool:
-    command = None if isinstance(given, bytes) else find(given[0])
-    return command is not None and len(given) == command.script.overwrite_length
+_OVERWRITES = {
+    (name, command.script.overwrite_length)
+    for name, command in TABLE.items()
+    if command.script.overwrite_length
+}
+_name_of, _key_of = itemgetter(0), itemgetter(1)
+
+
+def _only_overwrite(commands: Sequence[list[bytes] | bytes]) -> bool:
+    if bytes in map(type, commands):
+        return False
+    names = map(bytes.upper, map(_name_of, cast("list[list[bytes]]", commands)))
+    return _OVERWRITES.issuperset(zip(names, map(len, commands), strict=True))
 
 
 def speculate(
@@ -451,11 +462,10 @@ def speculate(
     Before format 10, raise `CommandError` if the current log entry has spent its budget for scans.
     """
     below.charge_visits(0)
-    if not below.limits_indexing and all(
-        map(_is_overwrite, commands)
-    ):  # No overlay is needed, which saves a quarter of a cross-shard MSET.
+    if not below.limits_indexing and _only_overwrite(commands):
+        # No overlay is needed, which saves a quarter of a cross-shard MSET.
         effects = cast("list[list[bytes]]", list(commands))
-        return SpeculativeResult([OK] * len(effects), set(), {args[1] for args in effects}, effects)
+        return SpeculativeResult([OK] * len(effects), set(), set(map(_key_of, effects)), effects)
     is_whole = below.format >= WITH_WHOLE_REQUESTS
     overlay = Overlay(below) if is_whole else _OverlayWithinBudgets(below)
     overlay.set_protocol(below.protocol)

@@ -197,6 +197,8 @@ class BatchQueue:
 
     def remove(self, is_removed: Callable[[ClientRequest], bool]) -> list[ClientRequest]:
         """Remove and return the requests for which `is_removed` is true."""
+        if not any(map(is_removed, self.requests())):
+            return []
         builders = (*self.closed_batches, *self.builders.values())
         removed = [run for builder in builders for run in builder.remove(is_removed)]
         self.waiting_commands -= sum([run.count for run in removed])

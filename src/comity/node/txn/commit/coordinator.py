@@ -93,6 +93,8 @@ class TxnCoordinator(Stage):
     """
     _send_outcomes_ns: int = NEVER
     """The time by which `_unsent_outcomes` are sent, even with no other request to accompany them."""
+    _are_outcomes_due: bool = False
+    """Whether the next `tick` sends them, because the wave that they have waited for is open."""
     _timeout_check_ns: int = NEVER
     _narrow_until_ns: int = 0
     """See `NARROW_BATCHES_NS`."""
@@ -264,7 +266,11 @@ class TxnCoordinator(Stage):
                 # request.
                 self._unsent_outcomes += [request for request in requests if request.step is Step.DECIDE]
                 requests = [request for request in requests if request.step is not Step.DECIDE]
-            if wait_queue.waiting or any(request.step is Step.PREPARE for request in requests):
+            if (
+                wait_queue.waiting
+                or self._are_outcomes_due
+                or any(request.step is Step.PREPARE for request in requests)
+            ):
                 requests = self._drain_outcomes() + requests
             elif self._unsent_outcomes:
                 self._send_outcomes_ns = min(self._send_outcomes_ns, self.context.now_ns + OUTCOME_LINGER_NS)
@@ -274,7 +280,7 @@ class TxnCoordinator(Stage):
 
     def _drain_outcomes(self) -> list[Request]:
         outcomes, self._unsent_outcomes = self._unsent_outcomes, []
-        self._send_outcomes_ns = NEVER
+        self._send_outcomes_ns, self._are_outcomes_due = NEVER, False
         return outcomes
 
     def _send(self, requests: Sequence[Request]) -> None:
@@ -546,6 +552,9 @@ class TxnCoordinator(Stage):
             self._timeout_check_ns = NEVER
             self._ask_for_missed_outcomes()
             self._time_out(self.context.deadlines.late_ns())
+        if now_ns >= self._send_outcomes_ns and self._wave_holds_outcomes():
+            self._send_outcomes_ns = NEVER
+            self.wave.when_open(self._release_outcomes)
         if (now_ns >= self._send_outcomes_ns or self.context.lock_contended) and self._unsent_outcomes:
             self._send(self._drain_outcomes())
         self.context.lock_contended = False
@@ -553,6 +562,17 @@ class TxnCoordinator(Stage):
         self.claims.announce()
         if self._undecided_batches or self._wait_queue.waiting or self.core.requests:
             self._schedule()
+
+    def _wave_holds_outcomes(self) -> bool:
+        """Return whether the unsent outcomes could not leave this node before the next prepares anyway."""
+        batches = map(self._batches_holding_locks.get, {each.name for each in self._unsent_outcomes})
+        return self.context.now_ns > self.wave.closed_ns and all(
+            batch is not None and batch.plans[0].replica_set is not None for batch in batches
+        )
+
+    def _release_outcomes(self) -> None:
+        self._are_outcomes_due = True
+        self._schedule()
 
     def _time_out(self, late_ns: int) -> None:
         """Fail the transactions that arrived at or before `late_ns`."""

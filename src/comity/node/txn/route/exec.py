@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from itertools import starmap
+from operator import itemgetter
 from typing import cast
 
 from comity.formats import resp
@@ -163,7 +164,7 @@ class ExecRouter(Stage):
         """Route a transaction that needs groups. `placed` are the commands for them, with their databases."""
         assert txn.multi is not None
         (commands, watched), connection, router = txn.multi, txn.request.connection, self.router
-        if rejection := self.databases.first_creation_rejection(database for database, _, _ in placed):
+        if rejection := self.databases.first_creation_rejection(map(itemgetter(0), placed)):
             return rejection
         groups = [group_of_queued(self, *each) for each in placed]
         if watched:
@@ -186,7 +187,7 @@ class ExecRouter(Stage):
             rejection := FORMAT_TOO_OLD if is_once else self._rejection(group, commands)
         ):
             return rejection
-        if any(not router.still_owns(number, key) for number, key in watched):
+        if not all(starmap(router.still_owns, watched)):
             return CHANGED  # The key has migrated, so its versions are not comparable.
         if not spans_groups and any(starmap(self.adds_data, commands)) and (error := group.oom_rejection()):
             return DISCARDED_BECAUSE + error[1:]
@@ -195,7 +196,9 @@ class ExecRouter(Stage):
         if spans_groups:
             if not connection.may_lock and self.retries.drops_bundle(txn):
                 return None
-            return self._route_across_groups(txn, commands, databases, resolved)
+            return self._route_across_groups(
+                txn, commands, databases, resolved, groups if len(placed) == len(commands) else []
+            )
         if not has_scripts:
             self.committer.commit_exec(txn, group, resolved)
             return None
@@ -213,9 +216,16 @@ class ExecRouter(Stage):
         return DISCARDED_BECAUSE + error[1:] if error and error.startswith(b"-BUSY ") else error
 
     def _route_across_groups(
-        self, txn: Transaction, commands: QueuedCommands, databases: list[int], resolved: ResolvedCommands
+        self,
+        txn: Transaction,
+        commands: QueuedCommands,
+        databases: list[int],
+        resolved: ResolvedCommands,
+        groups: list[GroupHandle],
     ) -> bytes | None:
-        """Send each command to its group. If one has no single group, run them all on fetched keys."""
+        """Send each command to its group. If one has no single group, run them all on fetched keys. `groups`
+        has the group of each command, or is empty.
+        """
         router, connection = self.router, txn.request.connection
         once = b"\0".join(txn.command[2:4])
         whole_groups = groups_of_keyless_commands(self, commands, databases, resolved)
@@ -237,7 +247,7 @@ class ExecRouter(Stage):
                 repeats.update(range(len(parts) + 1, len(parts) + len(whole_groups[position])))
                 parts += [(group, command) for group in whole_groups[position]]
                 continue
-            group = group_of_queued(self, database, queued, command)
+            group = groups[position] if groups else group_of_queued(self, database, queued, command)
             needs_overlay = queued.runs_script or queued.all_shards or queued.is_range_command
             if group is not router.multi_group_placeholder and not needs_overlay:
                 parts.append((group, command))
