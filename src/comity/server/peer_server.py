@@ -12,6 +12,7 @@ import hmac
 import secrets
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import cast
 
 from comity.formats.errors import FrameError
@@ -43,6 +44,7 @@ from comity.formats.handshake import (
 )
 from comity.node import Envelope
 from comity.node.fast_path import DelayedMessages
+from comity.node.fast_path.entry import MAX_APPENDS_PER_STEP
 from comity.observe.log import error_text
 from comity.parsing.addresses import replace_wildcard
 from comity.server.cluster_key import ClusterKeyFile
@@ -112,11 +114,12 @@ class Inbound(asyncio.Protocol):
             if self.peer:
                 self._driver.release_held()
                 joined = [whole for frame in frames if (whole := self.assembler.join(frame))]
-                if size_bytes <= ACKNOWLEDGEMENTS_BYTES and joined == frames:
-                    for frame in frames:
-                        (self._share_turn if self.port.sole_group is None else self._step)(frame)
-                else:
+                is_small = size_bytes < ZERO_COPY_BYTES and 0 < sum(map(len, joined)) <= MAX_APPENDS_PER_STEP
+                if not (is_small and joined == frames):
                     self._on_frames(joined)
+                    return
+                for frame in frames if size_bytes <= ACKNOWLEDGEMENTS_BYTES else [[*chain(*frames)]]:
+                    (self._share_turn if self.port.sole_group is None else self._step)(frame)
             else:
                 for frame in frames:
                     self._on_handshake_frame(frame)

@@ -97,10 +97,10 @@ def test_frames_of_several_groups_share_a_turn_and_keep_their_order() -> None:
         async def read_in_one_iteration(*reads: list[int]) -> None:
             for groups in reads:
                 frames = [[(group, 1, rng.randbytes(rng.choice((4, 90))))] for group in groups]
-                sent.extend((1, frame) for frame in frames)
+                sent.extend(message for (message,) in frames)
                 inbound.data_received(b"".join(map(encode_frame, frames)))
             await asyncio.sleep(0)
-            assert two.peers.received == sent
+            assert [message for _, frame in two.peers.received for message in frame] == sent
 
         await read_in_one_iteration([1], [2], [3])
         await read_in_one_iteration([1])

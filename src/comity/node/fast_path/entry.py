@@ -22,6 +22,7 @@ from comity.node.fast_path.leader import Leader
 from comity.node.fast_path.output import StepOutput
 from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.flow_messages import KIND_MARK, KIND_RECEIPT
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore, fast_path
@@ -31,6 +32,7 @@ from comity.units import MILLISECOND_NS
 
 MAX_APPENDS_PER_STEP = 16
 
+_FLOW_SIGNALS = (KIND_MARK, KIND_RECEIPT)
 _decode = CODEC.decode
 
 
@@ -110,8 +112,20 @@ class FastPath:
         self._decline(peer, envelopes)
 
     def _decline(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        self.context.on_fast_path = False
+        """Pass a frame to the general path. A mark or a receipt at its end needs no turn."""
+        context = self.context
+        if context.dirty_groups or not (0 < len(envelopes) <= 2 and envelopes[-1][1] in _FLOW_SIGNALS):
+            context.on_fast_path = False
+        elif len(envelopes) == 2:
+            frames = self._metrics.peer_frames
+            self.on_frame(peer, envelopes[:1])
+            self._metrics.peer_frames, envelopes = frames, envelopes[1:]
         self.node.peer_input.on_frame(peer, envelopes)
+        if context.flow.busy:
+            context.on_fast_path = False
+        elif context.on_fast_path and context.frames and self._output is not None:
+            self._output.send(context.flow.frames(context.frames))
+            context.frames = {}
 
     def after_client_input(self) -> None:
         """Send what `ClientInput.on_chunks` has queued."""

@@ -7,6 +7,7 @@ import msgspec
 from comity.node.fast_path.replica import StableReplica, encode
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES
+from comity.node.runtime.flow.link import BULK_BYTES
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft.fast_path import StableLeader
@@ -110,9 +111,11 @@ class Leader(StableReplica):
         record, message = self.rules.append(context.now_ns, payload)
         self.writes.proposer.last_proposal_index = index = self.log.last
         envelope = (self.number, KIND_CORE, encode(message))
-        if (size := len(envelope[2])) > MAX_CONTROL_BYTES and not context.flow.reserve(self.followers, size):
-            self.send(context.flow.frames({peer: [envelope] for peer in self.followers}))
-            is_buffered = True
+        size = len(envelope[2])
+        if size > MAX_CONTROL_BYTES and (paced := context.flow.reserve(self.followers, size)):
+            frames = [(peer, [envelope]) for peer in self.followers if peer not in paced]
+            self.send(frames + context.flow.frames({peer: [envelope] for peer in paced}))
+            is_buffered = size > BULK_BYTES
         elif notice_ns in USEFUL_DELAYS_NS:
             is_buffered = self._send_to_majority_first(envelope, notice_ns)
         else:

@@ -7,9 +7,12 @@ import pytest
 from tests.support.interleaved_cluster import Interleaved
 from tests.support.memory_cluster import MILLISECOND_NS, encode
 
+from comity.node import NodeLimits
 from comity.node.fast_path import CollectedOutput
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
+from comity.node.runtime.flow.control import FlowControl
+from comity.node.runtime.flow_messages import KIND_MARK, KIND_RECEIPT
 
 COMMANDS = (
     *["SET {} value", "GET {}"] * 5,
@@ -206,3 +209,26 @@ def test_several_appends_in_one_frame_look_the_same_on_both_paths(monkeypatch, s
     )
     assert observe_delayed_follower(seed, writes_at_once, is_fast=True) == expected
     assert sum(accepted) >= 5
+
+
+@pytest.mark.parametrize("joins_frames", [False, True])
+def test_marks_and_receipts_need_no_turn(monkeypatch, joins_frames):
+    monkeypatch.setattr("tests.support.interleaved_cluster.NodeLimits", lambda **_: NodeLimits())
+    rng, cluster = random.Random(0), Interleaved(3, ("default",), {"eager_commit": False}, True, True)
+    leader = cluster.elect()
+    cluster.run(200)
+    cluster.joins_frames, client = joins_frames, cluster.connect(leader)
+    receive, still_fast = FlowControl.receive, Counter()
+
+    def record(flow, peer, group, kind, body):
+        still_fast[kind] += flow._node.on_fast_path
+        return receive(flow, peer, group, kind, body)
+
+    monkeypatch.setattr(FlowControl, "receive", record)
+    for _ in range(100):
+        cluster.submit(leader, {client: encode(("SET", "k", "v" * 7000))})
+        while any(cluster.pending.values()):
+            cluster.deliver_one(rng)
+        cluster.tick()
+    assert cluster.received(leader, client) == b"+OK\r\n" * 100
+    assert min(still_fast[KIND_MARK], still_fast[KIND_RECEIPT]) >= 2

@@ -23,7 +23,7 @@ from comity.node.runtime.flow_messages import (
     Receipt,
     Serial,
 )
-from comity.node.runtime.outgoing_frames import pack_frames
+from comity.node.runtime.outgoing_frames import ENVELOPE_OVERHEAD_BYTES, pack_frames
 from comity.node.runtime.timers import TimerId, TimerQueue
 from comity.node.runtime.turn import Envelope
 from comity.replica import NEVER, Codec, NodeId
@@ -93,45 +93,45 @@ class FlowControl:
 
     def frames(self, queued: dict[NodeId, list[Envelope]]) -> list[tuple[int, list[Envelope]]]:
         """Take a turn's messages, and return the frames to send now."""
-        if self.busy:
-            return self._schedule(queued)
-        for envelopes in queued.values():
+        node, drained = self._node, []
+        for peer, envelopes in queued.items():
+            size = 0
             for _, kind, body in envelopes:
                 if len(body) > MAX_CONTROL_BYTES or kind in UNLIMITED_KINDS:
-                    return self._schedule(queued)
-        return pack_frames(queued, self._node.bounds.frame_bytes)
-
-    def _schedule(self, queued: dict[NodeId, list[Envelope]]) -> list[tuple[int, list[Envelope]]]:
-        node, frames = self._node, []
+                    size += len(body) + ENVELOPE_OVERHEAD_BYTES
+            if peer in self.busy or (
+                size and (link := self.links.get(peer)) and not link.admit_all(node.now_ns, size)
+            ):
+                drained.append(peer)
+        if not drained:
+            return pack_frames(queued, node.bounds.frame_bytes)
+        frames = []
         for peer, envelopes in queued.items():
-            batches = [envelopes]
-            if link := self.links.get(peer):
-                batches = [[each for each in envelopes if link.admit(node.now_ns, each)]]
-                batches += link.drain(node.now_ns)
-                if link.waiting or len(batches) > 1 or peer in self.busy:
-                    self._on_drained(peer, link)
-            for batch in filter(None, batches):
+            for batch in filter(None, self._schedule(peer, envelopes) if peer in drained else [envelopes]):
                 frames += pack_frames({peer: batch}, node.bounds.frame_bytes)
         return frames
 
-    def _on_drained(self, peer: NodeId, link: Link) -> None:
-        self._node.on_fast_path = False
+    def _schedule(self, peer: NodeId, envelopes: list[Envelope]) -> list[list[Envelope]]:
+        """Pass messages through the queues of a link, and return what it sends now."""
+        link, now_ns = self.links[peer], self._node.now_ns
+        admitted = [each for each in envelopes if link.admit(now_ns, each)]
+        batches = link.drain(now_ns)
+        if batches and len(batches[0]) == 1:  # A lone mark needs no frame of its own.
+            admitted += batches.pop(0)
+        if link.waiting or link.probe_ns < self._timer.deadline_ns:
+            self._node.on_fast_path = False
         self._timer.advance(link.probe_ns)
         self.dropped, link.dropped = self.dropped + link.dropped, 0
         if link.waiting:
             self.busy.add(peer)
         else:
             self.busy.discard(peer)
+        return [admitted, *batches]
 
-    def reserve(self, peers: Sequence[NodeId], size: int) -> bool:
-        """Count a message that the fast path sends to these peers. Return False if it must go to `frames`."""
-        links = [self.links[peer] for peer in peers if peer in self.links]
-        for link in links:
-            if not link.has_room(size):
-                return False
-        for link in links:
-            link.count(size)
-        return True
+    def reserve(self, peers: Sequence[NodeId], size: int) -> list[NodeId]:
+        """Count a message that the fast path sends. Return the peers for which it must go to `frames`."""
+        links, now_ns, size = self.links, self._node.now_ns, size + ENVELOPE_OVERHEAD_BYTES
+        return [peer for peer in peers if peer in links and not links[peer].admit_all(now_ns, size)]
 
     def _outbox(self, peer: NodeId) -> list[Envelope]:
         return self._node.frames.setdefault(peer, [])
@@ -174,6 +174,7 @@ class FlowControl:
         return None
 
     def _on_moved(self, group: int, age_ns: int) -> None:
+        self._node.on_fast_path = False
         if len(self._moved_ns) >= MAX_MOVING_GROUPS:
             self._moved_ns, self._announced_ns = {}, {}
         self._moved_ns[group] = self._node.now_ns

@@ -111,6 +111,8 @@ class Link:
         self.queued_bytes = self.dropped = 0
         self._sent = self._marked = self._confirmed = 0
         """Positions in the bytes that count towards the window."""
+        self._free_until = self._free_until_ns = 0
+        """The position and the time before which `drain` has nothing to do."""
         self._baseline = (0, now_ns)
         """A position, and a time before which nothing after that position was confirmed."""
         self._marks: deque[SentMark] = deque()
@@ -123,10 +125,14 @@ class Link:
 
     # -- accepting messages
 
-    def has_room(self, size: int) -> bool:
-        """Return whether a message of this size needs neither a queue nor a mark."""
-        end, window = self._sent + size, self.window.size_bytes
-        return size <= BULK_BYTES and 2 * (end - self._marked) < window and end - self._confirmed < window
+    def admit_all(self, now_ns: int, size: int) -> bool:
+        """Count messages of this total size and return True if they need neither `admit` nor `drain`. No
+        message may be waiting.
+        """
+        if size > BULK_BYTES or self._sent + size >= self._free_until or now_ns >= self._free_until_ns:
+            return False
+        self._sent += size
+        return True
 
     def count(self, size: int) -> None:
         """Count a message that is sent without being queued."""
@@ -196,7 +202,13 @@ class Link:
             self._probe_wait_ns = min(2 * self._probe_wait_ns, MAX_PROBE_NS)
             self.probe_ns = now_ns + self._probe_wait_ns
             frames.append([(0, KIND_MARK, encode(Mark(self._next_serial())))])
+        self._update_free_until()
         return frames
+
+    def _update_free_until(self) -> None:
+        window = self.window
+        self._free_until = min(self._marked + window.size_bytes // 2, self._confirmed + window.size_bytes)
+        self._free_until_ns = window.idle_from_ns
 
     def _lane(self, message: Queued) -> Lane:
         message.lane = message.lane or self._lane_of(message.envelope)
@@ -284,6 +296,7 @@ class Link:
             if serial == receipt.serial:
                 self.window.on_receipt(now_ns, sample, receipt.arrived_ns)
                 groups = cargo.slow_groups
+        self._update_free_until()
         return groups
 
     def in_transit(self, now_ns: int, key: StreamId, sent_ns: int) -> bool:

@@ -65,9 +65,14 @@ class Window:
         """The shortest recent round trip, or 0 if none was measured."""
         return 0 if self._min_round_trip_ns == NEVER else self._min_round_trip_ns
 
+    @property
+    def idle_from_ns(self) -> int:
+        """The time from which the measurements are old."""
+        return self._needed_ns + IDLE_NS + IDLE_ROUNDS * min(self.round_trip_ns, DISTANT_NS)
+
     def restart_if_idle(self, now_ns: int) -> None:
         """Forget the measurements if they are old. Call it only while no mark is unconfirmed."""
-        if now_ns - self._needed_ns >= IDLE_NS + IDLE_ROUNDS * min(self.round_trip_ns, DISTANT_NS):
+        if now_ns >= self.idle_from_ns:
             self.size_bytes, self._needed_ns, self._rounds = INITIAL_WINDOW_BYTES, now_ns, 0
             self._min_delay_ns = self._min_round_trip_ns = NEVER
 
