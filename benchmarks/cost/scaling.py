@@ -19,6 +19,7 @@ from benchmarks.cost import virtual
 from benchmarks.cost.counter import count_bytecodes
 from benchmarks.cost.workloads import VALUE, Client, settings_of
 from comity.node import Host, Turn
+from comity.node.control.reconciler import STABLE_PEER_NS
 from comity.server.node import Node
 
 BYTECODE_S, WRITE_S = 40e-9, 15e-6
@@ -98,7 +99,7 @@ async def _shard(client: Client, shards: int) -> None:
         info = json.loads((await client.send(b"KEYSPACE", b"INFO", b"default")).split(b"\r\n")[1])
         if info["state"] == "active" and not info.get("move"):
             break
-    await asyncio.sleep(3)
+    await asyncio.sleep(STABLE_PEER_NS / 1e9 + 2)  # Only then do the leaders spread.
 
 
 def _led_keys(node: Node) -> list[bytes]:

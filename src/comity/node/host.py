@@ -341,6 +341,7 @@ class Host(Components):
             if group is None:
                 # The group has no replica here, or was dropped after it was marked dirty.
                 if proxy := self.router.by_schedule_key(key):
+                    proxy.send_pending(now)
                     self.scheduler.schedule(proxy)
                 continue
             if not only_applies:

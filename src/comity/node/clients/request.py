@@ -7,13 +7,16 @@ hands the request to `ClientManager` with its replies, or to be requeued.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from itertools import chain
 from operator import attrgetter
 from typing import Protocol
 
 import msgspec
 
+from comity.node.clients.client_state import Input
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import NO_GROUP, Connection, begin_reads, begin_writes, seal_reads
+from comity.node.clients.connection import NO_GROUP, UNUSED_PARSER, Connection, begin_reads, begin_writes, seal_reads
 from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.pipeline_order import is_unordered
 from comity.node.clients.session import Session
@@ -28,6 +31,8 @@ __all__ = [
     "begin_writes",
     "protocol_and_kind",
     "seal_reads",
+    "session_of",
+    "shared_request",
     "written_of",
 ]
 
@@ -35,6 +40,8 @@ protocol_and_kind = attrgetter("connection.protocol", "info.kind")
 """Returns what requests must share to be read together."""
 written_of = attrgetter("connection.session.written")
 """Returns `Session.written` of a request's sender."""
+session_of = attrgetter("connection.session")
+_connection, _commands, _size = attrgetter("connection"), attrgetter("commands"), attrgetter("size")
 
 
 class Executor(Protocol):
@@ -227,6 +234,17 @@ class ClientRequest(msgspec.Struct, eq=False):
         """If the sender caches replies, invalidate this one if its keys have changed since the read."""
         if (tracking := self.connection.subscriber.tracking) is not None:
             tracking.has_stale_reply = is_stale()
+
+
+def shared_request(members: list[ClientRequest]) -> ClientRequest:
+    """Return one request with the commands of several senders. The caller distributes its replies."""
+    first, commands = members[0], list(chain.from_iterable(map(_commands, members)))
+    sender = Connection(-1, "", Input(UNUSED_PARSER), 0, protocol=first.protocol)
+    sender.act_for(partial(map, _connection, members))
+    size = sum(map(_size, members))
+    return ClientRequest(
+        sender, first.executor, first.info, first.mode, first.level, commands, first.arrived_ns, size, len(commands)
+    )
 
 
 class _NoExecutor:

@@ -125,6 +125,15 @@ class Session(msgspec.Struct, eq=False):
         self.tokens |= other.tokens
         self.written |= other.written
 
+    def pass_on(self, sessions: Sequence[Session]) -> None:
+        """Advance the sessions for which this one has acted in a log."""
+        for number, token in self.tokens.items():
+            for session in sessions:
+                if session.tokens.get(number, b"") < token:
+                    session.tokens[number] = token
+        for session in sessions if self.written else ():
+            session.written |= self.written
+
     def await_retired_replica(self, replica: RetiredReplica) -> None:
         """Record that the outstanding replies will come from a replica that has stopped serving its group."""
         self.settle_retired_replica()

@@ -131,7 +131,7 @@ class DirectDispatch:
         if not (info.single_key or length == 2 or self.router.tables[arrivals[0][0].database].sole_owner):
             return False  # Only the first key has been routed.
         if group.validates_commands:
-            if not group.accepts_all(info, list(map(_args, arrivals))):
+            if not group.accepts_all(info, level, list(map(_args, arrivals))):
                 return False
         elif (
             info.kind == READ

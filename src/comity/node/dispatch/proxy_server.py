@@ -136,6 +136,8 @@ class ProxyServer(Commands):
             else:
                 submit_and_gather(group, relay.commands, partial(self._answer, connection), connection)
             return
+        elif relay.is_unordered and group.has_log and self._would_wait(group, relay.commands):
+            rejection, relayed.is_returned = MOVED, True
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
             self.dispatch(connection)
             return
@@ -161,6 +163,16 @@ class ProxyServer(Commands):
             rejection = error
         connection.queue.clear()
         self._answer(connection, [rejection] * len(relay.commands))
+
+    def _would_wait(self, group: GroupHandle, commands: list[list[bytes]]) -> bool:
+        """Return whether a command of a shared request would make the others wait for a lock or a disk."""
+        if group.has_locks and any(map(group.is_blocked, commands)):
+            return True
+        if not (self.context.has_slow_disk and commands):
+            return False
+        info = self.admission.command_index.find(commands[0][0])
+        is_read = info is not None and info.kind == READ
+        return is_read and any(group.is_cold(key) for args in commands for key in args[1:2])
 
     def _answer(self, connection: Connection, replies: list[bytes]) -> None:
         for reply in replies:
@@ -267,7 +279,7 @@ class ProxyServer(Commands):
             replies,
             token,
             connection.session.written,
-            is_partial,
+            is_partial or relayed.is_returned,
             ticket is not None and ticket.is_refused,
             ticket is not None and ticket.spans_groups,
         )
@@ -293,6 +305,8 @@ class ProxiedRequest(msgspec.Struct, eq=False):
     replies: list[bytes] = []
     reply_bytes: int = 0
     """The total size of the buffered replies."""
+    is_returned: bool = False
+    """Whether this shared request was not executed, so that its commands are sent one by one."""
     oom_votes: dict[int, bytes] = {}
     """By position in the request, the out-of-memory votes for the two-phase commit prepare requests that were
     rejected because the shard is at `maxmemory`.

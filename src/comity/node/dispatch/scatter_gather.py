@@ -168,6 +168,7 @@ class ScatterGather(GroupHandle):
         """
         if (
             not (group.has_log and group.takes_direct_commands)
+            or group.validates_commands
             or group.has_locks
             or (client.session.level or group.level) != LINEARIZABLE
             or client.tracing.span is not None

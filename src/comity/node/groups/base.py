@@ -191,7 +191,7 @@ class GroupHandle:
         """
         return None
 
-    def accepts_all(self, info: CommandInfo, commands: list[list[bytes]]) -> bool:
+    def accepts_all(self, info: CommandInfo, level: str, commands: list[list[bytes]]) -> bool:
         """Return whether a group that `validates_commands` takes these small commands, which have the same
         name and length, through `submit_all` and without `check_command`.
         """
@@ -304,6 +304,9 @@ class ActiveGroup(GroupHandle):
         """
 
     # -- requests in flight
+
+    def send_pending(self, now_ns: int) -> None:
+        """Send the commands that have been collected, as far as they need not wait."""
 
     @property
     @abc.abstractmethod

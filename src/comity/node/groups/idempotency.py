@@ -72,6 +72,8 @@ class InflightRequest(msgspec.Struct, eq=False):
     """Whether a COMITY.SETTLE for the ticket is in flight."""
     is_overdue: bool = False
     """Whether the request waits for its outcome beyond the request deadline."""
+    members: list[ClientRequest] = []
+    """The requests from a `RelayPool` that this one carries. A single one is `client_request` itself."""
 
     def checked_replies(self, replies: list[bytes]) -> list[bytes]:
         """Return the replies, with rejected writes changed to indeterminate if the request was retried.

@@ -4,6 +4,8 @@ Each batch from one connection is one request to one replica. The connection wai
 continues, which preserves its order. If the replica is lost or silent, reads go to another one. For writes,
 the proxy first settles the request's ticket (`store.sessions.tickets`), delivers the replies to the commands
 that were executed, and sends only the others again. So callers see no more than a delay.
+
+Single commands of many connections share a request; see `relay_pool`.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS
+from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS, WITH_TICKETS
+from comity.formats.requests import SINGLE_BYTES
 from comity.keyspaces.options import AnyProtocol, is_lattice
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -24,7 +27,9 @@ from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPO
 from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.log.waves import Wave
 from comity.node.groups.peers import Peers
+from comity.node.groups.relay_pool import RelayPool
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
@@ -46,6 +51,8 @@ from comity.store.command_table import keys_of
 from comity.store.commands.settlement import SETTLE, settled_replies
 from comity.store.sessions.tickets import NO_ROOM
 
+import os
+EXP=os.environ.get("EXP")
 WARM_UP_NS = 1_000_000_000
 """A replica whose connection is younger than this is avoided, because it may still be catching up."""
 AVOID_LAGGING_NS = 100_000_000
@@ -65,7 +72,7 @@ NODE_REJECTIONS = (STOPPING, DISK_STALLED, REPLICA_DAMAGED, LOADING)
 class GroupProxy(RemoteGroup):
     """Sends this node's client commands to the replicas of one remote group."""
 
-    validates_commands = True
+    validates_commands = takes_direct_commands = True
 
     def __init__(
         self,
@@ -75,6 +82,7 @@ class GroupProxy(RemoteGroup):
         number: int,
         name: str,
         protocol: AnyProtocol,
+        waves: dict[int, Wave],
     ) -> None:
         super().__init__(context, number, name, protocol)
         self.key = number | PROXY_KEY_BIT
@@ -84,6 +92,7 @@ class GroupProxy(RemoteGroup):
         self.requests: dict[int, InflightRequest] = {}
         """The requests in flight, by request ID, oldest first."""
         self.request_ids = ProxyRequestIds(context)
+        self.pool = RelayPool(self, clients, waves)
         self.waiting_bytes = 0
         self._epoch = 0
         """The epoch of the replica set (view) that `replica_nodes` comes from."""
@@ -128,9 +137,48 @@ class GroupProxy(RemoteGroup):
         request.session.settle_retired_replica()
         request.begin(LOG, self.number)
         request.size = sum([len(word) for args in request.commands for word in args])
+        self._start(request, [], self.swap_epoch)
+        self.context.dirty_groups[self.key] = None
+
+    def accepts_all(self, info: CommandInfo, level: str, commands: list[list[bytes]]) -> bool:
+        """Accept what cannot hold up the other commands of a shared request. A weaker read may wait for its
+        session, and each client waits for the end of an outage on terms of its own.
+        """
+        return (
+            self.has_log
+            and self.context.format >= WITH_TICKETS
+            and (info.kind != READ or (level == LINEARIZABLE and "fast" in info.command.flags))
+            and not self.clients.outage.is_active
+            and self.has_room_for(len(commands))
+        )
+
+    def has_room_for(self, count: int) -> bool:
+        bounds, pooled = self.context.bounds, self.pool.unanswered + count
+        return (
+            len(self.requests) + pooled <= bounds.commands_waiting
+            and self.waiting_bytes + pooled * SINGLE_BYTES <= bounds.waiting_bytes
+        )
+
+    def submit_all(self, requests: list[ClientRequest]) -> None:
+        if self.context.tracer.open_spans:
+            for request in [each for each in requests if each.trace]:
+                self.submit(request)
+            requests = [each for each in requests if not each.trace]
+        if requests:
+            self.pool.add(requests)
+
+    def send_pending(self, now_ns: int) -> None:
+        if self.pool.waiting:
+            for request, members, swap_epoch in self.pool.take_ready():
+                self._start(request, members, swap_epoch)
+
+    def requeue_unsent(self) -> None:
+        self.pool.requeue()
+
+    def _start(self, request: ClientRequest, members: list[ClientRequest], swap_epoch: int) -> None:
         self.waiting_bytes += request.size
         inflight = self.request_ids.build_request(request, 0, self.has_log)
-        inflight.swap_epoch = self.swap_epoch
+        inflight.swap_epoch, inflight.members = swap_epoch, members
         inflight.retried = request.may_have_executed
         if not self.requests:
             self._next_check_ns = self.context.now_ns + CHECK_INTERVAL_NS
@@ -145,6 +193,8 @@ class GroupProxy(RemoteGroup):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._candidate_replicas()
         inflight.target, inflight.may_decline = self._choose_replica(able, run, level), len(able) > 1
+        if EXP and inflight.members:
+            inflight.target = sorted(able)[context.node % len(able)]
         inflight.sent_ns, inflight.is_lost = context.now_ns, inflight.target not in self.peers.up
         request = context.next_request_id()
         self.requests[request] = inflight
@@ -171,8 +221,9 @@ class GroupProxy(RemoteGroup):
         )
         if not self.has_log:
             relay = self._for_leaderless_group(relay, run)
+        elif len(inflight.members) > 1:
+            relay = messages.RelayWithContexts(**asdict(relay), is_unordered=True)
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
-        context.dirty_groups[self.key] = None
 
     def _for_leaderless_group(self, relay: messages.Relay, request: ClientRequest) -> messages.Relay:
         if is_lattice(self.protocol) and self.context.format >= WITH_PAGED_CRDTS and request.is_from_tool:
@@ -281,6 +332,7 @@ class GroupProxy(RemoteGroup):
         self._sort_requests()
 
     def on_group_migrated(self) -> None:
+        self.pool.requeue()
         for request, inflight in list(self.requests.items()):
             run, inflight.is_lost, inflight.may_decline = inflight.client_request, True, False
             if run.mode == READ:
@@ -302,6 +354,7 @@ class GroupProxy(RemoteGroup):
 
     def _sort_requests(self) -> None:
         """Restore the arrival order of `requests` after a retry has added an old request at the end."""
+        self.context.dirty_groups[self.key] = None
         self.requests = dict(
             sorted(self.requests.items(), key=lambda each: each[1].client_request.arrived_ns)
         )
@@ -409,6 +462,11 @@ class GroupProxy(RemoteGroup):
             and self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns
         ):
             self.deadlines.on_timeout(affects_reads=run.info.kind == READ)
+        if inflight.members:
+            self.pool.on_finished(inflight.members)
+            if len(inflight.members) > 1:
+                self.pool.deliver(run, inflight.members, replies)
+                return
         is_uncertain = inflight.retried and run.mode == LOG
         # A blocking command or COMITY.AT would be repeated without its request ID.
         loses_id = inflight.client_ids and (run.finish or run.is_rewritten)
@@ -448,7 +506,9 @@ class GroupProxy(RemoteGroup):
     # -- timers
 
     def oldest_ns(self) -> int:
-        return next(iter(self.requests.values())).client_request.arrived_ns if self.requests else NEVER
+        runs = [inflight.client_request for inflight in self.requests.values()]
+        runs += [waiting[0] for waiting in self.pool.waiting.values()]
+        return min((run.arrived_ns for run in runs), default=NEVER)
 
     def deadline_ns(self) -> int:
         if not self.requests:
@@ -495,10 +555,13 @@ class GroupProxy(RemoteGroup):
         self._sort_requests()
 
     def retire(self) -> None:
+        self.pool.requeue()
         for inflight in self.requests.values():
-            inflight.client_request.bar_pipelining()
+            for request in inflight.members or [inflight.client_request]:
+                request.bar_pipelining()
 
     def fail_pending(self) -> None:
+        self.pool.requeue()
         for request in list(self.requests):
             self._fail(request)
 
@@ -508,13 +571,15 @@ class GroupProxy(RemoteGroup):
         if run.info.may_block:
             run.pop_ticket = inflight.ticket  # `LostPop` may find the reply in another group.
         self.waiting_bytes -= run.size
-        self.clients.deliver_error([run], INDETERMINATE if run.mode == LOG else NO_QUORUM)
+        if inflight.members:
+            self.pool.on_finished(inflight.members)
+        self.clients.deliver_error(inflight.members or [run], INDETERMINATE if run.mode == LOG else NO_QUORUM)
 
     # -- introspection
 
     @property
     def idle(self) -> bool:
-        return not self.requests
+        return not (self.requests or self.pool.waiting)
 
     def status(self) -> dict[str, Any]:
         return {

@@ -20,11 +20,13 @@ class UnsupportedProtocolGroup(GroupProxy):
     cannot proxy them, because only the protocol knows which consistency levels and retries are safe.
     """
 
+    takes_direct_commands = False
+
     def __init__(
         self, context: NodeContext, clients: ClientManager, peers: Peers, keyspace: GroupSpec
     ) -> None:
         named = msgspec.structs.replace(PROTOCOL, name=keyspace.replication, promise=None, members=False)
-        super().__init__(context, clients, peers, keyspace.number, keyspace.name, named)
+        super().__init__(context, clients, peers, keyspace.number, keyspace.name, named, {})
         self.reason = (
             f"node {context.node} lacks the protocol {keyspace.replication} of keyspace "
             f"'{keyspace.keyspace}': start it with a --protocol that can be loaded"

@@ -58,6 +58,8 @@ class TimerId(IntEnum):
     FLOW_CONTROL = auto()
     WRITE_WAVE = auto()
     READ_WAVE = auto()
+    PROXIED_WRITE_WAVE = auto()
+    PROXIED_READ_WAVE = auto()
     ACCESS_REPORTS = auto()
     SCRUB = auto()
     SCRUB_PAUSE = auto()

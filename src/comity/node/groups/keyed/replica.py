@@ -306,7 +306,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.admission_epoch = STALE_EPOCH  # Any request may fill the queue, so make admission check again.
         self.context.dirty_groups[self.key] = None
 
-    def accepts_all(self, info: CommandInfo, commands: list[list[bytes]]) -> bool:
+    def accepts_all(self, info: CommandInfo, level: str, commands: list[list[bytes]]) -> bool:
         return not (self.context.has_slow_disk or self.siblings) and self.direct.accepts(info, commands)
 
     def has_room_for(self, count: int) -> bool:
