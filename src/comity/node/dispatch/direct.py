@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from operator import attrgetter, itemgetter
 
-from comity.formats.requests import parse_single
+from comity.formats.requests import SINGLE_BYTES, parse_single
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
@@ -37,6 +37,7 @@ _Arrival = tuple[Connection, list[bytes], int]
 """A command with its connection and its size in bytes."""
 _ONCE_WORDS = 4
 """The length of `CLIENT ONCE id sequence`."""
+_name, _key = itemgetter(0), itemgetter(1)
 _connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("session.tokens")
 
 
@@ -92,6 +93,42 @@ class DirectDispatch:
             else:
                 declined += [(connection.number, args) for connection, args, _ in arrivals]
         return declined
+
+    def submit_proxied(self, connection: Connection, group: GroupHandle) -> bool:
+        """Submit the commands that another node has proxied to a log, and return True, if they are small and
+        alike, and no feature of this node has to see them.
+        """
+        clients, commands = self.clients, list(connection.queue)
+        index, count, level = clients.command_index, len(commands), connection.session.level
+        if (
+            clients.pause.until_ns
+            or clients.monitor.monitors
+            or connection.is_uncounted
+            or index.format != self.context.format
+            or connection.queue_bytes > count * SINGLE_BYTES
+            or len(shapes := set(zip(map(_name, commands), map(len, commands), strict=True))) != 1
+        ):
+            return False
+        ((name, length),) = shapes
+        info, table = index.by_spelling.get(name) or index.find(name), self.router.tables[connection.database]
+        if not (
+            info is not None
+            and length > 1
+            and group.takes_direct_commands
+            and self._admits(group, info, length, level, [(connection, commands[0], 0)] * count)
+            and (table.sole_owner is group or set(table.route_keys(list(map(_key, commands)))) == {group})
+        ):
+            return False
+        request = ClientRequest(connection, group, info, info.kind, level, commands, self.context.now_ns, 0, count)
+        request.is_uniform = count > 1
+        connection.queue.clear()
+        connection.on_dequeued(request, count)
+        info.calls += count
+        clients.sampler.countdown -= count
+        if clients.sampler.countdown <= 0:
+            clients.sampler.sample(request)
+        group.submit(request)
+        return True
 
     def _submit_once(
         self, info: CommandInfo, length: int, requested: str, arrivals: list[_Arrival], declined: Declined

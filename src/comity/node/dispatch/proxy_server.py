@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 
 import msgspec
 
@@ -21,11 +22,12 @@ from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.clients.ticket import Ticket
 from comity.node.dispatch.additions import adds_data
+from comity.node.dispatch.direct import DirectDispatch
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import are_valid_group_commands, submit, submit_and_gather
+from comity.node.groups.internal_requests import are_valid_group_commands, size_of, submit, submit_and_gather
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.errors import MOVED, REPLICA_BEHIND, TIMEOUT_PREFIXES
@@ -57,6 +59,7 @@ class ProxyServer(Commands):
 
     dispatch: Callable[[Connection], None]
     """Executes the commands in a connection's queue."""
+    direct: DirectDispatch
     buffered_bytes: int = 0
     """The total size of the replies that are buffered until their request is complete."""
     _duplicate_filter_by_peer: dict[int, DuplicateFilter] = field(default_factory=dict)
@@ -109,7 +112,7 @@ class ProxyServer(Commands):
             self._timer.advance(self.context.now_ns + self._notice_interval_ns)
         group = self.router.replicas.get(number)
         if relay.ticket is not None and group is not None:
-            positions = {id(args): at for at, args in enumerate(relay.commands)}
+            positions = dict(zip(map(id, relay.commands), count()))
             connection.session.use_ticket(Ticket(*relay.ticket, positions, relayed.replies))
             group.serves_tickets = True
         first = relay.commands[0][0] if relay.commands else b""
@@ -139,7 +142,9 @@ class ProxyServer(Commands):
         elif relay.is_unordered and group.has_log and self._would_wait(group, relay.commands):
             rejection, relayed.is_returned = MOVED, True
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
-            self.dispatch(connection)
+            is_pipeline = len(relay.commands) > 1 and not relay.is_unordered
+            if is_pipeline or not (group.has_log and self.direct.submit_proxied(connection, group)):
+                self.dispatch(connection)
             return
         elif first == b"EXEC" and not self._owns_transaction(group, relay.commands[0]):
             rejection = MOVED
@@ -216,7 +221,7 @@ class ProxyServer(Commands):
             tracing=Tracing(span),
             is_uncounted=len(relay.commands) == 1 and accesses_probe_key(relay.commands[0]),
         )
-        connection.enqueue(relay.commands, sum([len(word) for args in relay.commands for word in args]))
+        connection.enqueue(relay.commands, size_of(relay.commands))
         connection.divert_output(partial(self._on_output, connection, relayed))
         return connection
 
@@ -225,21 +230,10 @@ class ProxyServer(Commands):
         they are large.
         """
         output = connection.take_output()
-        bounds, relay, number = self.context.bounds, relayed.relay, relayed.group_id
-        limits = self.context.request_limits
+        relay, number = relayed.relay, relayed.group_id
         is_pipeline = len(relay.commands) > 1 and not relay.importing
         may_stop = is_pipeline and self.context.format >= WITH_PARTIAL_RELAYS
-        for reply in output:
-            room = min(
-                (limits.pipeline_reply_room if may_stop else limits.reply_room)(relayed.reply_bytes),
-                bounds.waiting_bytes + limits.extra_bytes - self.buffered_bytes,
-            )
-            kept = reply if len(reply) <= room else REPLY_TOO_LARGE
-            if reply == REFUSED:
-                kept = relayed.oom_votes.get(len(relayed.replies), kept)
-            relayed.reply_bytes += len(kept)
-            self.buffered_bytes += len(kept)
-            relayed.replies.append(kept)
+        self._buffer(relayed, output, may_stop)
         is_partial = may_stop and relayed.reply_bytes >= PARTIAL_AFTER_BYTES
         if missing := len(relay.commands) - len(relayed.replies):
             if not is_partial:
@@ -288,6 +282,25 @@ class ProxyServer(Commands):
                 **msgspec.structs.asdict(answer), contexts=connection.session.contexts
             )
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
+
+    def _buffer(self, relayed: ProxiedRequest, replies: list[bytes], may_stop: bool) -> None:
+        limits, size = self.context.request_limits, sum(map(len, replies))
+        room = min(
+            (limits.pipeline_reply_room if may_stop else limits.reply_room)(relayed.reply_bytes),
+            self.context.bounds.waiting_bytes + limits.extra_bytes - self.buffered_bytes,
+        )
+        if len(replies) != 1 and (size > room or not may_stop):
+            for reply in replies:
+                self._buffer(relayed, [reply], may_stop)
+            return
+        if size > room or relayed.oom_votes:
+            kept = replies[0] if size <= room else REPLY_TOO_LARGE
+            if replies[0] == REFUSED:
+                kept = relayed.oom_votes.get(len(relayed.replies), kept)
+            replies, size = [kept], len(kept)
+        relayed.reply_bytes += size
+        self.buffered_bytes += size
+        relayed.replies += replies
 
     def _is_script(self, args: list[bytes]) -> bool:
         """Return whether a command runs a script, which can choose any reply."""

@@ -26,7 +26,7 @@ from comity.node.clients.session import Contexts, Session, context_id
 from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, GroupHandle, RemoteGroup
 from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
-from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.internal_requests import new_session, size_of, submit
 from comity.node.groups.log.waves import Wave
 from comity.node.groups.peers import Peers
 from comity.node.groups.relay_pool import RelayPool
@@ -136,7 +136,7 @@ class GroupProxy(RemoteGroup):
         """Send a batch of commands to a replica."""
         request.session.settle_retired_replica()
         request.begin(LOG, self.number)
-        request.size = sum([len(word) for args in request.commands for word in args])
+        request.size = size_of(request.commands)
         self._start(request, [], self.swap_epoch)
         self.context.dirty_groups[self.key] = None
 

@@ -48,6 +48,8 @@ class RoutingTable:
         """The names in `owners` of the keyspaces that were dropped with KEEP."""
         self.sole_owner: GroupHandle | None = None
         """The group that owns all keys, if there is just one. Routing then need not look at keys."""
+        self._has_names = exists
+        """Whether a key may be in a named keyspace."""
         self.ready = not exists
         """Whether the catalogue is up to date, so that a key prefix that is not in `owners` names no
         keyspace.
@@ -61,6 +63,7 @@ class RoutingTable:
         """Set the owner of each named keyspace, and that of all other keys. See `KeyRouter.set_owners`."""
         self.owners, self.default_owner = named, rest
         self.ready, self._uncreated_keyspaces = ready, missing
+        self._has_names = bool(named or missing or not ready)
         whole = rest.shard_for(b"") is rest and not (named or missing or rest.frozen)
         self.sole_owner = rest if ready and whole else None
 
@@ -71,7 +74,7 @@ class RoutingTable:
         `default_owner`. If this node cannot tell yet, or the keyspace is still to be created, return
         `unknown_placeholder`.
         """
-        return self._keyspace_of(key).shard_for(key)
+        return (self._keyspace_of(key) if self._has_names else self.default_owner).shard_for(key)
 
     def _keyspace_of(self, key: bytes) -> GroupHandle:
         name, colon, _ = key.partition(b":")
@@ -85,10 +88,11 @@ class RoutingTable:
 
     def route_keys(self, keys: Sequence[bytes]) -> list[GroupHandle]:
         """Return `route_key` of each key, faster if they are evidently in one keyspace."""
+        if not self._has_names:
+            return self.default_owner.shards_for(keys)
         if len(keys) >= MIN_BULK_KEYS:
             name, colon, _ = min(keys).partition(b":")
-            has_names = self.owners or self._uncreated_keyspaces or not self.ready
-            if not has_names or (colon and max(keys).startswith(name + colon)):
+            if colon and max(keys).startswith(name + colon):
                 return self._keyspace_of(keys[0]).shards_for(keys)
         return list(map(self.route_key, keys))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_WHOLE_REQUESTS
@@ -11,6 +12,7 @@ from comity.store.payloads.batches import Batch, Claim
 from comity.store.sessions.tickets import (
     FENCED,
     UNKNOWN_REPLY,
+    Attempt,
     find_attempt,
     has_room,
     max_recorded_bytes,
@@ -50,15 +52,7 @@ def _execute_claimed(
     replies: list[bytes],
     failed: FailureHandler,
 ) -> None:
-    found = [find_attempt(ctx.clients, claim.channel, claim.sequence, ctx.now_ms) for claim in claims]
-    attempts = [attempt for attempt in found if attempt is not None and not attempt.is_fenced]
-    if len(attempts) < len(claims):
-        replies += [FENCED] * len(commands)
-        return
-    if not all(has_room(ctx.clients, claim.channel) for claim in claims):
-        for claim, attempt in zip(claims, attempts, strict=True):
-            attempt.is_fenced = True  # Otherwise later commands could find room, and overtake these.
-            store_attempt(ctx.clients, claim.channel, claim.sequence, attempt, ctx.now_ms)
+    if not (admitted := _admit(claims, ctx)):
         replies += [FENCED] * len(commands)
         return
     recorded = []
@@ -68,8 +62,45 @@ def _execute_claimed(
         recorded.append(UNKNOWN_REPLY if ctx.has_local_reply else replies[-1])
         if ctx.is_budget_spent:
             break
-    for claim, attempt in zip(claims, attempts, strict=True):
+    for claim, attempt in admitted:
         if claim.count or replies[-1] == OK:
-            attempt.add(claim.position, claim.replies + recorded[: claim.count])
-            attempt.replies = within(attempt.replies, max_recorded_bytes(ctx.limits))
-            store_attempt(ctx.clients, claim.channel, claim.sequence, attempt, ctx.now_ms)
+            _record(claim, attempt, ctx, recorded[: claim.count])
+
+
+def put_with_claims(batch: Batch, ctx: CommandContext, replies: list[bytes]) -> None:
+    """Execute the SETs of a compact batch. `replies` has OK for each, which a refusal replaces."""
+    keys, values = batch.keys, batch.values
+    for claim in batch.claims:
+        claimed = slice(claim.at, claim.at + claim.count)
+        if admitted := _admit([claim], ctx):
+            _record(claim, admitted[0][1], ctx, replies[claimed])
+        else:
+            replies[claimed] = [FENCED] * len(replies[claimed])
+    if FENCED in replies:
+        are_admitted = [reply == OK for reply in replies]
+        keys, values = list(compress(keys, are_admitted)), list(compress(values, are_admitted))
+    ctx.put_all(keys, values)
+
+
+def _admit(claims: list[Claim], ctx: CommandContext) -> list[tuple[Claim, Attempt]]:
+    """Return the claims of one command with their attempts, or nothing if it must not be executed."""
+    table, admitted, lacks_room = ctx.clients, [], False
+    for claim in claims:
+        attempt = find_attempt(table, claim.channel, claim.sequence, ctx.now_ms)
+        if attempt is None or attempt.is_fenced:
+            return []
+        admitted.append((claim, attempt))
+        if not has_room(table, claim.channel):
+            lacks_room = True
+    if not lacks_room:
+        return admitted
+    for claim, attempt in admitted:
+        attempt.is_fenced = True  # Otherwise later commands could find room, and overtake these.
+        store_attempt(table, claim.channel, claim.sequence, attempt, ctx.now_ms)
+    return []
+
+
+def _record(claim: Claim, attempt: Attempt, ctx: CommandContext, replies: list[bytes]) -> None:
+    attempt.add(claim.position, claim.replies + replies)
+    attempt.replies = within(attempt.replies, max_recorded_bytes(ctx.limits))
+    store_attempt(ctx.clients, claim.channel, claim.sequence, attempt, ctx.now_ms)

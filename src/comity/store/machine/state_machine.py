@@ -44,7 +44,7 @@ from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import MAX_RECENT_REPLY_BYTES, OriginRow
-from comity.store.machine.claims import execute_with_claims
+from comity.store.machine.claims import execute_with_claims, put_with_claims
 from comity.store.machine.digest import digest_of
 from comity.store.machine.footprint import Footprint
 from comity.store.machine.indexer import Indexer
@@ -421,8 +421,11 @@ class StateMachine:
                 context.prefetch(keys or [args[1] for args in commands if len(args) > 1])
             replies = []
             if keys:
-                context.put_all(keys, batch.values)
                 replies = [OK] * len(keys)
+                if batch.claims:
+                    put_with_claims(batch, context, replies)
+                else:
+                    context.put_all(keys, batch.values)
             if commands:
                 if batch.protocol != context.protocol:
                     context.set_protocol(batch.protocol)

@@ -210,13 +210,12 @@ def encode_batch(
     """Encode a `Batch`, using the compact form if it has at least `MIN_COMPACT_COMMANDS` commands and all are
     plain SETs.
     """
-    if normalized or claims:
-        head = (origin, incarnation, sequence, after, version, protocol)
-        return _encode((*head, commands, (), (), refusals, normalized, *([claims] if claims else [])))
-    if len(commands) < MIN_COMPACT_COMMANDS and not refusals:
+    if len(commands) < MIN_COMPACT_COMMANDS and not (refusals or normalized or claims):
         return _encode((origin, incarnation, sequence, after, version, protocol, commands))
     head = (origin, incarnation, sequence, after, version, protocol)
-    last = (refusals,) if refusals else ()
+    last: tuple[object, ...] = (refusals,) if refusals else ()
+    if normalized or claims:
+        last = (refusals, normalized, claims) if claims else (refusals, normalized)
     if len(commands) >= MIN_COMPACT_COMMANDS and set(map(len, commands)) == {3}:
         words: list[bytes] = reduce(iadd, commands, [])  # `zip` would allocate an iterator for each command.
         names = words[::3]

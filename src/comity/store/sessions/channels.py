@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from operator import attrgetter
 
 from comity.store.sessions.receipts import DIGEST_BYTES, Receipt
 
@@ -16,11 +17,12 @@ MIN_KEPT_MINUTES = 5
 PROGRESS_BYTES = 3
 """The length of the number that precedes the time in a ticket's `Receipt.digest`."""
 _MINUTE_MS = 60_000
+_age = attrgetter("sequence", "digest")
 
 
 def newest_ticket(receipts: Iterable[Receipt]) -> Receipt | None:
     """Return the current state of a channel. A migration may have copied several."""
-    return max(receipts, key=lambda each: (each.sequence, each.digest), default=None)
+    return max(receipts, key=_age, default=None)
 
 
 def stamp_of(now_ms: int) -> bytes:
@@ -70,4 +72,6 @@ class Channels:
 
     def bytes_beside(self, channel: bytes) -> int:
         """Return the size of the other large channels of the same proxy."""
+        if not self.large:
+            return 0
         return self._large_bytes_by_proxy.get(_proxy_of(channel), 0) - self.large.get(channel, 0)

@@ -182,12 +182,13 @@ class SessionTable:
         self._enforce_limits(now_ms)
 
     def replace_receipts(self, client: bytes, receipt: Receipt, now_ms: int) -> None:
-        """Make `receipt` the only one of a client, whatever its size."""
+        """Make a ticket's `receipt` the only one of its channel, whatever its size."""
         receipts, size = self._touch_and_get_receipts(client), len(receipt.reply or b"")
         self.reply_bytes += size - receipts.reply_bytes
         receipts.own_receipts, receipts.reply_bytes = {(receipt.sequence, receipt.scope): receipt}, size
         receipts.inherited_receipts.clear()
-        self._count_if_channel(client)
+        if not self.rows[client].last_sequence:
+            self.channels.add(client, size)
         self._enforce_limits(now_ms)
 
     def _count_if_channel(self, client: bytes) -> None:

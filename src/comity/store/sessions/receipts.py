@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from typing import TypeVar
 from zlib import crc32
+from itertools import chain
 
 import msgspec
 
@@ -103,8 +104,7 @@ class Receipts:
         """Bytes of all replies."""
 
     def __iter__(self) -> Iterator[Receipt]:
-        yield from self.inherited_receipts.values()
-        yield from self.own_receipts.values()
+        return chain(self.inherited_receipts.values(), self.own_receipts.values())
 
     def stored(self) -> StoredReceipts:
         """Return a copy for storage, unaffected by later changes."""

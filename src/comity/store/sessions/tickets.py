@@ -87,7 +87,8 @@ def store_attempt(table: SessionTable, channel: bytes, sequence: int, attempt: A
         sequence, ANY_SCOPE, progress + stamp_of(now_ms), TICKET_PROTOCOL, _encode(attempt.replies)
     )
     table.replace_receipts(channel, receipt, now_ms)
-    _drop_abandoned_replies(table, now_ms)
+    if table.channels.large:
+        _drop_abandoned_replies(table, now_ms)
 
 
 def release_ticket(table: SessionTable, channel: bytes, sequence: int, now_ms: int) -> None:
