@@ -547,7 +547,9 @@ class Components:
         self.client_input = ClientInput(
             self.context, self.clients, self.access, dispatcher, self.traffic, blocked
         )
-        proxy_server = ProxyServer(*self._common_arguments, self.client_input.dispatch, self.client_input.direct)
+        proxy_server = ProxyServer(
+            *self._common_arguments, self.client_input.dispatch, self.client_input.direct
+        )
         self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
 
     def _peer_handlers(self, proxy_server: ProxyServer) -> dict[int, PeerHandler]:

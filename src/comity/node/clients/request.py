@@ -16,7 +16,14 @@ import msgspec
 
 from comity.node.clients.client_state import Input
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import NO_GROUP, UNUSED_PARSER, Connection, begin_reads, begin_writes, seal_reads
+from comity.node.clients.connection import (
+    NO_GROUP,
+    UNUSED_PARSER,
+    Connection,
+    begin_reads,
+    begin_writes,
+    seal_reads,
+)
 from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.pipeline_order import is_unordered
 from comity.node.clients.session import Session
@@ -243,7 +250,15 @@ def shared_request(members: list[ClientRequest]) -> ClientRequest:
     sender.act_for(partial(map, _connection, members))
     size = sum(map(_size, members))
     return ClientRequest(
-        sender, first.executor, first.info, first.mode, first.level, commands, first.arrived_ns, size, len(commands)
+        sender,
+        first.executor,
+        first.info,
+        first.mode,
+        first.level,
+        commands,
+        first.arrived_ns,
+        size,
+        len(commands),
     )
 
 

@@ -119,7 +119,9 @@ class DirectDispatch:
             and (table.sole_owner is group or set(table.route_keys(list(map(_key, commands)))) == {group})
         ):
             return False
-        request = ClientRequest(connection, group, info, info.kind, level, commands, self.context.now_ns, 0, count)
+        request = ClientRequest(
+            connection, group, info, info.kind, level, commands, self.context.now_ns, 0, count
+        )
         request.is_uniform = count > 1
         connection.queue.clear()
         connection.on_dequeued(request, count)

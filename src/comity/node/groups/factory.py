@@ -22,7 +22,7 @@ from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
-from comity.node.groups.relay_pool import relay_waves
+from comity.node.groups.relay_queues import RelayQueues
 from comity.node.groups.router import KeyOwners, KeyRouter
 from comity.node.groups.unsupported import UnsupportedProtocolGroup
 from comity.node.runtime.config import HostConfig, KeyspaceConfig
@@ -76,7 +76,7 @@ class ReplicaFactory:
     """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
 
     def __post_init__(self) -> None:
-        self._relay_waves = relay_waves(self.context)
+        self._relay_queues = RelayQueues(self.context)
 
     # -- static keyspaces
 
@@ -175,7 +175,7 @@ class ReplicaFactory:
         if remote is None:
             protocol = self.protocols[keyspace.replication]
             remote = directory.retired_proxies.pop(number, None) or GroupProxy(
-                self.context, self.clients, self.peers, number, keyspace.name, protocol, self._relay_waves
+                self.context, self.clients, self.peers, number, keyspace.name, protocol, self._relay_queues
             )
             directory.proxies[number] = remote
             if replica is not None and replica.has_log:
@@ -193,7 +193,7 @@ class ReplicaFactory:
         number, directory = keyspace.number, self.router
         if number not in directory.unsupported:
             lacking = directory.proxies[number] = UnsupportedProtocolGroup(
-                self.context, self.clients, self.peers, keyspace
+                self.context, self.clients, self.peers, keyspace, self._relay_queues
             )
             directory.unsupported[number] = lacking.reason
             self.context.log_event("keyspace failed to start", reason=lacking.reason)

@@ -16,6 +16,7 @@ from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.relay_pool import Pooled
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.spans import ActiveSpan
@@ -72,8 +73,12 @@ class InflightRequest(msgspec.Struct, eq=False):
     """Whether a COMITY.SETTLE for the ticket is in flight."""
     is_overdue: bool = False
     """Whether the request waits for its outcome beyond the request deadline."""
-    members: list[ClientRequest] = []
-    """The requests from a `RelayPool` that this one carries. A single one is `client_request` itself."""
+    pooled: Pooled | None = None
+
+    @property
+    def members(self) -> list[ClientRequest]:
+        """The requests whose senders wait for the replies."""
+        return self.pooled.members if self.pooled else [self.client_request]
 
     def checked_replies(self, replies: list[bytes]) -> list[bytes]:
         """Return the replies, with rejected writes changed to indeterminate if the request was retried.

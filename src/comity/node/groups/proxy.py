@@ -16,8 +16,8 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS, WITH_TICKETS
 from comity.formats.requests import SINGLE_BYTES
+from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS, WITH_TICKETS
 from comity.keyspaces.options import AnyProtocol, is_lattice
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -27,9 +27,9 @@ from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPO
 from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.internal_requests import new_session, size_of, submit
-from comity.node.groups.log.waves import Wave
 from comity.node.groups.peers import Peers
-from comity.node.groups.relay_pool import RelayPool
+from comity.node.groups.relay_pool import Pooled, RelayPool
+from comity.node.groups.relay_queues import RelayQueue, RelayQueues
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
@@ -51,8 +51,6 @@ from comity.store.command_table import keys_of
 from comity.store.commands.settlement import SETTLE, settled_replies
 from comity.store.sessions.tickets import NO_ROOM
 
-import os
-EXP=os.environ.get("EXP")
 WARM_UP_NS = 1_000_000_000
 """A replica whose connection is younger than this is avoided, because it may still be catching up."""
 AVOID_LAGGING_NS = 100_000_000
@@ -82,7 +80,7 @@ class GroupProxy(RemoteGroup):
         number: int,
         name: str,
         protocol: AnyProtocol,
-        waves: dict[int, Wave],
+        queues: RelayQueues,
     ) -> None:
         super().__init__(context, number, name, protocol)
         self.key = number | PROXY_KEY_BIT
@@ -92,7 +90,9 @@ class GroupProxy(RemoteGroup):
         self.requests: dict[int, InflightRequest] = {}
         """The requests in flight, by request ID, oldest first."""
         self.request_ids = ProxyRequestIds(context)
-        self.pool = RelayPool(self, clients, waves)
+        self.pool = RelayPool(self, clients, self._start)
+        self._queues = queues
+        self._queue_by_mode: dict[int, RelayQueue] = {}
         self.waiting_bytes = 0
         self._epoch = 0
         """The epoch of the replica set (view) that `replica_nodes` comes from."""
@@ -103,6 +103,7 @@ class GroupProxy(RemoteGroup):
     def apply_view(self, view: View) -> None:
         self._epoch = view.epoch
         self.replica_nodes = view.nodes
+        self._queue_by_mode = {mode: self._queues.of(mode, view.nodes) for mode in (LOG, READ)}
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Merge two session tokens: the greater log position, or the result of a leaderless protocol's
@@ -137,7 +138,7 @@ class GroupProxy(RemoteGroup):
         request.session.settle_retired_replica()
         request.begin(LOG, self.number)
         request.size = size_of(request.commands)
-        self._start(request, [], self.swap_epoch)
+        self._start(request, self.swap_epoch)
         self.context.dirty_groups[self.key] = None
 
     def accepts_all(self, info: CommandInfo, level: str, commands: list[list[bytes]]) -> bool:
@@ -165,20 +166,19 @@ class GroupProxy(RemoteGroup):
                 self.submit(request)
             requests = [each for each in requests if not each.trace]
         if requests:
-            self.pool.add(requests)
+            self.pool.add(requests, self._queue_by_mode[requests[0].mode])
 
     def send_pending(self, now_ns: int) -> None:
         if self.pool.waiting:
-            for request, members, swap_epoch in self.pool.take_ready():
-                self._start(request, members, swap_epoch)
+            self.pool.flush()
 
     def requeue_unsent(self) -> None:
         self.pool.requeue()
 
-    def _start(self, request: ClientRequest, members: list[ClientRequest], swap_epoch: int) -> None:
+    def _start(self, request: ClientRequest, swap_epoch: int, pooled: Pooled | None = None) -> None:
         self.waiting_bytes += request.size
         inflight = self.request_ids.build_request(request, 0, self.has_log)
-        inflight.swap_epoch, inflight.members = swap_epoch, members
+        inflight.swap_epoch, inflight.pooled = swap_epoch, pooled
         inflight.retried = request.may_have_executed
         if not self.requests:
             self._next_check_ns = self.context.now_ns + CHECK_INTERVAL_NS
@@ -192,9 +192,9 @@ class GroupProxy(RemoteGroup):
         if level == EVENTUAL and run.follows_watch(self.number):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._candidate_replicas()
-        inflight.target, inflight.may_decline = self._choose_replica(able, run, level), len(able) > 1
-        if EXP and inflight.members:
-            inflight.target = sorted(able)[context.node % len(able)]
+        is_joint = inflight.pooled is not None and inflight.pooled.is_joint
+        inflight.target = self._joint_replica(able) if is_joint else self._choose_replica(able, run, level)
+        inflight.may_decline = len(able) > 1
         inflight.sent_ns, inflight.is_lost = context.now_ns, inflight.target not in self.peers.up
         request = context.next_request_id()
         self.requests[request] = inflight
@@ -388,6 +388,14 @@ class GroupProxy(RemoteGroup):
         near = self.peers.nearest(able)
         return near[request.sender % len(near)]
 
+    def _joint_replica(self, able: Sequence[int]) -> int:
+        """Choose the same near replica for all shards on these nodes. It adds the commands to its own batches,
+        which costs less than a frame to each leader. The nodes without a replica choose in turn.
+        """
+        near = sorted(self.peers.nearest(able))
+        senders = sorted({self.context.node, *self.peers.up.difference(self.replica_nodes)})
+        return near[senders.index(self.context.node) % len(near)]
+
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a replica's replies to proxied commands. Replies to requests from before this node restarted
         are ignored, because request IDs repeat.
@@ -462,8 +470,8 @@ class GroupProxy(RemoteGroup):
             and self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns
         ):
             self.deadlines.on_timeout(affects_reads=run.info.kind == READ)
-        if inflight.members:
-            self.pool.on_finished(inflight.members)
+        if inflight.pooled:
+            self.pool.on_finished(inflight.pooled)
             if len(inflight.members) > 1:
                 self.pool.deliver(run, inflight.members, replies)
                 return
@@ -557,7 +565,7 @@ class GroupProxy(RemoteGroup):
     def retire(self) -> None:
         self.pool.requeue()
         for inflight in self.requests.values():
-            for request in inflight.members or [inflight.client_request]:
+            for request in inflight.members:
                 request.bar_pipelining()
 
     def fail_pending(self) -> None:
@@ -571,9 +579,9 @@ class GroupProxy(RemoteGroup):
         if run.info.may_block:
             run.pop_ticket = inflight.ticket  # `LostPop` may find the reply in another group.
         self.waiting_bytes -= run.size
-        if inflight.members:
-            self.pool.on_finished(inflight.members)
-        self.clients.deliver_error(inflight.members or [run], INDETERMINATE if run.mode == LOG else NO_QUORUM)
+        if inflight.pooled:
+            self.pool.on_finished(inflight.pooled)
+        self.clients.deliver_error(inflight.members, INDETERMINATE if run.mode == LOG else NO_QUORUM)
 
     # -- introspection
 

@@ -11,6 +11,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
+from comity.node.groups.relay_queues import RelayQueues
 from comity.node.runtime.context import NodeContext
 from comity.protocols.raft import PROTOCOL
 
@@ -23,10 +24,15 @@ class UnsupportedProtocolGroup(GroupProxy):
     takes_direct_commands = False
 
     def __init__(
-        self, context: NodeContext, clients: ClientManager, peers: Peers, keyspace: GroupSpec
+        self,
+        context: NodeContext,
+        clients: ClientManager,
+        peers: Peers,
+        keyspace: GroupSpec,
+        queues: RelayQueues,
     ) -> None:
         named = msgspec.structs.replace(PROTOCOL, name=keyspace.replication, promise=None, members=False)
-        super().__init__(context, clients, peers, keyspace.number, keyspace.name, named, {})
+        super().__init__(context, clients, peers, keyspace.number, keyspace.name, named, queues)
         self.reason = (
             f"node {context.node} lacks the protocol {keyspace.replication} of keyspace "
             f"'{keyspace.keyspace}': start it with a --protocol that can be loaded"

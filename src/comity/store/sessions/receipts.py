@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
+from itertools import chain
 from typing import TypeVar
 from zlib import crc32
-from itertools import chain
 
 import msgspec
 
