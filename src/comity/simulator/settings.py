@@ -197,6 +197,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """If False, the model does not follow the session, which must leave the model's keys alone."""
     last_reply: str = ""
     """For such a session, a part of its last reply in the notation of `generated.replies`."""
+    is_in_crowd: bool = False
+    """Whether it pauses for the same times as its node's other such sessions, so that they send together."""
     moves: bool = False
     """Whether each step goes to the next node on a new connection, as behind a load balancer."""
     level: str = ""

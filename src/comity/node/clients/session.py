@@ -132,7 +132,7 @@ class Session(msgspec.Struct, eq=False):
                 if session.tokens.get(number, b"") < token:
                     session.tokens[number] = token
         for session in sessions if self.written else ():
-            session.written |= self.written
+            session.written.update(self.written)
 
     def await_retired_replica(self, replica: RetiredReplica) -> None:
         """Record that the outstanding replies will come from a replica that has stopped serving its group."""

@@ -354,7 +354,6 @@ class GroupProxy(RemoteGroup):
 
     def _sort_requests(self) -> None:
         """Restore the arrival order of `requests` after a retry has added an old request at the end."""
-        self.context.dirty_groups[self.key] = None
         self.requests = dict(
             sorted(self.requests.items(), key=lambda each: each[1].client_request.arrived_ns)
         )
@@ -389,8 +388,8 @@ class GroupProxy(RemoteGroup):
         return near[request.sender % len(near)]
 
     def _joint_replica(self, able: Sequence[int]) -> int:
-        """Choose the same near replica for all shards on these nodes. It adds the commands to its own batches,
-        which costs less than a frame to each leader. The nodes without a replica choose in turn.
+        """Choose the same near replica for all shards on these nodes. It adds the commands to its own
+        batches, which costs less than a frame to each leader. The nodes without one choose in turn.
         """
         near = sorted(self.peers.nearest(able))
         senders = sorted({self.context.node, *self.peers.up.difference(self.replica_nodes)})

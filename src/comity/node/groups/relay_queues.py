@@ -17,7 +17,7 @@ from comity.units import MILLISECOND_NS
 MIN_BUSY_COMMANDS = 4
 """Fewer commands in flight hold back no others, because the node then has time to spare."""
 MAX_HOLD_NS = 50 * MILLISECOND_NS
-"""Commands that take longer are waiting for a distant or stalled shard, so later ones stop waiting for them."""
+"""A batch that takes longer is waiting for a distant or stalled shard, and stops holding back others."""
 
 
 Sender = Callable[["RelayQueue"], None]
@@ -44,9 +44,9 @@ class RelayQueue:
         """Count commands of a proxy. The proxy runs when they may leave, and must then call `flush`."""
         self._senders[key] = send
         self._waiting_commands += count
-        if self.until_ns == NEVER or not (
-            self._inflight or self._linger.is_lingering(self._waiting_commands)
-        ):
+        if self.until_ns == NEVER:
+            self._context.dirty_groups[key] = None
+        elif not (self._inflight or self._linger.is_lingering(self._waiting_commands)):
             self._open()
 
     def flush(self) -> None:

@@ -1,7 +1,8 @@
 """Turns some cases into grown deployments, in which a client is often far from its data.
 
-Such a case has a sharded database 1, and usually a gateway. Some of its rounds run job workers or mixed
-pipelines, while a node stops, hangs or dies with their requests on the way, or the majority is gone.
+Such a case has a sharded database 1, and usually a gateway. Some of its rounds run job workers, mixed
+pipelines or a crowd, while a node stops, hangs or dies with their requests on the way, or the majority is
+gone.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ SHARE = 0.7
 """The share of the suitable cases that are changed."""
 GATEWAY = NODES + 1
 APPLICATION_ROUNDS, FAULTY_ROUNDS = 4, 2
+CROWD_SHARE, CROWD_CLIENTS = 0.3, 7
 HANG_MS = 2_000
 """Long enough for the other nodes to give up on a silent replica."""
 
@@ -55,7 +57,9 @@ def with_deployment(case: Case) -> Case:
     rounds, faults = list(case.rounds), list(case.faults)
     rounds[0] = replace(rounds[0], setup=tuple(first))
     has_gateway = stream.chance(0.75)
-    applications = _Applications(stream, has_keyspace=any(words[1] == "CREATE" for words in setup))
+    applications = _Applications(
+        stream, NODES + has_gateway, has_keyspace=any(words[1] == "CREATE" for words in setup)
+    )
     for number, at in enumerate(stream.shuffled(list(range(1, len(rounds) - 1)))[:APPLICATION_ROUNDS]):
         unchecked = [session for session in rounds[at].sessions if not session.is_checked]
         rounds[at] = replace(rounds[at], sessions=(*applications.sessions(), *unchecked))
@@ -104,7 +108,8 @@ def _incident(stream: SeededRng, during: Round, nodes: int) -> list[Fault]:
 class _Applications:
     """Plans rounds on three keys that are spread over the groups of one database."""
 
-    def __init__(self, stream: SeededRng, has_keyspace: bool) -> None:
+    def __init__(self, stream: SeededRng, crowded_node: int, has_keyspace: bool) -> None:
+        self._crowded_node = crowded_node
         self._stream = stream
         self._prefixes = ("t:", "", "t:") if has_keyspace else ("",) * 3
         self._serials = count(1)
@@ -113,11 +118,27 @@ class _Applications:
         """Return the sessions of one round."""
         stream = self._stream
         select = command("SELECT", stream.pick((0, 1, 1)))
+        if stream.chance(CROWD_SHARE):
+            return self._crowd(command("SELECT", 1))
         clients = stream.pick((self._job_workers, self._mixed_pipelines))()
         # Each step selects the database, because it may be the first of a new connection.
         return [
             Session(node=stream.between(1, NODES), steps=tuple(Pipeline((select, step)) for step in steps))
             for steps in clients
+        ]
+
+    def _crowd(self, select: Command) -> list[Session]:
+        """The clients of one node send single commands, which can share a proxied request."""
+        stream, keys = self._stream, self._keys("trail")
+        names = stream.pick((("SET", "SET", "GET"), ("APPEND", "APPEND", "GET"), ("SET", "APPEND", "GET")))
+
+        def step() -> Command:
+            name, key = stream.pick(names), stream.pick(keys)
+            return command(name, key) if name == "GET" else command(name, key, f"{next(self._serials)},")
+
+        return [
+            Session(node=self._crowded_node, steps=(select, step(), step(), step()), is_in_crowd=True)
+            for _ in range(CROWD_CLIENTS)
         ]
 
     def _keys(self, name: str) -> list[str]:

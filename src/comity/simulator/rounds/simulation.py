@@ -139,7 +139,10 @@ class RoundsSimulation(Simulation):
                 self.cluster,
                 number,
                 session,
-                SeededRng(self.case.seed, f"generated client {plan.at_ms} {session.node} {number}"),
+                SeededRng(
+                    self.case.seed,
+                    f"generated client {plan.at_ms} {session.node} {0 if session.is_in_crowd else number}",
+                ),
                 FAULTY_PAUSE_NS if faults else plan.pause_ms * MILLISECOND_NS,
             )
             for number, session in enumerate(plan.sessions, 1)

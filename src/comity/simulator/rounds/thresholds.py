@@ -96,6 +96,8 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES": (32,),
     "node.dispatch.tracking.MAX_EVICTED_KEYS": (1,),
     "node.dispatch.proxy_server.PARTIAL_AFTER_BYTES": (1, 20),
+    "node.groups.relay_queues.MIN_BUSY_COMMANDS": (1, 1, 2),
+    "node.groups.relay_pool.MAX_SHARED_COMMANDS": (3,),
     # JSON and search
     "store.types.json.stored.PIECE_BYTES": (7, 40),
     "store.machine.indexer.KEYS_PER_UPDATE": (1, 2),

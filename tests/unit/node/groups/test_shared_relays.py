@@ -1,0 +1,115 @@
+"""Single commands of many clients share a proxied request, and each client sees only its own outcome."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_cluster import Cluster, encode
+
+from comity.node.runtime import messages
+from comity.node.runtime.turn import Turn
+
+pytestmark = pytest.mark.slow
+
+PROXY, LEADER, CLIENTS = 1, 3, 6
+KEYS = [f"o:{number}" for number in range(CLIENTS)]
+
+
+class Crowd(Cluster):
+    """Five nodes, of which the last three replicate the keyspace `o`, and several clients of the first."""
+
+    def __init__(self, shards: int = 1) -> None:
+        self.held_kind = -1
+        self.held: list[tuple[int, int, bytes]] = []
+        self.relays: list[tuple[int, int]] = []
+        """The target and the number of commands of each proxied request."""
+        super().__init__(5)
+        self.elect()
+        assert self.ask("KEYSPACE", "CREATE", "o", "SHARDS", shards, "NODES", "3,4,5") == b"+OK\r\n"
+        self.run(1200)
+        self.crowd = [self.connect(PROXY) for _ in KEYS]
+        self.relays.clear()
+
+    def ask(self, *command: str | int) -> bytes:
+        return self.call(PROXY, command, within_ms=4000)
+
+    def turned(self, node: int, turn: Turn) -> None:
+        for peer, envelopes in turn.frames:
+            for _, kind, body in envelopes:
+                if kind == messages.KIND_RELAY:
+                    self.relays.append((peer, len(messages.decode(messages.Relay, body).commands)))
+            self.held += [each for each in envelopes if each[1] == self.held_kind]
+            envelopes[:] = [each for each in envelopes if each[1] != self.held_kind]
+
+    def send_together(self, name: str, *args: str, held_kind: int = -1) -> None:
+        self.held_kind = held_kind
+        commands = [encode((name, key, *(arg.format(key) for arg in args))) for key in KEYS]
+        self.hosts[PROXY].client_input.on_chunks(dict(zip(self.crowd, commands, strict=True)))
+        self.turn(PROXY)
+        self.run(20)
+        self.held_kind = -1
+
+    def outputs(self) -> list[bytes]:
+        return [self.received(PROXY, client) for client in self.crowd]
+
+
+def test_clients_share_requests_and_keep_their_replies_and_sessions() -> None:
+    cluster = Crowd()
+    cluster.send_together("SET", "{}")
+    assert cluster.outputs() == [b"+OK\r\n"] * CLIENTS
+    sessions = [cluster.hosts[PROXY].clients.connections[client].session for client in cluster.crowd]
+    assert all(session.tokens and session.written for session in sessions)
+    cluster.send_together("GET")
+    assert cluster.outputs() == [b"$3\r\n%b\r\n" % key.encode() for key in KEYS]
+    assert cluster.relays == [(LEADER, CLIENTS)] * 2
+
+
+def test_shards_on_the_same_nodes_share_a_target() -> None:
+    cluster = Crowd(shards=3)
+    cluster.send_together("INCR")
+    assert cluster.outputs() == [b":1\r\n"] * CLIENTS
+    assert len(cluster.relays) > len(dict(cluster.relays)) == 1
+
+
+@pytest.mark.parametrize("lost", [messages.KIND_RELAY, messages.KIND_RELAYED], ids=["request", "reply"])
+@pytest.mark.parametrize("fault", ["kill", "reshard"])
+def test_shared_writes_run_once(fault: str, lost: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.control.migration.coordinator.CLEANUP_GRACE_NS", 0)
+    cluster = Crowd()
+    cluster.send_together("INCR", held_kind=lost)
+    assert len(cluster.held) == 1
+    if fault == "kill":
+        cluster.kill(LEADER)
+    else:
+        cluster.send(2, cluster.connect(2), ("KEYSPACE", "ALTER", "o", "SHARDS", 2))
+    cluster.run(4000)
+    assert cluster.outputs() == [b":1\r\n"] * CLIENTS
+    cluster.send_together("INCR")
+    assert cluster.outputs() == [b":2\r\n"] * CLIENTS
+
+
+def test_shared_sets_that_arrive_after_their_retry_have_no_effect() -> None:
+    cluster = Crowd()
+    cluster.send_together("SET", "old", held_kind=messages.KIND_RELAY)
+    cluster.cut.add((LEADER, PROXY))
+    cluster.run(2500)
+    assert cluster.outputs() == [b"+OK\r\n"] * CLIENTS
+    assert cluster.ask("SET", KEYS[0], "new") == b"+OK\r\n"
+    cluster.hosts[LEADER].peer_input.on_frame(PROXY, cluster.held)
+    cluster.turn(LEADER)
+    cluster.run(50)
+    assert cluster.ask("GET", KEYS[0]) == b"$3\r\nnew\r\n"
+
+
+def test_lost_request_holds_back_later_commands_only_briefly() -> None:
+    cluster = Crowd()
+    cluster.send_together("INCR", held_kind=messages.KIND_RELAY)
+    assert cluster.call(PROXY, ("INCR", "o:other"), within_ms=100) == b":1\r\n"
+
+
+def test_locked_key_holds_back_only_its_own_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Crowd()
+    replica = cluster.hosts[LEADER].router.by_name[b"o"]
+    monkeypatch.setattr(type(replica), "has_locks", property(lambda each: each is replica))
+    monkeypatch.setattr(replica, "is_blocked", lambda args: args[1] == b"o:0")
+    cluster.send_together("GET")
+    assert cluster.outputs() == [b""] + [b"$-1\r\n"] * (CLIENTS - 1)
