@@ -113,7 +113,9 @@ class ProxyServer(Commands):
         group = self.router.replicas.get(number)
         if relay.ticket is not None and group is not None:
             positions = dict(zip(map(id, relay.commands), count()))
-            connection.session.use_ticket(Ticket(*relay.ticket, positions, relayed.replies))
+            connection.session.use_ticket(
+                Ticket(*relay.ticket, positions, relayed.replies, relay.is_unordered)
+            )
             group.serves_tickets = True
         first = relay.commands[0][0] if relay.commands else b""
         if number in self.router.unsupported:
@@ -140,7 +142,7 @@ class ProxyServer(Commands):
                 submit_and_gather(group, relay.commands, partial(self._answer, connection), connection)
             return
         elif relay.is_unordered and group.has_log and self._would_wait(group, relay.commands):
-            rejection, relayed.is_returned = MOVED, True
+            rejection = MOVED
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
             is_pipeline = len(relay.commands) > 1 and not relay.is_unordered
             if is_pipeline or not (group.has_log and self.direct.submit_proxied(connection, group)):
@@ -273,7 +275,7 @@ class ProxyServer(Commands):
             replies,
             token,
             connection.session.written,
-            is_partial or relayed.is_returned,
+            is_partial,
             ticket is not None and ticket.is_refused,
             ticket is not None and ticket.spans_groups,
         )
@@ -318,8 +320,6 @@ class ProxiedRequest(msgspec.Struct, eq=False):
     replies: list[bytes] = []
     reply_bytes: int = 0
     """The total size of the buffered replies."""
-    is_returned: bool = False
-    """Whether this shared request was not executed, so that its commands are sent one by one."""
     oom_votes: dict[int, bytes] = {}
     """By position in the request, the out-of-memory votes for the two-phase commit prepare requests that were
     rejected because the shard is at `maxmemory`.

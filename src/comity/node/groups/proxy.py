@@ -440,7 +440,8 @@ class GroupProxy(RemoteGroup):
             if replies[-1] in NODE_REJECTIONS and run.finish is None:
                 done = 1 + max(at for at, reply in enumerate(replies) if reply not in NODE_REJECTIONS)
                 replies = replies[:done] + [MOVED] * (run.count - done)
-            if replies[-1] == MOVED and not (relayed.is_partial or relayed.spans_groups):
+            has_stopped_early = relayed.is_partial or relayed.spans_groups or len(inflight.members) > 1
+            if replies[-1] == MOVED and not has_stopped_early:
                 self._lag_reported_ns[inflight.target] = now_ns  # It may be starting or stopping.
         if not self.request_ids.release(inflight, relayed.replies):
             renewed = self.request_ids.build_request(run, 0, self.has_log)

@@ -334,11 +334,11 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RelayWithContexts(Relay, frozen=True):
-    """A `Relay` to a leaderless group, with the `Session.contexts` of its keys. Since cluster format 11."""
+    """A `Relay` to a leaderless group, or one that clients share. Since cluster format 11."""
 
     contexts: dict[bytes, tuple[int, bytes]] = {}
     is_unordered: bool = False
-    """See `Session.is_unordered`."""
+    """See `Session.is_unordered`. For a log, it marks a request that several clients share."""
     from_tool: bool = False
     """Whether one of comity's tools sent these commands to a gossip keyspace."""
 

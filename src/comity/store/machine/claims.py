@@ -11,6 +11,7 @@ from comity.store.execution import FailureHandler, execute_batch
 from comity.store.payloads.batches import Batch, Claim
 from comity.store.sessions.tickets import (
     FENCED,
+    MAX_SHARED_REPLY_BYTES,
     UNKNOWN_REPLY,
     Attempt,
     find_attempt,
@@ -56,11 +57,17 @@ def _execute_claimed(
         replies += [FENCED] * len(commands)
         return
     recorded = []
+    claim, attempt = admitted[0]
+    size = sum(map(len, attempt.replies))
     for args in commands:
         ctx.has_local_reply = ctx.format < WITH_WHOLE_REQUESTS
         execute_batch(ctx, [args], replies, failed)
         recorded.append(UNKNOWN_REPLY if ctx.has_local_reply else replies[-1])
         if ctx.is_budget_spent:
+            break
+        if claim.is_shared and (size := size + len(recorded[-1])) > MAX_SHARED_REPLY_BYTES:
+            attempt.is_fenced = True
+            replies += [FENCED] * (len(commands) - len(recorded))
             break
     for claim, attempt in admitted:
         if claim.count or replies[-1] == OK:

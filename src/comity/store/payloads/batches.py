@@ -38,6 +38,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The position in the proxied request at which `replies` begin. Those of the commands follow them."""
     replies: list[bytes]
     """The replies that the origin has computed itself, such as those of scripts."""
+    is_shared: bool = False
+    """Whether the commands are from different clients; see `MAX_SHARED_REPLY_BYTES`."""
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

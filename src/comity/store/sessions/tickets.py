@@ -34,6 +34,10 @@ UNKNOWN_REPLY = b""
 NO_ROOM = b"-TRYAGAIN the sender must release its finished tickets: nothing was done\r\n"
 """A replica's last reply to a request whose ticket was refused for lack of room. No client sees it."""
 _FRAMING_BYTES = 64 << 10
+MAX_SHARED_REPLY_BYTES = _FRAMING_BYTES // 2
+"""The ticket of several clients is fenced once its replies exceed this, so that each command that runs has
+room for the largest value. Part of cluster format 11.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes]).decode

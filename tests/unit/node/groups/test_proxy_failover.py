@@ -282,7 +282,8 @@ def test_large_jobs_survive_the_loss_of_their_replies(fault: str, monkeypatch: p
 
 
 @pytest.mark.parametrize("form", POPS)
-def test_pops_wait_while_lost_replies_fill_the_room(form: str) -> None:
+def test_pops_wait_while_lost_replies_fill_the_room(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.groups.relay_pool.MAX_SHARED_COMMANDS", 1)  # A ticket for each pop.
     cluster, jobs = Shard(limits=SMALL_TABLE), 32 if form in ("pipeline", "scripts") else 20
     cluster.held_kind = messages.KIND_RELAYED
     workers = start_workers(cluster, [[POP]] * 8, jobs, 15_000)

@@ -100,6 +100,22 @@ def test_shared_sets_that_arrive_after_their_retry_have_no_effect() -> None:
     assert cluster.ask("GET", KEYS[0]) == b"$3\r\nnew\r\n"
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_large_replies_end_a_shared_request(is_lost: bool) -> None:
+    cluster, value = Crowd(), "x" * 17_000
+    cluster.send_together("SET", value)
+    assert cluster.outputs() == [b"+OK\r\n"] * CLIENTS
+    with pytest.MonkeyPatch.context() as patch:
+        if is_lost:
+            patch.setattr("comity.node.groups.proxy.GroupProxy._on_replies", lambda *_: None)
+        cluster.send_together("GETDEL")
+    if is_lost:
+        assert cluster.call(LEADER, ("EXISTS", *KEYS)) == b":%d\r\n" % (CLIENTS - 2)
+        cluster.kill(LEADER)
+        cluster.run(3000)
+    assert cluster.outputs() == [b"$17000\r\n%b\r\n" % value.encode()] * CLIENTS
+
+
 def test_lost_request_holds_back_later_commands_only_briefly() -> None:
     cluster = Crowd()
     cluster.send_together("INCR", held_kind=messages.KIND_RELAY)

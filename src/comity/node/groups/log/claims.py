@@ -56,7 +56,9 @@ class ClaimBuilder:
             attempt = recorded_attempt(self._table, ticket.channel, ticket.sequence)
             earlier = answered[len(attempt.replies) : position] if attempt else []
             position, replies = position - len(earlier), earlier + replies
-        self.claims.append(Claim(ticket.channel, ticket.sequence, at, count, position, self._kept(replies)))
+        self.claims.append(
+            Claim(ticket.channel, ticket.sequence, at, count, position, self._kept(replies), ticket.is_shared)
+        )
 
     def _kept(self, replies: list[bytes]) -> list[bytes]:
         replies = within(replies, self._bytes_left)
