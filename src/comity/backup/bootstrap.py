@@ -3,6 +3,9 @@
 The new cluster has the old one's keyspaces, users, settings and functions, but a new identity. Its cluster
 key differs, so old nodes are rejected, and its group IDs and log indexes are above any that the old cluster
 can have allocated.
+
+The stored records of Raft keyspaces are copied before the node starts. Other keyspaces, and salvaged data,
+which is partly in memory, are loaded into the running node as commands.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,10 +24,12 @@ from msgspec.structs import replace
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
 from comity.backup.replay import ProgressCallback
+from comity.backup.shard_copy import copy_shard
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import Catalogue, DesiredState, with_decision, with_groups
+from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
@@ -121,7 +126,7 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
         requested_shards=old.requested_shards,
         databases=old.databases,
         indexes={home: each for home, each in old.indexes.items() if home not in left_out}
-        if old.indexes
+        if old.indexes is not UNSET
         else UNSET,
     )
     for name in [group.name for number, group in image.groups.items() if number and group.fixed]:
@@ -156,47 +161,66 @@ def bootstrap_cluster(
 async def _bootstrap(
     image: Image, settings: ServerConfig, record: list[Line], advance: ProgressCallback
 ) -> dict[str, int]:
+    done, total = 0, sum(map(image.count_keys, image.shard_maps))
+
+    def on_copied(keys: int) -> None:
+        nonlocal done
+        done = min(done + keys, total)
+        advance(done, total)
+
     node = Node(settings, lambda *_, **__: None)
     try:
-        _write_initial_state(node, image, record)
+        copied = _write_initial_state(node, image, record, on_copied)
     finally:
         await node.close()
     node = Node(settings, lambda *_, **__: None)
     try:
         driver = await node.open(listen=False)
-        await node.wait_until_ready()
-        # A full cache would evict some of its keys while they are loaded, and a test restore would differ.
+        # A full cache would evict some of its keys, and a test restore would differ.
         driver.deliver(driver.host.reconciler.memory_limits.lift, driver.host.metadata_group.catalogue)
-        counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count_keys, image.shard_maps))
+        await node.wait_until_ready()
+        counts = dict.fromkeys(image.shard_maps, 0) | copied
         for name in image.shard_maps:
             database = databases.database_of(image.catalogue, name)
-            for keys, commands in _restore_batches(image, name):
+            for keys, commands in () if name in copied else _restore_batches(image, name):
                 group = driver.host.router.tables[database].route_key(commands[0][1])
                 await _load_batch(driver, group, commands)
                 counts[name] += keys
-                advance(sum(counts.values()), total)
+                on_copied(keys)
         await node.stop()
     finally:
         await node.close()
     return counts
 
 
-def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
-    """Write the metadata group's initial state, the cluster key and the first audit records."""
+def _write_initial_state(
+    node: Node, image: Image, record: list[Line], on_copied: Callable[[int], None]
+) -> dict[str, int]:
+    """Write the groups' initial state, the cluster key and the first audit records. Return the key count of
+    each keyspace that this has restored.
+    """
     host, control = node.open_offline(), image.machines[0]
     index = max(int(time.time()) * MAX_LOG_ENTRIES_PER_S, control.applied + (1 << 32))
     catalogue = with_decision(
         restored_catalogue(image, node.settings.node, index), record[0].at_ms, record[0].what
     )
-    meta = replace(
-        EMPTY,
-        version=SUPPORTED.newest,
-        applied=index,
-        term=1,
-        catalogue_version=index,
-        catalogue=definition.encode(catalogue),
-    )
+    empty = replace(EMPTY, version=SUPPORTED.newest, term=1)
+    meta = replace(empty, applied=index, catalogue_version=index, catalogue=definition.encode(catalogue))
     host.jobs.engine.write([(layout.meta_key(0), encode_meta(meta))])
+    counts = {name: 0 for name in image.shard_maps if _can_copy_records(image, catalogue, name)}
+    shard_maps = {definition.DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()}
+    for name in counts:
+        for old, new in zip(image.shard_maps[name].groups, shard_maps[name].groups, strict=True):
+            if old in image.machines:
+                counts[name] += copy_shard(
+                    image.machines[old],
+                    host.jobs.engine,
+                    new,
+                    empty if new else meta,
+                    is_foreign=image.foreign_key_test(name),
+                    now_ms=time.time_ns() // 1_000_000,
+                    on_copied=on_copied,
+                )
     host.jobs.engine.sync()
     secret = ClusterKeyFile()
     secret.use_directory(node.settings.data)
@@ -204,6 +228,12 @@ def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
     audit = AuditLog(str(Path(node.settings.data, "audit")), cipher=node.cipher())
     audit.append(record)
     audit.close()
+    return counts
+
+
+def _can_copy_records(image: Image, catalogue: Catalogue, keyspace: str) -> bool:
+    """Return whether a keyspace's new groups can start from the image's records, with an empty WAL."""
+    return image.is_stored and all(group.replication == "raft" for group in catalogue.groups_of(keyspace))
 
 
 def _copies(image: Image, keyspace: str) -> Iterator[tuple[int, int, list[list[bytes]]]]:

@@ -4,12 +4,12 @@ group.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
 
-from comity.formats.keyspace_names import label_of
+from comity.formats.keyspace_names import key_prefix, label_of
 from comity.formats.versions import WITH_SIBLING_CONTEXTS
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
@@ -89,6 +89,8 @@ class Image:
     """Whether a cluster restored from this image takes over the old cluster's data in external backends."""
     siblings: dict[int, dict[bytes, list[bytes]]] = field(default_factory=dict)
     """By group, all values of the keys that have several; see `split_siblings`. `machines` has the newest."""
+    is_stored: bool = False
+    """Whether the storage engine has the whole state, as it does after `release_memory`."""
 
     def apply_copies(self, group: int, copies: Mapping[bytes, list[list[bytes]]]) -> None:
         """Store keys that were read from a leaderless group."""
@@ -158,12 +160,14 @@ class Image:
         """The keyspace of the keys in database 0 that are in no named keyspace. SWAPDB can change it."""
         return databases.keyspace_of(self.catalogue, 0)
 
+    @cached_property
+    def _keyspace_by_prefix(self) -> dict[bytes, str]:
+        names = (*self.shard_maps, *self.external_keyspaces)
+        return {key_prefix(name): name for name in names if key_prefix(name)}
+
     def keyspace_of(self, key: bytes) -> str:
         """Return the name of the keyspace that a key of database 0 belonged to."""
-        prefix, colon, _ = key.partition(b":")
-        name = prefix.decode("utf-8", "surrogateescape")
-        named = colon and name != DEFAULT and (name in self.shard_maps or name in self.external_keyspaces)
-        return name if named else self.unprefixed_keyspace
+        return self._keyspace_by_prefix.get(key[: key.find(b":") + 1], self.unprefixed_keyspace)
 
     def label_of(self, keyspace: str) -> str:
         """Return how to call a keyspace in text for people."""
@@ -197,6 +201,7 @@ class Image:
             _empty_cache(machine)
         for engine in {machine.engine for machine in self.machines.values()}:
             engine.sync()
+        self.is_stored = True
 
     def cells(self, keyspace: str) -> Iterator[tuple[StateMachine, bytes, Cell]]:
         """Yield (state machine, key, stored record) for each unexpired key of a keyspace, except the
@@ -212,18 +217,24 @@ class Image:
     def _walk(
         self, keyspace: str, machine: StateMachine, start: int
     ) -> Iterator[tuple[StateMachine, bytes, Cell]]:
-        # Outside database 0, a key's prefix has no meaning.
-        owns_every_key = databases.database_of(self.catalogue, keyspace) != 0
-        is_named = keyspace != DEFAULT and ":" not in keyspace
-        prefixes = (f"{keyspace}:".encode("utf-8", "surrogateescape"),) if is_named else ()
-        context = machine.context
+        context, is_foreign = machine.context, self.foreign_key_test(keyspace)
         for place, cell in without_probe_keys(context.walk_unexpired(start)):
             key = place[HASH_BYTES:]
-            if owns_every_key or key.startswith(prefixes) or self.keyspace_of(key) == keyspace:
+            if is_foreign is None or not is_foreign(key):
                 yield machine, key, cell
             if context.rows.hot_bytes > context.cache_bytes:
                 context.rotate()
         _empty_cache(machine)
+
+    def foreign_key_test(self, keyspace: str) -> Callable[[bytes], bool] | None:
+        """Return a test for the keys that a migration has left in a keyspace's groups, and that belong to
+        another keyspace. Return None if there can be no such key.
+        """
+        if databases.database_of(self.catalogue, keyspace):  # There, a key's prefix has no meaning.
+            return None
+        if keyspace == self.unprefixed_keyspace and not self._keyspace_by_prefix:
+            return None
+        return lambda key: self.keyspace_of(key) != keyspace
 
     def count_keys(self, keyspace: str) -> int:
         """Return the approximate number of keys in a keyspace."""

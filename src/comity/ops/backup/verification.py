@@ -37,6 +37,7 @@ def verify_by_restoring(
         name = choose_recovery_point(listing, at)
         with bar("replaying") as advance:
             image = replay(archive, listing, name, engine, advance)
+        image.release_memory()
         if all_segments:
             with bar("checking") as advance:
                 archive.verify_packs(list(listing), advance)

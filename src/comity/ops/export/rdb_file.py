@@ -121,22 +121,30 @@ class RdbFile:
         yield bytes((AUX,)) + string(b"ctime") + string(b"%d" % (self._at_ms // 1000))
         for code in image.catalogue.libraries.values():
             yield bytes((FUNCTIONS,)) + string(code)
+        pending = bytearray()
         for database, keyspace in sorted(
             (databases.database_of(image.catalogue, name), name) for name in self._keyspaces
         ):
+            count, flavor = counts[database], self._flavor
             for machine, key, cell in image.cells(keyspace):
-                value, context = cell[0], machine.context
-                has_field_ttls = value.__class__ is not bytes and value.kind.has_field_ttls
-                if has_field_ttls and 0 < last_expiry_ms(value) <= context.now_ms:
-                    continue
-                if database not in counts:
-                    yield bytes((DATABASE,)) + length(database)
-                counts[database] += 1
-                if (data_type := type_of(value)) in _MODULE_TYPES:
-                    self._module_types.add(data_type.plural)
-                has_listpacks = data_type in _TYPES_WITH_LISTPACKS
-                for piece in key_pieces(context, key, cell, self._flavor):
+                value, context, has_listpacks = cell[0], machine.context, False
+                if value.__class__ is not bytes:
+                    if value.kind.has_field_ttls and 0 < last_expiry_ms(value) <= context.now_ms:
+                        continue
+                    if (data_type := type_of(value)) in _MODULE_TYPES:
+                        self._module_types.add(data_type.plural)
+                    has_listpacks = data_type in _TYPES_WITH_LISTPACKS
+                if not count:
+                    pending += bytes((DATABASE,)) + length(database)
+                count += 1
+                for piece in key_pieces(context, key, cell, flavor):
                     if has_listpacks and may_be_ambiguous(piece):
                         self._ambiguous_stream = key
-                    yield piece
+                    pending += piece
+                    if len(pending) >= PART_BYTES:
+                        yield bytes(pending)
+                        pending.clear()
+            if count:
+                counts[database] = count
+        yield bytes(pending)
         yield bytes((END,))

@@ -72,21 +72,27 @@ class EncryptedView:
                 if start <= row[0] < end:
                     yield row[0], self._cipher.decrypt(row[1], _encrypt_key(self._cipher, row[0]))
             start_of = (int.from_bytes(at_start, "big") + 1).to_bytes(_PLAIN_BYTES, "big")
-        together: list[Row] = []
-        shown = b""
-        for place, value in self._view.scan(start_of, stop):
-            if place[:_PLAIN_BYTES] != shown or not _has_key_name(place):
-                yield from self._decrypt_sorted(together, start, end, writes)
-                together, shown = [], place[:_PLAIN_BYTES]
-            together.append((place, value))
-        yield from self._decrypt_sorted(together, start, end, writes)
+        decrypt, reveal = self._cipher.decrypt, self._cipher.decrypt_name
+        stored = self._view.scan(start_of, stop)
+        following = next(stored, None)
+        while following is not None:
+            place, value = following
+            shown, following = place[:_PLAIN_BYTES], next(stored, None)
+            if following is None or following[0][:_PLAIN_BYTES] != shown or not _has_key_name(following[0]):
+                key = shown + reveal(place[_PLAIN_BYTES:]) if _has_key_name(place) else place
+                if start <= key < end:
+                    yield key, decrypt(value, place)
+                continue
+            together = [(place, value)]
+            while following is not None and following[0].startswith(shown):
+                together.append(following)
+                following = next(stored, None)
+            yield from self._decrypt_sorted(together, start, end, writes)
 
     def _decrypt_sorted(self, together: list[Row], start: bytes, end: bytes, writes: int) -> Iterator[Row]:
         """Decrypt rows that share a plain-text prefix, and yield those in [start, end) in key order. If there
         are many, cache their order under the write count `writes`.
         """
-        if not together:
-            return
         reveal, first = self._cipher.decrypt_name, together[0][0]
         # The row of the empty key has no encrypted name, and can share its prefix with rows that have one.
         found = sorted(

@@ -11,7 +11,7 @@ from comity.formats.versions import WITH_REDIS_8_RDB_TYPES
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import ziplist, zipmap
 from comity.store.rdb.reading import Decoder, Reader, counted, one_listpack, packed
-from comity.store.rdb.writing import length, string
+from comity.store.rdb.writing import length, string, strings
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import (
     PAGE_ELEMENTS,
@@ -64,19 +64,21 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`. Expired fields are omitted."""
     fields = unexpired_fields(value, now_ms)
     first_ms = min(next_expiry_ms(value, now_ms), MAX_REDIS_FIELD_EXPIRY_MS)
-    flavor = flavor if first_ms else None
+    if flavor is None or not first_ms:
+        yield from (b"\4", length(len(fields)))
+        for places, values in inserted(value, fields):
+            yield strings([place[HASH_BYTES:] for place in places], values)
+        return
 
     def encode(place: bytes, held: bytes) -> bytes:
         encoded = string(place[HASH_BYTES:]) + string(held)
-        if flavor is None:
-            return encoded
         at_ms = deadline_of(value, place)
         if flavor.is_valkey:
             return encoded + (at_ms or -1).to_bytes(8, "little", signed=True)
         return length(at_ms and min(at_ms, MAX_REDIS_FIELD_EXPIRY_MS) - first_ms + 1) + encoded
 
-    yield bytes((flavor.field_ttl_type if flavor else 4,))
-    yield (first_ms.to_bytes(8, "little") if flavor and not flavor.is_valkey else b"") + length(len(fields))
+    yield bytes((flavor.field_ttl_type,))
+    yield (first_ms.to_bytes(8, "little") if not flavor.is_valkey else b"") + length(len(fields))
     yield from (b"".join(map(encode, *span)) for span in inserted(value, fields))
 
 

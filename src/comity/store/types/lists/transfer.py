@@ -8,7 +8,7 @@ from itertools import count
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import LISTPACK_COUNT, ZIPLIST_COUNT, ziplist
 from comity.store.rdb.reading import Decoder, Reader, counted, packed
-from comity.store.rdb.writing import length, string
+from comity.store.rdb.writing import length, strings
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import (
     PAGE_ELEMENTS,
@@ -46,7 +46,8 @@ def encoding_name(value: Value, limits: Mapping[str, int]) -> bytes:
 def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
     yield from (b"\1", length(len(value.trees[0])))
-    yield from (b"".join(map(string, values)) for _, values in value.trees[0].spans())
+    for _, values in value.trees[0].spans():
+        yield strings(values)
 
 
 def _quicklist(unpack: Callable[[Reader], Iterable[bytes]], count_at: slice, *, has_kinds: bool) -> Decoder:

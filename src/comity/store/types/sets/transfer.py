@@ -8,7 +8,7 @@ from comity.store.compat.arguments import is_integer
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import decode_intset
 from comity.store.rdb.reading import counted, one_listpack, packed
-from comity.store.rdb.writing import length, string
+from comity.store.rdb.writing import length, strings
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import Call, Copying, Digest, Page, Preview, Words
 from comity.store.types.digests import elements_in, sum_of
@@ -30,7 +30,8 @@ def encoding_name(value: Value, limits: Mapping[str, int]) -> bytes:
 def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
     yield from (b"\2", length(len(value.trees[0])))
-    yield from (b"".join(map(string, members_of(places))) for places, _ in inserted(value, value.trees[0]))
+    for places, _ in inserted(value, value.trees[0]):
+        yield strings(members_of(places))
 
 
 def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import Final
 
 from xxhash import xxh3_128_intdigest
@@ -33,6 +34,7 @@ from comity.store.types.strings.hyperloglogs import checked_registers
 from comity.store.values.paged_string import PAGE_BYTES, PagedString, String, pieces
 from comity.store.values.value import Value
 
+RDB_STRING = b"\0"
 MAX_EMBSTR_BYTES = 44
 """The length of the longest string that Redis reports as `embstr`."""
 MAX_PIECE_BYTES = 15 << 20
@@ -51,9 +53,10 @@ def encoding_name(stored: bytes | Value, limits: Mapping[str, int]) -> bytes:
 
 def to_rdb(stored: bytes | Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
+    if isinstance(stored, bytes) and len(stored) <= PAGE_BYTES:
+        return iter((RDB_STRING, length(len(stored)) + stored))
     data = _readable(stored)
-    yield from (b"\0", length(len(data)))
-    yield from pieces(data, 0, len(data))
+    return chain((RDB_STRING, length(len(data))), pieces(data, 0, len(data)))
 
 
 class _Codec:
