@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +26,7 @@ from comity.backup.targets import Folder
 from comity.node.runtime.backup_messages import EXPORT_RUN, Progress
 from comity.ops.backup.common import scratch_storage
 from comity.security.ciphers import KEY_BYTES
+from comity.store.engines.packed import PackedEngine
 
 STALL_TIMEOUT_S = 30.0
 """An export fails after this long without a complete recovery point and without new snapshot data."""
@@ -105,12 +107,13 @@ def take_snapshot(
     `on_captured` is called once the nodes are no longer needed. The temporary data is always encrypted,
     because the cluster's own data may be.
     """
-    with scratch_storage(scratch, encrypted=True, memory_bytes=ENGINE_MEMORY_BYTES) as (path, engine):
+    storage = partial(scratch_storage, encrypted=True, memory_bytes=ENGINE_MEMORY_BYTES)
+    with storage(scratch) as (path, blocks), storage(path) as (_, changes):
         archive = _ScratchArchive(path / "segments")
         name = _capture(nodes, seeds, archive)
         on_captured()
         point = read_restore_point(archive, name)
-        image = replay(archive, archive.listing, name, engine, scratch=str(path))
+        image = replay(archive, archive.listing, name, PackedEngine(blocks, changes), scratch=str(path))
         archive.target.delete([str(each) for each in archive.listing])
         yield Snapshot(image, point.at_ms, missed_writes_warning(point.groups.values()))
 

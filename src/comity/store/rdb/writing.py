@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 
@@ -21,11 +21,10 @@ def string(data: bytes) -> bytes:
     return length(len(data)) + data
 
 
-def strings(*columns: Sequence[bytes]) -> bytes:
-    """Encode the first string of each column, then the second of each, and so on."""
-    step = 2 * len(columns)
-    parts = [b""] * (step * len(columns[0]))
-    for at, column in enumerate(columns):
-        parts[2 * at :: step] = map(length, map(len, column))
-        parts[2 * at + 1 :: step] = column
+def strings(items: Sequence[bytes], suffixes: Iterable[bytes] | None = None) -> bytes:
+    """Encode several strings, each followed by its one of `suffixes`."""
+    parts = [b""] * (3 * len(items))
+    parts[::3], parts[1::3] = map(length, map(len, items)), items
+    if suffixes is not None:
+        parts[2::3] = suffixes
     return b"".join(parts)

@@ -67,7 +67,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     if flavor is None or not first_ms:
         yield from (b"\4", length(len(fields)))
         for places, values in inserted(value, fields):
-            yield strings([place[HASH_BYTES:] for place in places], values)
+            yield strings([place[HASH_BYTES:] for place in places], suffixes=map(string, values))
         return
 
     def encode(place: bytes, held: bytes) -> bytes:

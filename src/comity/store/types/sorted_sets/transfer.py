@@ -10,7 +10,7 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import ziplist
 from comity.store.rdb.payloads import BAD_FORMAT
 from comity.store.rdb.reading import Reader, counted, one_listpack, packed
-from comity.store.rdb.writing import length, string
+from comity.store.rdb.writing import length, strings
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import Call, Copying, Digest, Page, Preview, Words
 from comity.store.types.digests import elements_in, sum_of
@@ -26,9 +26,8 @@ _double = Struct("<d")
 def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
     yield from (b"\5", length(len(value.trees[0])))
-    for span in value.trees[0].spans():
-        items = zip(*span, strict=True)
-        yield b"".join(string(place[HASH_BYTES:]) + _double.pack(score) for place, score in items)
+    for places, scores in value.trees[0].spans():
+        yield strings([place[HASH_BYTES:] for place in places], suffixes=map(_double.pack, scores))
 
 
 def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool]:
