@@ -86,6 +86,7 @@ from comity.node.feed.readers import FeedReaders
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.local import Replica
+from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.waves import Waves
 from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding_handler, ignore
 from comity.node.groups.peers import Peers
@@ -96,6 +97,7 @@ from comity.node.repair.coordinator import Repairs
 from comity.node.repair.hooks import RepairHooks
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
+from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS, KIND_EVENT_INTEREST, EventInterest
 from comity.node.runtime.export_messages import ExportLauncher
@@ -214,7 +216,8 @@ class Components:
         metadata = next(keyspace for keyspace in config.keyspaces if keyspace.name == DEFAULT)
         self.router = router = KeyRouter(context, self.protocols[metadata.replication])
         self.scheduler = GroupScheduler(context, router)
-        self.waves = Waves(context)
+        self.confirmations = Confirmations(context, router.replicas)
+        self.waves = Waves(context, self.confirmations)
         self.disk = DiskHealth(context, self.wal, router.transfer_leaderships)
         self.jobs = StorageJobs(
             context,
@@ -582,6 +585,8 @@ class Components:
                 messages.KnownScripts, self.scripts.cache.on_known_scripts
             ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.cache.on_script),
+            KIND_TERM_QUERY: self.confirmations.on_query,
+            KIND_TERM_REPORT: self.confirmations.on_report,
             messages.KIND_KEY_CLAIMS: decoding_handler(messages.KeyClaims, self.coordinator.on_claims),
             messages.KIND_OUTCOME_QUERY: decoding_handler(OutcomeQuery, self.coordinator.missed.on_query),
             messages.KIND_OUTCOME_REPORT: decoding_handler(OutcomeReport, self.coordinator.on_outcome_report),

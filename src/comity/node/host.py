@@ -15,6 +15,7 @@ from comity.keyspaces.options import AnyProtocol
 from comity.node.assemble import Components, DriverHooks
 from comity.node.fast_path import FastPath
 from comity.node.groups.local import LocalReplica, LogReplicaBase
+from comity.node.groups.log.confirmations import CONFIRMATIONS_KEY
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import KIND_CORE, REPLICATION_KINDS
@@ -343,6 +344,8 @@ class Host(Components):
                 if proxy := self.router.by_schedule_key(key):
                     proxy.send_pending(now)
                     self.scheduler.schedule(proxy)
+                elif key == CONFIRMATIONS_KEY:
+                    self.confirmations.run()
                 continue
             if not only_applies:
                 group.send_pending(now)

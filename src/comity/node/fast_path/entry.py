@@ -21,7 +21,9 @@ from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
 from comity.node.fast_path.output import StepOutput
 from comity.node.fast_path.replica import StableReplica
+from comity.node.groups.log.confirmations import CONFIRMATIONS_KEY
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_RECEIPT
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 from comity.node.runtime.turn import Envelope
@@ -72,7 +74,9 @@ class FastPath:
         except ValueError:
             self._on_several_messages(peer, envelopes)
             return
-        if context.dirty_groups or not (
+        if kind and kind in CONFIRMATION_KINDS:
+            is_handled = self._on_confirmation(peer, kind, body)
+        elif context.dirty_groups or not (
             replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number)
         ):
             is_handled = False
@@ -111,6 +115,49 @@ class FastPath:
                 return
         self._decline(peer, envelopes)
 
+    def _on_confirmation(self, peer: NodeId, kind: int, body: bytes | memoryview) -> bool:
+        """Handle a `TermQuery` or a `TermReport`. Return False if it must take the general path."""
+        context, node, output = self.context, self.node, self._output
+        if context.dirty_groups or peer in self._rejected or node.config.charters_only or output is None:
+            return False
+        if not ((context.on_fast_path or self._enter()) and context.events.is_announced_to((peer,))):
+            return False
+        try:
+            if kind == KIND_TERM_QUERY:
+                output.broadcast((peer,), (0, KIND_TERM_REPORT, node.confirmations.report(body)))
+                return True
+            node.confirmations.on_report(peer, 0, body)
+        except msgspec.DecodeError:
+            return False
+        self._run_confirmations(output)
+        return True
+
+    def _run_confirmations(self, output: StepOutput) -> None:
+        """Send the queries and replies of the shards' reads, unless they have caused work for a turn."""
+        context, node, clients = self.context, self.node, self.node.clients
+        context.dirty_groups.clear()
+        node.confirmations.run()
+        if (
+            context.dirty_groups
+            or context.background_due
+            or context.reconcile_due
+            or clients.has_other_work
+            or node.coordinator.has_pending_work
+            or node.speculator.dirty_groups
+            or not context.events.is_announced_to(context.frames)
+        ):
+            context.on_fast_path = False
+            context.dirty_groups[CONFIRMATIONS_KEY] = None
+            return
+        if frames := context.frames:
+            context.frames = {}
+            output.send(context.flow.frames(frames))
+        self.update_deadline()
+        clients.read_bytes = 0
+        if replies := clients.plain_replies:
+            clients.plain_replies = []
+            output.reply(replies)
+
     def _decline(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
         """Pass a frame to the general path. A mark or a receipt at its end needs no turn."""
         context = self.context
@@ -136,6 +183,10 @@ class FastPath:
             if context.on_fast_path and (replica := self.replicas.get(number)):
                 if not (replica.clients.plain_replies or replica.has_other_work()):
                     replica.send_pending()
+                    return
+            elif number == CONFIRMATIONS_KEY:
+                if self._output is not None and (context.on_fast_path or self._enter()):
+                    self._run_confirmations(self._output)
                     return
             elif replica := self._find_after_dispatch(number):
                 if not replica.has_other_work():
@@ -207,13 +258,8 @@ class FastPath:
             or self._output is None
         ):
             return None
-        if not context.on_fast_path:
-            if not self._is_node_stable():
-                return None
-            self.replicas.clear()
-            self.update_deadline()
-            context.admission_epoch += 1
-            context.on_fast_path = True
+        if not (context.on_fast_path or self._enter()):
+            return None
         if replica.leader != core.leader or replica.installing_snapshot or not fast_path.is_stable(core):
             return None
         if self._rejected and self._rejected.keys() & {core.leader, *core.members.everyone()}:
@@ -224,6 +270,16 @@ class FastPath:
             return None
         self.replicas[number] = found
         return found
+
+    def _enter(self) -> bool:
+        """Enter the fast path if the node is stable, and return whether it is."""
+        if not self._is_node_stable():
+            return False
+        self.replicas.clear()
+        self.update_deadline()
+        self.context.admission_epoch += 1
+        self.context.on_fast_path = True
+        return True
 
     def _is_node_stable(self) -> bool:
         """Return whether the node has no work for a turn other than its groups', and nothing that a turn must

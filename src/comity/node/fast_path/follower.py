@@ -48,6 +48,8 @@ class Follower(StableReplica):
             frames += context.flow.frames(context.frames)
             context.frames = {}
         self.send(frames)
+        if context.dirty_groups:  # A shard has queued reads for a shared round.
+            context.on_fast_path = False
 
     def receive(self, peer: NodeId, message: Message) -> bool:
         if type(message) is Append:

@@ -189,7 +189,7 @@ class Leader(StableReplica):
 
     def _start_read_round(self) -> None:
         reads = self.replica.reads
-        if reads.awaiting_apply:
+        if reads.awaiting_apply or reads.confirmer:
             self.leave()
             return
         self.context.dirty_groups.clear()

@@ -8,6 +8,7 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 
 from comity.node.runtime.backup_messages import BarrierPlan, Progress
+from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, TermQuery, TermReport
 from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
@@ -44,7 +45,7 @@ KIND_REPORT = 3
 """A node's periodic report to the leader of the metadata group: a `NodeReport`."""
 KIND_ALIVE = 7
 """An empty heartbeat. Any other message also counts as a heartbeat."""
-REPLICATION_KINDS = frozenset({KIND_CORE, KIND_REPORT, KIND_ALIVE})
+REPLICATION_KINDS = frozenset({KIND_CORE, KIND_REPORT, KIND_ALIVE, *CONFIRMATION_KINDS})
 """The messages by which a node takes part in its groups. A withdrawn node sends none of them."""
 KIND_SCRIPT = 9
 """A script to add to the receiver's script cache: a `Script`."""
@@ -849,6 +850,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
         *(KeyClaims, OutcomeQuery, OutcomeReport),
+        *(TermQuery, TermReport),
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),

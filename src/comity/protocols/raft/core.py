@@ -342,7 +342,7 @@ class RaftCore(LoggedCore):
             self.drop(sender, message, "not a member")
         else:
             leader = self.as_leader
-            at_once = leader.is_confirmed_by(sender) or leader.can_read_under_lease(now_ns)
+            at_once = leader.is_confirmed_by({self.node, sender}) or leader.can_read_under_lease(now_ns)
             self.rounds.on_read_index(sender, message, at_once)
 
     # -- snapshots (7)

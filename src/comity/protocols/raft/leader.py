@@ -264,13 +264,13 @@ class RaftLeader:
         """
         return self.log.commit >= self.first_index
 
-    def is_confirmed_by(self, sender: NodeId) -> bool:
-        """Return True if a ReadIndex request of this term from `sender` needs no heartbeat round.
+    def is_confirmed_by(self, nodes: set[NodeId] | frozenset[NodeId]) -> bool:
+        """Return True if reads need no heartbeat round once `nodes` were in this term after they began.
 
-        The request shows what a heartbeat's reply would: its sender was still in this term after its reads
-        began. If the two nodes are a quorum, no later leader had been elected by then.
+        A ReadIndex request shows that of its sender, as a heartbeat's reply would. If the nodes are a quorum,
+        no later leader had been elected by then.
         """
-        return self.configurations.members.quorum({self.node, sender}) and self.may_serve_reads()
+        return self.configurations.members.quorum(nodes) and self.may_serve_reads()
 
     def has_lease(self, now_ns: int) -> bool:
         """Return True if the read lease is valid, so that no other leader can have been elected."""

@@ -40,6 +40,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.dispatch.scatter_gather.MAX_CONCURRENT_PARTS": (1,),
     "node.dispatch.flushes.BATCH_KEYS": (1,),
     "node.groups.log.gathering.MIN_BUSY_COMMANDS": (1,),
+    "node.groups.log.confirmations.MIN_HOLDING_READS": (1,),
     "node.groups.log.waves.MIN_WAVE_COMMANDS": (2,),
     "node.fast_path.leader.MAX_DELAYED_BYTES": (100,),
     "store.scripts.net_writes.MIN_MERGED_COMMANDS": (2,),

@@ -18,7 +18,7 @@ def wave_in_flight(commands):
     context = SimpleNamespace(
         now_ns=0, timers=TimerQueue(), dirty_groups={}, flow=SimpleNamespace(distance_ns=lambda: 0)
     )
-    wave = Waves(context).writes
+    wave = Waves(context, None).writes
     wave.on_sent(1, commands - 1)
     wave.on_sent(2, 1)
     context.now_ns = 1000

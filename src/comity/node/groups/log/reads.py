@@ -1,13 +1,14 @@
 """The read path of a log replica. A read runs as soon as the applied state is recent enough for its level.
 
 Linearizable reads share one ReadIndex round. The core returns an index, and the reads run once this replica
-has applied it.
+has applied it. The rounds of shards are begun and confirmed together, by `confirmations`.
 """
 
 from __future__ import annotations
 
 from itertools import chain
 from operator import attrgetter
+from typing import Protocol
 
 import msgspec
 
@@ -23,7 +24,6 @@ from comity.node.groups.log.cold_reads import ColdReads
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.long_reads import deliver_first, start_long_read
 from comity.node.groups.log.read_slices import SLICES_PER_TURN, read_slice
-from comity.node.groups.log.waves import Wave
 from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.storage.health import DiskHealth
@@ -59,6 +59,19 @@ class ReadIndexRound(msgspec.Struct):
     reads: list[ClientRequest]
 
 
+class Confirmer(Protocol):
+    """The part of `Confirmations` that a shard calls."""
+
+    def on_submitted(self, count: int) -> None:
+        """Count new reads."""
+
+    def enqueue(self, reads: ReadPipeline) -> None:
+        """Call `begin_shared_round` soon, and within `ROUND_TIMEOUT_NS` `on_confirmed` or `ask_core`."""
+
+    def on_core_answered(self, reads: ReadPipeline) -> None:
+        """Record that the core has answered a round."""
+
+
 class ReadPipeline:
     """The read path of one log replica, with its unanswered reads."""
 
@@ -75,8 +88,10 @@ class ReadPipeline:
         """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
         self.cold = ColdReads(log, self._resume)
         self.linger = BatchLinger()
-        self.wave: Wave | None = None
-        """The wave in which the ReadIndex rounds travel, if the group is a shard."""
+        self.confirmer: Confirmer | None = None
+        """What begins the rounds, if the group is a shard."""
+        self.is_shared = False
+        """Whether the reads are in the hands of `confirmer`. They then need no turn and no timer."""
         self.next_round_ns = 0
         """The earliest time for the next ReadIndex round, after the core has rejected one."""
 
@@ -88,8 +103,9 @@ class ReadPipeline:
         if request.level == LINEARIZABLE:
             request.await_round(log.number)
             self.awaiting_round.append(request)
-            if self.wave is not None:
-                self.wave.on_submitted(1)
+            if self.confirmer is not None:
+                self.confirmer.on_submitted(1)
+                self._share()
             if len(self.awaiting_round) >= self.context.bounds.commands_waiting:
                 log.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
         elif log.min_read_tokens and (floor := self._min_read_index()):
@@ -140,8 +156,9 @@ class ReadPipeline:
             return
         begin_reads(requests, group_id)
         self.awaiting_round += requests
-        if self.wave is not None:
-            self.wave.on_submitted(len(requests))
+        if self.confirmer is not None:
+            self.confirmer.on_submitted(len(requests))
+            self._share()
         if len(self.awaiting_round) >= self.context.bounds.commands_waiting:
             self.replica.admission_epoch = STALE_EPOCH
 
@@ -160,25 +177,59 @@ class ReadPipeline:
         """Whether new reads must wait, because a ReadIndex round is in flight or the next is waiting for more
         reads to join.
         """
-        if self.wave is not None and self.wave.holds(self.replica.key):
-            return True
-        return self.round is not None or self.linger.is_lingering(len(self.awaiting_round))
+        return self.is_shared or self.round is not None or self.linger.is_lingering(len(self.awaiting_round))
 
     def start_round(self, now_ns: int) -> None:
         """Start a ReadIndex round for the waiting reads, if one may start now."""
         self.linger.tick(now_ns, len(self.awaiting_round))
         if not self.awaiting_round or self.held or now_ns < self.next_round_ns:
             return
+        if self.confirmer is not None:
+            self._share()
+            return
+        request = self._begin_round().request_id
+        self.replica.core_callbacks[request] = self._on_read_index
+        self.replica.core.read(now_ns, request)
+
+    def _begin_round(self) -> ReadIndexRound:
         runs, self.awaiting_round = self.awaiting_round, []
         seal_reads(runs)
         context = self.context
-        request = context.next_request_id()
-        self.round = ReadIndexRound(request, now_ns, context.wall_ms, runs)
-        self.replica.core_callbacks[request] = self._on_read_index
         context.metrics.read_rounds += 1
-        if self.wave is not None:
-            self.wave.on_sent(self.replica.key, len(runs))
-        self.replica.core.read(now_ns, request)
+        self.round = ReadIndexRound(context.next_request_id(), context.now_ns, context.wall_ms, runs)
+        return self.round
+
+    def _share(self) -> None:
+        """Queue this shard for a shared round, unless it has one or must wait."""
+        if not (self.is_shared or self.round or self.context.now_ns < self.next_round_ns) and self.confirmer:
+            self.is_shared = True
+            self.confirmer.enqueue(self)
+
+    def begin_shared_round(self) -> ReadIndexRound | None:
+        """Return a new round for the waiting reads, or None if they have left."""
+        if self.awaiting_round:
+            return self._begin_round()
+        self._stop_sharing()
+        return None
+
+    def _stop_sharing(self) -> None:
+        self.is_shared = False
+        self.context.dirty_groups[self.replica.key] = None
+
+    def ask_core(self, found: ReadIndexRound) -> None:
+        """Leave the shared round in flight to this replica's core."""
+        self._stop_sharing()
+        self.replica.core_callbacks[found.request_id] = self._on_read_index
+        self.replica.core.read(self.context.now_ns, found.request_id)
+
+    def on_confirmed(self, found: ReadIndexRound, index: int) -> None:
+        """End the shared round in flight with its read index."""
+        self.round, self.is_shared = None, False
+        self._read_at(found, index)
+        if self.awaiting_apply:
+            self.context.dirty_groups[self.replica.key] = None
+        elif self.awaiting_round:
+            self._share()
 
     def _on_read_index(self, outcome: Outcome) -> None:
         """Handle the core's answer to the ReadIndex round in flight: execute its reads, let them wait until
@@ -186,22 +237,25 @@ class ReadPipeline:
         """
         found, self.round = self.round, None
         assert found is not None
-        if self.wave is not None:
-            self.wave.on_answered(self.replica.key)
-        if not isinstance(outcome, ReadAt):
+        if self.confirmer is not None:
+            self.confirmer.on_core_answered(self)
+        if isinstance(outcome, ReadAt):
+            self._read_at(found, outcome.index)
+        else:
             # Reads have no effect, so retry them until their deadline.
             self.awaiting_round = found.reads + self.awaiting_round
             self.next_round_ns = self.context.now_ns + ROUND_RETRY_DELAY_NS
-            return
+
+    def _read_at(self, found: ReadIndexRound, index: int) -> None:
         if self.context.tracer.open_spans:
             for trace in [run.trace for run in found.reads if run.trace]:
                 self.context.tracer.record(
                     "read index", trace.context, found.started_ns, keyspace=self.replica.name
                 )
-        if self._has_reply_budget() and self._is_readable(outcome.index, found.started_ms):
+        if self._has_reply_budget() and self._is_readable(index, found.started_ms):
             self._execute(found.reads)
         else:
-            self.awaiting_apply.append((outcome.index, found.started_ms, found.reads))
+            self.awaiting_apply.append((index, found.started_ms, found.reads))
 
     def _is_readable(self, index: int, requested_ms: int) -> bool:
         """Return whether reads that were requested at Unix time `requested_ms` and got this read index can
@@ -238,7 +292,7 @@ class ReadPipeline:
             runs = [run for run in runs if not run.done]
             if not runs:
                 return
-        if self.wave is None or self.wave.closed_ns == NEVER:
+        if self.confirmer is None:
             waiting = len(self.awaiting_round)
             self.linger.on_answered(self.context.now_ns, runs[0].arrived_ns, len(runs), waiting)
         if self.clients.read_bytes >= READ_BYTES_PER_TURN and (own := list(filter(_needs_all_replies, runs))):
@@ -384,6 +438,8 @@ class ReadPipeline:
             stale = dict.fromkeys(filter(outage.needs_recheck, self.awaiting_round))
             self.awaiting_round = [run for run in self.awaiting_round if run not in stale]
             self.clients.take_back(list(stale))
+        if self.is_shared and self.round is not None:
+            self.ask_core(self.round)  # The query may have gone to a leader that is dead.
 
     def on_history_replaced(self) -> None:
         """Move the reads that wait for an index back to the next ReadIndex round, because a snapshot has
@@ -397,7 +453,7 @@ class ReadPipeline:
     def deadline_ns(self) -> int:
         """Return the time at which a ReadIndex round must be started or retried."""
         if self.round is not None:
-            return self.round.started_ns + ROUND_TIMEOUT_NS
+            return NEVER if self.is_shared else self.round.started_ns + ROUND_TIMEOUT_NS
         return (
             max(self.next_round_ns, self.context.now_ns) if self.awaiting_round and not self.held else NEVER
         )
@@ -421,7 +477,10 @@ class ReadPipeline:
     def _abandon_round(self) -> list[ClientRequest]:
         found, self.round = self.round, None
         assert found is not None
-        del self.replica.core_callbacks[found.request_id]
+        if self.is_shared:
+            self._stop_sharing()
+        else:
+            del self.replica.core_callbacks[found.request_id]
         return found.reads
 
     def expire(self, limit_ns: int, refusal: bytes) -> None:

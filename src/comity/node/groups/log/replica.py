@@ -208,7 +208,7 @@ class LogReplica(LogReplicaBase):
 
     def join(self, waves: Waves) -> None:
         """Send batches and ReadIndex rounds together with those of the node's other shards."""
-        self.writes.wave, self.reads.wave = waves.writes, waves.reads
+        self.writes.wave, self.reads.confirmer = waves.writes, waves.reads
         self.writes.proposer.gathers = False
         self.writes.proposer.gathering.busy_until_ns.clear()
         if type(self.core) is RaftCore:  # A subclass may have changed the methods that the steps skip.
@@ -602,7 +602,7 @@ class LogReplica(LogReplicaBase):
                 self.deadlines.started_ns(writes.oldest_ns(writes.overdue)) + timeout_ns,
                 writes.deadline_ns(),
             )
-        if reads.round or reads.awaiting_round or reads.awaiting_apply:
+        if reads.awaiting_apply or ((reads.round or reads.awaiting_round) and not reads.is_shared):
             timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
             deadline = min(
                 deadline, self.deadlines.started_ns(reads.oldest_ns()) + timeout_ns, reads.deadline_ns()

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.node.groups.log.linger import MAX_LINGER_NS, Backoff
+from comity.node.groups.log.reads import Confirmer
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -37,7 +38,7 @@ STRAGGLER_RATIO = 16
 
 
 class Wave:
-    """The write batches, or the ReadIndex rounds, that this node has in flight in all shards.
+    """The write batches that this node has in flight in all shards.
 
     Once they have enough commands, new ones wait until all are answered. They then linger until the answered
     clients have returned, but for at most about twice as long as the wave took.
@@ -169,8 +170,8 @@ class Wave:
 
 
 class Waves:
-    """The waves of one node. Reads do not wait for writes."""
+    """What the shards of one node share. Reads do not wait for writes."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, reads: Confirmer) -> None:
         self.writes = Wave(context, TimerId.WRITE_WAVE)
-        self.reads = Wave(context, TimerId.READ_WAVE)
+        self.reads = reads

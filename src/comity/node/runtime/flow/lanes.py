@@ -8,6 +8,7 @@ from enum import Enum, auto
 import msgspec
 
 from comity.node.runtime import messages
+from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS
 from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS
 from comity.node.runtime.repair_messages import KIND_CHUNK_RESPONSE
 from comity.node.runtime.turn import Envelope
@@ -46,8 +47,8 @@ class Lane(Enum):
 def lane_of(envelope: Envelope, codec_of: Callable[[int], Codec | None]) -> Lane:
     """Return the lane of a message. `codec_of` returns the codec of a group's protocol."""
     group, kind, body = envelope
-    if kind in (messages.KIND_REPORT, messages.KIND_BARRIER):
-        return Lane.URGENT  # The failure detector, or paused writes, wait for it.
+    if kind in (messages.KIND_REPORT, messages.KIND_BARRIER) or kind in CONFIRMATION_KINDS:
+        return Lane.URGENT  # The failure detector, paused writes or reads wait for it.
     if kind != messages.KIND_CORE:
         return Lane.TRANSFER if kind in TRANSFER_KINDS else Lane.CLIENT
     if len(body) > MAX_INSPECTED_BYTES or (codec := codec_of(group)) is None:

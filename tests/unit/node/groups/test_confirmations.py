@@ -1,0 +1,96 @@
+"""The reads of all shards share one confirmation for each pair of nodes."""
+
+import pytest
+from tests.support.memory_cluster import Cluster
+
+from comity.formats.versions import SUPPORTED, WITH_SHARED_READS, Formats
+from comity.node.runtime import messages
+from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT, TermQuery, TermReport
+from comity.replica import TransferLeadership
+
+KEYS = [f"k:{number}" for number in range(24)]
+READS = [("GET", key) for key in KEYS]
+MISSING = b"$-1\r\n"
+
+
+class ShardedCluster(Cluster):
+    """Has four quiesced shards that node 1 leads, and records (sender, receiver, envelope)."""
+
+    def __init__(self, count=3, **options):
+        self.sent = []
+        super().__init__(count, **options)
+        self.elect()
+        self.run(300)
+        create = ("KEYSPACE", "CREATE", "k", "REPLICATION", "raft", "REPLICAS", count, "SHARDS", 4)
+        assert self.call(1, create, within_ms=3000) == b"+OK\r\n"
+        self.run(100)
+        self.move_leaders(1)
+        self.run(1300)
+        self.sent.clear()
+
+    def turned(self, node, turn):
+        self.sent += [(node, peer, each) for peer, envelopes in turn.frames for each in envelopes]
+
+    def shards(self, node):
+        return [each for each in self.hosts[node].router.replicas.values() if each.number]
+
+    def move_leaders(self, target):
+        for node in self.hosts.keys() - {target}:
+            for shard in self.shards(node):
+                shard.administer(TransferLeadership(target), lambda _: None)
+            self.turn(node)
+
+    def asked(self):
+        queries = [(peer, body) for _, peer, (_, kind, body) in self.sent if kind == KIND_TERM_QUERY]
+        return [peer for peer, body in queries if messages.decode(TermQuery, body).terms]
+
+
+@pytest.mark.parametrize("count", [1, 3, 5])
+def test_reads_of_all_shards_ask_one_majority_once_and_wake_no_shard(count):
+    cluster = ShardedCluster(count)
+    for node in cluster.hosts:
+        cluster.sent.clear()
+        assert cluster.call(node, *READS) == MISSING * len(KEYS)
+        assert len(cluster.asked()) == count // 2
+        assert all(shard.core.quiescence.quiesced for each in cluster.hosts for shard in cluster.shards(each))
+
+
+def test_silent_follower_delays_one_read_briefly_and_no_later_one():
+    cluster = ShardedCluster()
+    cluster.cut.add((2, 1))
+    assert cluster.call(1, READS[0], within_ms=11) == MISSING
+    assert cluster.call(1, READS[1], within_ms=0) == MISSING
+    assert cluster.asked() == [2, 3, 3]
+
+
+def test_lost_query_falls_back_to_the_shard_and_a_report_from_before_a_restart_is_ignored():
+    cluster = ShardedCluster()
+    cluster.cut.add((1, 2))
+    connection = cluster.connect(2)
+    cluster.send(2, connection, READS[0])
+    (body,) = [body for _, _, (_, kind, body) in cluster.sent if kind == KIND_TERM_REPORT]
+    report = messages.decode(TermReport, body)
+    earlier = TermReport((report.name[0] - 1, *report.name[1:]), report.answers)
+    for sender, each in ((1, earlier), (3, report), (1, TermReport(report.name, []))):
+        cluster.hosts[2].peer_input.on_frame(sender, [(0, KIND_TERM_REPORT, messages.encode(each))])
+    cluster.turn(2)
+    assert not cluster.received(2, connection)
+    cluster.cut.clear()
+    cluster.run(110)
+    assert cluster.received(2, connection) == MISSING
+
+
+def test_deposed_leader_gets_no_confirmation():
+    cluster = ShardedCluster()
+    cluster.cut |= {(2, 1), (3, 1)}
+    cluster.move_leaders(2)
+    assert cluster.call(2, ("SET", KEYS[0], "new")) == b"+OK\r\n"
+    assert all(shard.is_leader for shard in cluster.shards(1))
+    cluster.cut.clear()
+    assert cluster.call(1, READS[0], within_ms=1000) == b"$3\r\nnew\r\n"
+
+
+def test_no_query_is_sent_before_the_upgrade_is_finalized():
+    cluster = ShardedCluster(formats=Formats(SUPPORTED.oldest, WITH_SHARED_READS - 1))
+    assert cluster.call(2, *READS) == MISSING * len(KEYS)
+    assert not cluster.asked()
