@@ -117,7 +117,7 @@ def test_strings_sent_together_on_lost_connection_do_not_overtake_newer_one(rela
             target.put_string(0, key, 0, b"older")
         target.put_string(0, b"b", FAR_MS, b"newer")
         assert not target.has_lost_writes()
-        assert (b"MSET" in relay.held[0][1]) == target.limits.is_comity
+        assert (b"COMITY.RESTORE" in relay.held[0][1]) == target.limits.is_comity
         relay.deliver()
         assert (client.mget("a", "b"), client.pexpiretime("b")) == ([b"older", b"newer"], FAR_MS)
         assert target.report.keys == 3

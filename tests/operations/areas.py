@@ -23,7 +23,9 @@ PAUSE_S = 4.0
 """The longest pause between a client's transactions. The start of an action also wakes a client."""
 BURST = 6
 """How many transactions a client sends without a pause when the operator is about to change its area."""
-_UNUSABLE = frozenset(b"EX PX EXPIRE PEXPIRE SETEX PSETEX HEXPIRE HPEXPIRE RESTORE SORT 100000".split())
+_UNUSABLE = frozenset(b"EX PX EXPIRE PEXPIRE SETEX PSETEX HEXPIRE HPEXPIRE RESTORE SORT 100000".split()) | {
+    b"COMITY.RESTORE"
+}
 """Commands with these words depend on the node's clock, read keys that they do not name, or are huge."""
 _STEPS = itertools.count(1)
 _MODEL, _MODEL_LOCK = Model(), threading.Lock()

@@ -16,7 +16,7 @@ from tests.support.memory_connections import MemoryConnections
 from comity.ops.backup import differences, live_target
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.source import Changes
-from comity.ops.transfer import equality, target_limits
+from comity.ops.transfer import equality, payloads, target_limits
 from comity.ops.transfer import target as target_module
 from comity.ops.transfer.target import Target
 from comity.store.types import element_transfer
@@ -65,6 +65,7 @@ def source(tmp_path):
 @pytest.fixture
 def small_parts(monkeypatch):
     monkeypatch.setattr(target_module, "BATCH_BYTES", 60)
+    monkeypatch.setattr(payloads, "MAX_RUN_VALUE_BYTES", 300)
     monkeypatch.setattr(element_transfer, "CHUNK_ELEMENTS", 10)
 
 

@@ -28,6 +28,7 @@ _TOOL_COMMANDS = frozenset(
         b"COMITY.BACKUP",
         b"COMITY.DESTRUCTIVE",
         b"COMITY.PIN",
+        b"COMITY.RESTORE",
     }
 )
 

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 
 from comity.ops.follow.sender import Sender, is_alive, small_payload
 from comity.ops.follow.source import Source, Stored, place_of
+from comity.ops.transfer.payloads import small_value
 from comity.ops.transfer.target import Target
 from comity.store.errors import CommandError
+from comity.store.rdb.runs import RUN_BYTES, RUN_KEYS, SmallValue
 
-STEP_KEYS = 3000
+STEP_KEYS = 10_000
 COMPARED_KEYS, COMPARED_BYTES = 500, 1 << 20
 """Values are compared with the destination's once there are this many, or they have this many bytes."""
 
@@ -34,33 +36,57 @@ class Reconciliation:
 
     def step(self) -> Iterator[int]:
         """Reconcile the next `STEP_KEYS` keys. Yield how many more keys of the copy are done."""
-        source, target, sender, database = self._source, self._target, self._sender, self._database
         if self._has_keys is None:
             self._has_keys = self._delete_others()
-        batch: list[tuple[bytes, Stored, bytes]] = []
-        size, last_place = 0, None
+        yield from (self._compare if self._has_keys else self._copy)(self._next_keys())
+
+    def _next_keys(self) -> Iterator[tuple[bytes, Stored]]:
+        source, target, database, last_place = self._source, self._target, self._database, None
         keys = source.keys(database, self._next_place) if database in source.databases() else ()
-        for number, (key, stored) in enumerate(keys, 1):
-            if last_place is not None and place_of(key) > last_place:
+        for number, each in enumerate(keys, 1):
+            if last_place is not None and place_of(each[0]) > last_place:
                 self._next_place = last_place + 1
-                break
+                return
             if number == STEP_KEYS:
-                last_place = place_of(key)
-            if not target.wants(database, key):
+                last_place = place_of(each[0])
+            if target.wants(database, each[0]):
+                yield each
+        self.is_done = True
+
+    def _copy(self, keys: Iterator[tuple[bytes, Stored]]) -> Iterator[int]:
+        """Write keys that the destination lacks, the small ones in runs."""
+        run: list[SmallValue] = []
+        size = 0
+        for key, stored in keys:
+            is_wanted = not stored.rejection and (not stored.cell[2] or is_alive(stored))
+            if not (is_wanted and (small := small_value(key, stored.cell))):
+                self._sender.replace(self._database, key, stored)
+                yield 1
                 continue
-            if self._has_keys and (dump := _comparable(key, stored)):
+            run.append(small)
+            size += len(key) + len(small[2])
+            if len(run) >= RUN_KEYS or size >= RUN_BYTES:
+                self._target.put_run(self._database, run)
+                yield len(run)
+                run, size = [], 0
+        self._target.put_run(self._database, run)
+        yield len(run)
+
+    def _compare(self, keys: Iterator[tuple[bytes, Stored]]) -> Iterator[int]:
+        """Write the keys that the destination lacks, or has with another value."""
+        target, sender, database = self._target, self._sender, self._database
+        batch: list[tuple[bytes, Stored, bytes]] = []
+        size = 0
+        for key, stored in keys:
+            if dump := _comparable(key, stored):
                 batch.append((key, stored, dump))
                 size += len(key) + len(dump)
-            elif self._has_keys:
-                sender.replace_if_different(database, key, stored)
             else:
-                sender.replace(database, key, stored)
+                sender.replace_if_different(database, key, stored)
             if len(batch) >= COMPARED_KEYS or size >= COMPARED_BYTES:
                 _replace_different(target, sender, database, batch)
                 batch, size = [], 0
             yield 1
-        else:
-            self.is_done = True
         _replace_different(target, sender, database, batch)
 
     def _delete_others(self) -> bool:

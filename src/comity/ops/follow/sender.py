@@ -11,7 +11,7 @@ from comity.ops.follow.edits import EditTracker
 from comity.ops.follow.source import Stored
 from comity.ops.importer.rdb_values import file_of_pieces
 from comity.ops.transfer.connection import Command, info_fields, is_error, is_unknown_command
-from comity.ops.transfer.payloads import spool, string_payload
+from comity.ops.transfer.payloads import small_value, spool, string_payload
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.target import Target
 from comity.store.commands.patches import is_large
@@ -41,6 +41,8 @@ def small_payload(key: bytes, stored: Stored, max_bytes: int = 0) -> bytes:
     """Return a value's DUMP payload, or b"" if it is large and exceeds `max_bytes`. Raises `CommandError`."""
     if isinstance(value := stored.cell[0], bytes) and len(value) < SMALL_VALUE_BYTES:  # The common case.
         return string_payload(value)
+    if small := small_value(key, stored.cell):
+        return small[2]
     return _encode(key, stored, max(SMALL_VALUE_BYTES, max_bytes))[1].dump
 
 

@@ -1,12 +1,12 @@
 """Writes the entries of an RDB file to a `Sink`.
 
-Small values are passed as DUMP payloads. Large ones, and hashes with field TTLs, are passed as commands.
+Small values are passed in runs or as DUMP payloads, and large ones and hashes with field TTLs as commands.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Protocol
 
@@ -18,6 +18,7 @@ from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, Entry, RdbFile
 from comity.store.rdb.payloads import FOOTER_BYTES
 from comity.store.rdb.reading import Reader
+from comity.store.rdb.runs import SmallValue
 from comity.store.rdb.writing import length
 from comity.store.types.data_type import RdbValue, UnsupportedValueError
 from comity.store.types.registry import find_codec
@@ -28,6 +29,9 @@ class Sink(Protocol):
 
     def wants(self, database: int, key: bytes) -> bool:
         """Return whether a key is selected."""
+
+    def put_run(self, database: int, run: Sequence[SmallValue]) -> None:
+        """Replace those keys of a run that are selected."""
 
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with a DUMP payload."""
@@ -46,8 +50,10 @@ def write_entries(
     file: RdbFile, sink: Sink, now_ms: int, on_rejected: Callable[[Entry], None] | None = None
 ) -> None:
     """Write the libraries of a file, and its keys and hash fields that have not expired by `now_ms`."""
-    for entry in file.entries():
-        if entry.is_library:
+    for entry in file.entries(in_runs=True):
+        if entry.run:
+            sink.put_run(entry.database, [each for each in entry.run if not 0 < each[1] <= now_ms])
+        elif entry.is_library:
             sink.load_library(entry.dump)
         elif not 0 < entry.expires_ms <= now_ms and sink.wants(entry.database, entry.key):
             try:
@@ -64,7 +70,7 @@ def write_entries(
 
 
 def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
-    database, key, dump, expires_ms, rdb_type, module = entry
+    database, key, dump, expires_ms, rdb_type, module, _ = entry
     if (found := find_codec(rdb_type, file.flavor, module)) is None:
         name = f"module type {module}" if module else "array type"
         raise UnsupportedValueError(f"the {name} is not supported")

@@ -26,6 +26,11 @@ class EvictionCheck:
         is_unsure = None in self._before or (limits.is_comity and limits.has_memory_limit())
         self._written = CopyLedger() if may_read_all and is_unsure else None
 
+    @property
+    def lists_keys(self) -> bool:
+        """Whether `expect` does anything."""
+        return self._written is not None
+
     def expect(self, database: int, key: bytes, expires_ms: int) -> None:
         """Note a key that is being written."""
         if self._written is not None:

@@ -7,13 +7,15 @@ from contextlib import ExitStack, closing, suppress
 
 from comity.formats.errors import FormatError
 from comity.ops.transfer.spool import Spool, SpoolError
+from comity.store.engines.layout import Cell
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import NO_CHECKSUM, VERSION
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import AMBIGUOUS_SIZES, may_be_ambiguous
 from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload
 from comity.store.rdb.reading import lzf_decompress
-from comity.store.rdb.skipping import skip_value
+from comity.store.rdb.runs import MAX_RUN_VALUE_BYTES, SmallValue
+from comity.store.rdb.skipping import PLAIN_TYPES, skip_value
 from comity.store.types.data_type import RdbValue, Words
 from comity.store.types.registry import open_payload, type_of
 
@@ -55,6 +57,20 @@ def spool(pieces: Iterable[bytes]) -> Iterator[bytes]:
 def string_payload(value: bytes) -> bytes:
     """Return the DUMP payload of a string."""
     return b"".join((*type_of(value).to_rdb(value, 0, Flavor.VALKEY), VERSION, NO_CHECKSUM))
+
+
+def small_value(key: bytes, cell: Cell) -> SmallValue | None:
+    """Return a stored record as a value of a run, unless it is too large or of another type than those."""
+    value, _, expires_ms = cell
+    if value.__class__ is bytes:
+        return (key, expires_ms, value, False) if len(value) <= MAX_RUN_VALUE_BYTES else None
+    data_type = type_of(value)
+    if value.rows.collection_id or value.metadata or not data_type.copying.has_portable_rebuild:
+        return None
+    if value.recompute_sizes() > MAX_RUN_VALUE_BYTES:
+        return None
+    dump = b"".join((*data_type.to_rdb(value, 0, Flavor.VALKEY), VERSION, NO_CHECKSUM))
+    return (key, expires_ms, dump, True) if dump[0] in PLAIN_TYPES else None
 
 
 def payload_commands(key: bytes, dump: bytes) -> list[Words]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import starmap
 from typing import NamedTuple
 
@@ -55,6 +55,12 @@ class ImportReport:
         if self._has_rejections:
             name = database, self._cipher.encrypt_name(key)
             self._table.execute("DELETE FROM rejected WHERE db = ? AND key = ?", name)
+
+    def add_keys(self, database: int, keys: Sequence[bytes]) -> None:
+        """Record that keys have arrived."""
+        self.keys += len(keys)
+        for key in keys if self._has_rejections else ():
+            self.withdraw_rejection(database, key)
 
     def is_rejected(self, database: int, key: bytes) -> bool:
         """Return whether a key has a rejection."""

@@ -8,12 +8,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import chain, compress, starmap
+from operator import not_
 from typing import Any
 
 import redis
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import as_mapping
+from comity.ops.transfer.blocks import BlockPacker
 from comity.ops.transfer.connection import BulkConnection, Command, is_error
 from comity.ops.transfer.equality import Expected, ValueReader
 from comity.ops.transfer.evictions import CLOCK_MARGIN_MS, EvictionCheck
@@ -22,6 +24,7 @@ from comity.ops.transfer.payloads import (
     is_portable,
     needs_restore,
     payload_commands,
+    small_value,
     string_payload,
 )
 from comity.ops.transfer.pins import Pins
@@ -37,7 +40,9 @@ from comity.ops.transfer.transactions import Transaction, results_of
 from comity.ops.transfer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
 from comity.store.compat.glob import matcher
 from comity.store.engines.layout import Cell
-from comity.store.state.probe_keys import is_probe_key
+from comity.store.rdb.runs import MAX_RUN_VALUE_BYTES, SmallValue
+from comity.store.rdb.skipping import PLAIN_TYPES
+from comity.store.state.probe_keys import SUFFIX, is_probe_key
 from comity.store.types.data_type import replacing
 from comity.store.types.registry import TYPES, type_of
 
@@ -102,6 +107,7 @@ class Target:
         may_read_all = not (dry_run or restoring or self._is_following)
         self._evictions = EvictionCheck(self._links, self.limits, may_read_all=may_read_all)
         self._sample = WrittenSample()
+        self._packers: dict[int, BlockPacker] = {}
         self._database_errors: dict[int, str] = {}
         """The result of `_database_error` for each database that was tried, by the destination's number."""
         self._bytes_by_keyspace: Counter[bytes] = Counter()
@@ -157,6 +163,32 @@ class Target:
 
     # -- writing
 
+    def put_run(self, database: int, run: Sequence[SmallValue]) -> None:
+        """Replace the keys of a run; see `store.rdb.runs`. This costs far less than a call for each."""
+        now_ms, takes_all = time.time() * 1000, self.match == b"*" and self.database_for(database) is not None
+        run = [
+            each
+            for each in run
+            if ((takes_all and not each[0].endswith(SUFFIX)) or self.wants(database, each[0]))
+            and not 0 < each[1] <= now_ms
+        ]
+        if not run:
+            return
+        number, is_writable = self._number(database), not (self.dry_run or self._database_error(database))
+        if not (is_writable and self.limits.all_take_blocks()):
+            fits = [is_writable and self._takes_blocks(database, each[0]) for each in run]
+            for key, expires_ms, data, is_dump in compress(run, map(not_, fits)):
+                if is_dump or not self._writer.fences_all:
+                    self.put_dump(database, key, expires_ms, data if is_dump else string_payload(data))
+                else:
+                    self.put_string(database, key, expires_ms, data)
+            run = list(compress(run, fits))
+        for key, expires_ms, _, _ in run if self._evictions.lists_keys else ():
+            self._evictions.expect(number, key, expires_ms)
+        if run:
+            self.may_have_written = True
+            self._queue_values(database, run)
+
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with a DUMP payload. `expires_ms` is in Unix milliseconds, or 0 for no expiry."""
         if not self._admits(database, key, expires_ms):
@@ -169,15 +201,18 @@ class Target:
         if not wants_restore or not is_portable(dump):
             self._put_decoded(database, key, expires_ms, dump)
             return
-        command = (b"RESTORE", key, b"%d" % expires_ms, dump[:-8] + ZERO_CHECKSUM, b"REPLACE", b"ABSTTL")
+        command = _restore_command(key, expires_ms, dump)
         if objection := self.limits.objection(keyspace, command, len(dump)):
             self.reject(database, key, objection)
         elif self.dry_run:
             self._bytes_by_keyspace[keyspace] += len(key) + len(dump)
             self._record(database, key, "")
+        elif (
+            len(dump) <= MAX_RUN_VALUE_BYTES and dump[0] in PLAIN_TYPES and self.limits.takes_blocks(keyspace)
+        ):
+            self._queue_values(database, [(key, expires_ms, command[3], True)])
         else:
-            done = partial(self._restored, database, key, expires_ms, dump)
-            self._queue(database, key, [command], done, len(dump))
+            self._writer.add(number, self._restore_write(database, key, expires_ms, dump), len(dump))
 
     def whole_payload_bytes(self, database: int, key: bytes) -> int:
         """Return up to what size a follower must use `put_dump` to change a key atomically, or 0."""
@@ -191,19 +226,13 @@ class Target:
         if not self._admits(database, key, expires_ms):
             return
         number = self._number(database)
-        command = (b"SET", key, value, b"PXAT", b"%d" % expires_ms) if expires_ms else (b"SET", key, value)
         keyspace, size = self.limits.keyspace_of(number, key), len(key) + len(value)
-        if objection := self.limits.objection(keyspace, command, size):
+        if objection := self.limits.objection(keyspace, (b"SET", key, value), size):
             self.reject(database, key, objection)
-            return
-
-        def done(replies: list[Any]) -> None:
-            error = str(replies[0]) if is_error(replies[0]) else ""
-            self._record(database, key, error)
-            if not error and (self.limits.supports_restore(keyspace) or not self.limits.is_comity):
-                self._sample.offer(database, key, expires_ms, value, string_payload)
-
-        self._writer.add(number, Write(key, (command,), done), size)
+        elif self.limits.takes_blocks(keyspace):
+            self._queue_values(database, [(key, expires_ms, value, False)])
+        else:
+            self._writer.add(number, self._set_write(database, key, expires_ms, value), size)
 
     def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Commands) -> None:
         """Replace a key with the value that the commands build."""
@@ -213,7 +242,10 @@ class Target:
     def put_cell(self, database: int, key: bytes, cell: Cell) -> None:
         """Replace a key with a stored record, or delete it if that has expired."""
         value, _, expires_ms = cell
-        self.put_commands(database, key, expires_ms, partial(type_of(value).rebuild, key, value))
+        if not (self._takes_blocks(database, key) and (small := small_value(key, cell))):
+            self.put_commands(database, key, expires_ms, partial(type_of(value).rebuild, key, value))
+        elif self._admits(database, key, expires_ms):
+            self._queue_values(database, [small])
         if 0 < expires_ms <= time.time() * 1000:
             self.delete(database, key)
 
@@ -523,6 +555,44 @@ class Target:
         if not _first_error(self._writer.run(number, key, [(b"DEL", key)], repeatable=True)):
             self.unfinished.discard(number, key)
 
+    def _takes_blocks(self, database: int, key: bytes) -> bool:
+        if self.dry_run or (number := self.database_for(database)) is None:
+            return False
+        return self.limits.takes_blocks(self.limits.keyspace_of(number, key))
+
+    def _queue_values(self, database: int, values: Sequence[SmallValue]) -> None:
+        if database not in self._packers:
+            alone, written = partial(self._write_alone, database), partial(self._record_block, database)
+            self._packers[database] = BlockPacker(self._links, self._number(database), alone, written)
+        self._writer.add_values(self._packers[database], values)
+
+    def _record_block(self, database: int, values: Sequence[SmallValue]) -> None:
+        keys = [each[0] for each in values]
+        self.unfinished.discard(self._number(database), *keys)
+        self.report.add_keys(database, keys)
+        self._sample.offer(database, values)
+
+    def _write_alone(self, database: int, value: SmallValue) -> Write:
+        """The user of a plain import may lack SET, and that of a follower or a restore may lack RESTORE."""
+        key, expires_ms, data, is_dump = value
+        if is_dump or not self._writer.fences_all:
+            return self._restore_write(database, key, expires_ms, data if is_dump else string_payload(data))
+        return self._set_write(database, key, expires_ms, data)
+
+    def _set_write(self, database: int, key: bytes, expires_ms: int, value: bytes) -> Write:
+        keyspace = self.limits.keyspace_of(self._number(database), key)
+
+        def done(replies: list[Any]) -> None:
+            self._record(database, key, error := _first_error(replies))
+            if not error and (self.limits.supports_restore(keyspace) or not self.limits.is_comity):
+                self._sample.offer(database, [(key, expires_ms, value, False)])
+
+        return Write(key, list(replacing(key, expires_ms, [(b"SET", key, value)])), done)
+
+    def _restore_write(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> Write:
+        done = partial(self._restored, database, key, expires_ms, dump)
+        return Write(key, [_restore_command(key, expires_ms, dump)], lambda each: done(_first_error(each)))
+
     def _restored(self, database: int, key: bytes, expires_ms: int, dump: bytes, error: str) -> None:
         """Record the result of RESTORE. If it failed, write the elements: there may be too many for one
         command, or the destination may not know the encoding.
@@ -535,7 +605,7 @@ class Target:
                 error = str(cause)
         self._record(database, key, error)
         if not error and (len(dump) <= MAX_RESTORE_BYTES or needs_restore(dump)):
-            self._sample.offer(database, key, expires_ms, dump)
+            self._sample.offer(database, [(key, expires_ms, dump, True)])
 
     def _put_decoded(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with the value in a DUMP payload, using ordinary commands instead of RESTORE."""
@@ -658,6 +728,10 @@ class Target:
     def _error_in(self, replies: list[Any]) -> str | redis.ResponseError:
         """Return a transient error, which may have caused the others, or else the first error, or ""."""
         return next(chain(filter(self._links.is_transient, replies), filter(is_error, replies)), "")
+
+
+def _restore_command(key: bytes, expires_ms: int, dump: bytes) -> Command:
+    return b"RESTORE", key, b"%d" % expires_ms, dump[:-8] + ZERO_CHECKSUM, b"REPLACE", b"ABSTTL"
 
 
 def _first_error(replies: Iterable[Any]) -> str:

@@ -48,7 +48,6 @@ class TargetLimits:
         """The replication mode of each keyspace. It is "" for one that could not be created."""
         self._closed: dict[bytes, str] = {}
         """The keyspaces whose keys are all rejected, each with the reason."""
-        self._with_one_log: set[bytes] = set()
         self._partitions: dict[bytes, str] = {}
         """The partitioning of each keyspace that the destination has listed."""
         self._by_database: dict[int, bytes] = {}
@@ -63,7 +62,6 @@ class TargetLimits:
     def read_keyspaces(self) -> None:
         """Record the keyspaces that the destination has now. Call it only while no write is in flight."""
         rows = self._links.call(0, (b"KEYSPACE", b"LIST")) if self.is_comity else []
-        self._with_one_log.clear()
         if self.is_comity and not is_error(status := self._links.call(0, (b"COMITY.STATUS",))):
             numbers = json.loads(status).get("databases", {})
             self._by_database = {number: name.encode() for name, number in numbers.items()}
@@ -73,8 +71,6 @@ class TargetLimits:
             self.add_keyspace(name, mode.decode())
             info = {} if mode.decode() in MODES_WITHOUT_ONCE else self._keyspace_info(name)
             self._partitions[name] = info.get("partition", "")
-            if info and len(info.get("shards", ())) <= 1:
-                self._with_one_log.add(name)
             if state == b"signed":
                 self.close_keyspace(name, "its keyspace accepts only signed writes")
 
@@ -140,9 +136,14 @@ class TargetLimits:
             return 0
         return min(MAX_VALUE_BYTES_BY_MODE["paxos"], self.argument_bytes)
 
-    def has_one_log(self, keyspace: bytes) -> bool:
-        """Return whether a keyspace is known to execute MSET without a transaction across shards."""
-        return keyspace in self._with_one_log
+    def takes_blocks(self, keyspace: bytes) -> bool:
+        """Return whether a keyspace has a log, and no `objection` to any small value."""
+        has_log = self.is_comity and self._modes.get(keyspace) not in MODES_WITHOUT_ONCE
+        return has_log and keyspace not in self._closed
+
+    def all_take_blocks(self) -> bool:
+        """Return whether `takes_blocks` holds for the keyspace of every key."""
+        return self.is_comity and all(map(self.takes_blocks, self._modes))
 
     def has_value_limit(self, keyspace: bytes) -> bool:
         """Return whether a keyspace's mode limits the size of a whole value."""

@@ -36,10 +36,10 @@ class UnfinishedValues:
             self._names |= names
         self.store()
 
-    def discard(self, database: int, key: bytes) -> None:
-        """Note that a key is whole or deleted."""
+    def discard(self, database: int, *keys: bytes) -> None:
+        """Note that keys are whole or deleted."""
         if self._names:
-            self._names.discard((self._limits.keyspace_of(database, key), key))
+            self._names -= {(self._limits.keyspace_of(database, key), key) for key in keys}
 
     def clear(self) -> None:
         """Note that all values are whole, including those that an earlier follower has left."""

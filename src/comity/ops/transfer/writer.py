@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from comity.client.errors import reply_code
 from comity.ops.transfer.connection import Command, is_error
@@ -14,11 +14,15 @@ from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import Flight, TargetLinks, is_unknown
 from comity.ops.transfer.transactions import Transaction
 from comity.ops.transfer.unfinished import UnfinishedValues
+from comity.store.commands.dumps import RESTORE_BLOCK
+from comity.store.rdb.runs import SmallValue
 
 BATCH_COMMANDS = 1000
 BATCH_BYTES = 1 << 20
 """A batch is sent once it has `BATCH_COMMANDS` commands or this many bytes."""
-MSET_KEYS = 100
+DUMP_WEIGHT, VALUE_OVERHEAD_BYTES = 4, 32
+"""A small value counts with an overhead, and each byte of a payload several times, for the nodes' work."""
+WHOLE_VALUE_COMMANDS = frozenset({b"SET", b"MSET", b"RESTORE", RESTORE_BLOCK})
 NEEDS_LOG = "CLIENT ONCE needs a log"
 """Part of the error from a leaderless mode that the writer does not know as one, such as a plugin."""
 
@@ -34,6 +38,19 @@ class Write(NamedTuple):
     """Whether executing the commands again does no harm, as when they replace the key."""
     is_whole: bool = True
     """False if the write can leave part of a value. Its key then counts as unfinished."""
+    instead: Callable[[], list[Write]] | None = None
+    """Called in place of `done` if the destination rejects the write. It returns those to send instead."""
+
+
+class Packer(Protocol):
+    """Turns the small values of one database into writes."""
+
+    database: int
+    batch_keys: int
+    """The number of values with which a batch is sent."""
+
+    def writes(self, values: list[SmallValue]) -> Iterable[Write]:
+        """Return the writes of values with distinct keys. No batch is in flight."""
 
 
 class PipelinedWriter:
@@ -46,14 +63,15 @@ class PipelinedWriter:
         self._links, self._limits, self.fences_all = links, limits, fences_all
         self._unfenced: set[bytes] = set()
         """The keyspaces that have refused `CLIENT ONCE`, because of the user or of their mode."""
-        self._can_merge = limits.is_comity
-        """Whether to use MSET. It is given up once the destination has refused one."""
         self._database = 0
         """The database of the writes in `_batch`."""
         self._batch: dict[bytes, Write] = {}
         """The writes that are queued but not yet sent, by key."""
+        self._values: dict[bytes, SmallValue] = {}
+        self._packer: Packer | None = None
+        """The small values that go with `_batch`, and what packs them."""
         self._commands = self._bytes = 0
-        """The size of `_batch`."""
+        """The size of the batch."""
         self._in_flight: tuple[list[Write], Flight] | None = None
         """The batch whose replies have not been read."""
         self.lists = StandbyLists(links, limits, partial(self.run, repeatable=True))
@@ -74,7 +92,7 @@ class PipelinedWriter:
     def add(self, database: int, write: Write, size: int) -> None:
         """Queue a write of `size` bytes."""
         # A retry must not overtake a later write to its key, so such writes go into separate batches.
-        if database != self._database or write.key in self._batch:
+        if database != self._database or write.key in self._batch or write.key in self._values:
             self._send()
         self._database = database
         self._batch[write.key] = write
@@ -83,10 +101,24 @@ class PipelinedWriter:
         if self._commands >= BATCH_COMMANDS or self._bytes >= BATCH_BYTES:
             self._send()
 
+    def add_values(self, packer: Packer, values: Sequence[SmallValue]) -> None:
+        """Queue values that replace their keys, and that are together no larger than a run."""
+        added = {each[0]: each for each in values}
+        keys = added.keys()
+        is_other = packer.database != self._database or (self._values and packer is not self._packer)
+        if is_other or not (keys.isdisjoint(self._batch.keys()) and keys.isdisjoint(self._values.keys())):
+            self._send()
+        self._database, self._packer = packer.database, packer
+        self._values |= added
+        sizes = [len(key) + len(data) * (DUMP_WEIGHT if is_dump else 1) for key, _, data, is_dump in values]
+        self._bytes += sum(sizes) + VALUE_OVERHEAD_BYTES * len(values)
+        if len(self._values) >= packer.batch_keys or self._bytes >= BATCH_BYTES:
+            self._send()
+
     @property
     def has_queued_writes(self) -> bool:
         """Whether a batch has been begun, and not yet sent."""
-        return bool(self._batch)
+        return bool(self._batch or self._values)
 
     def flush(self) -> None:
         """Wait until all queued writes are done."""
@@ -113,49 +145,22 @@ class PipelinedWriter:
 
     def _send(self) -> None:
         """Send the queued writes, if there are any, after reading the replies to the batch in flight."""
-        if not self._batch:
+        if not self.has_queued_writes:
             return
         self._settle()
-        batch, self._batch, self._commands, self._bytes = list(self._batch.values()), {}, 0, 0
+        batch = list(self._batch.values())
+        if self._packer and self._values:
+            batch += self._packer.writes(list(self._values.values()))
+        self._batch, self._values, self._commands, self._bytes = {}, {}, 0, 0
         self.unfinished.add(self._database, [write.key for write in batch if not write.is_whole])
-        if self._can_merge:
-            batch = self._merged(self._database, batch)
         self._in_flight = batch, self._launch(self._database, batch)
-
-    def _merged(self, database: int, batch: list[Write]) -> list[Write]:
-        """Join plain SETs into MSETs, which need one `CLIENT ONCE` each. The keys of a batch are distinct."""
-        merged: list[Write] = []
-        by_keyspace: dict[bytes, list[Write]] = {}
-        for write in batch:
-            commands = write.commands
-            is_plain = len(commands) == 1 and len(commands[0]) == 3 and commands[0][0] == b"SET"
-            if is_plain and write.is_repeatable:
-                by_keyspace.setdefault(self._limits.keyspace_of(database, write.key), []).append(write)
-            else:
-                merged.append(write)
-        for keyspace, writes in by_keyspace.items():
-            if len(writes) == 1 or not self._limits.has_one_log(keyspace):
-                merged += writes
-                continue
-            for start in range(0, len(writes), MSET_KEYS):
-                parts = writes[start : start + MSET_KEYS]
-                command = b"MSET", *(word for part in parts for word in part.commands[0][1:])
-                merged.append(Write(parts[0].key, [command], partial(self._finish_parts, database, parts)))
-        return merged
-
-    def _finish_parts(self, database: int, parts: list[Write], replies: list[Any]) -> None:
-        """Pass on the reply to an MSET. If it was refused, find out which of its keys can be written."""
-        if is_refused := is_error(replies[0]):
-            self._can_merge = False
-        for part in parts:
-            part.done(self.run(database, part.key, part.commands, repeatable=True) if is_refused else replies)
 
     def _launch(self, database: int, batch: list[Write]) -> Flight:
         commands = [each for write in batch for each in self._numbered(database, write.key, write.commands)]
         return self._links.send(database, commands)
 
     def _numbered(self, database: int, key: bytes, commands: Sequence[Command]) -> Sequence[Command]:
-        if not self.fences_all and len(commands) == 1 and commands[0][0] in (b"SET", b"MSET", b"RESTORE"):
+        if not self.fences_all and len(commands) == 1 and commands[0][0] in WHOLE_VALUE_COMMANDS:
             return commands
         if self._unfenced and self._limits.keyspace_of(database, key) in self._unfenced:
             return commands
@@ -170,6 +175,7 @@ class PipelinedWriter:
         patience = self._links.patience()
         while True:
             replies, again, reason = iter(self._links.finish_writes(flight)), [], None
+            substitutes: list[Write] = []
             for write in batch:
                 own = list(islice(replies, len(write.commands)))
                 if not write.is_repeatable or not any(map(is_error, own)):
@@ -178,14 +184,19 @@ class PipelinedWriter:
                     again.append(write)
                     reason = error
                 else:  # Alone, it has the whole work limit of a log entry.
-                    write.done(self.run(flight.database, write.key, write.commands, repeatable=True))
-            if not again:
+                    own = self.run(flight.database, write.key, write.commands, repeatable=True)
+                    if write.instead and any(map(is_error, own)):
+                        substitutes += write.instead()
+                    else:
+                        write.done(own)
+            if not (again or substitutes):
                 return
             if len(again) < len(batch):
                 patience = self._links.patience()
             else:
                 patience.pause(reason)
-            batch, flight = again, self._launch(flight.database, again)
+            batch = again + substitutes
+            flight = self._launch(flight.database, batch)
 
 
 def _denies_fencing(reply: Any) -> bool:

@@ -10,14 +10,16 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from comity.store.command_table import TABLE
+from comity.store.commands.dumps import RESTORE_BLOCK
 from comity.store.introspection import syntax
 
 DATA_COMMANDS = {
     name.decode(): entry
     for name, entry in TABLE.items()
-    if entry.flags.isdisjoint({"connection", "script"}) and not name.startswith(b"COMITY.")
+    if entry.flags.isdisjoint({"connection", "script"})
+    and (name == RESTORE_BLOCK or not name.startswith(b"COMITY."))
 }
-"""The commands of Redis and Valkey that read or write keys."""
+"""The commands of Redis and Valkey that read or write keys, and the one with which tools load them."""
 
 
 class Form(NamedTuple):
@@ -97,6 +99,8 @@ _REPLACED = {
     "XINFO": "STREAM key [FULL [COUNT count]]|GROUPS key|CONSUMERS key group",
     "RESTORE": "key {0|milliseconds} payload [REPLACE] [IDLETIME count|FREQ count]"
     "|key unix-time-milliseconds payload ABSTTL [REPLACE]",
+    "COMITY.RESTORE": "{STRINGS} {key {0|unix-time-milliseconds} value}..."
+    "|{DUMPS} {key {0|unix-time-milliseconds} payload}...",
     "OBJECT": "{ENCODING|REFCOUNT|IDLETIME|FREQ} key",
     "MEMORY": "USAGE key [SAMPLES count]",
     "SORT": f"{_SORT} [STORE stored]",

@@ -6,13 +6,15 @@ A small value is not decoded but cut out as a DUMP payload. The caller decodes a
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from comity.formats.errors import FormatError
 from comity.store.rdb.file_reader import FileReader, OverBudgetError
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
+from comity.store.rdb.runs import FREQ, IDLE, MAX_RUN_VALUE_BYTES, SmallValue, read_expiry, read_run
+from comity.store.rdb.runs import MILLISECONDS as MILLISECONDS  # noqa: PLC0414 - with the other opcodes
 from comity.store.rdb.skipping import (
     MODULE,
     check_type,
@@ -34,14 +36,16 @@ NO_CHECKSUM = b"\0" * 8
 SMALL_VALUE_BYTES = 128 << 10
 """A value up to this size, uncompressed, has few enough elements for one RESTORE."""
 
-END, DATABASE, SECONDS, MILLISECONDS, SIZES, AUX = 0xFF, 0xFE, 0xFD, 0xFC, 0xFB, 0xFA
-FREQ, IDLE, MODULE_AUX, FUNCTIONS, SLOTS = 0xF9, 0xF8, 0xF7, 0xF5, 0xF4
+END, DATABASE, SECONDS, SIZES, AUX = 0xFF, 0xFE, 0xFD, 0xFB, 0xFA
+MODULE_AUX, FUNCTIONS, SLOTS = 0xF7, 0xF5, 0xF4
 KEY_METADATA = SLOT_IMPORT = 0xF3
 """Redis 8.6 and Valkey 9 gave this opcode different meanings."""
 FIRST_OPCODE = 0xF0
 RAM_LRU, SLOT_NUMBER = 107, 121
 """The opcodes of Redis Enterprise, which lie among the types. A number follows each."""
 _NUMBERS_BY_OPCODE = {IDLE: 1, SIZES: 2, SLOTS: 3, RAM_LRU: 1, SLOT_NUMBER: 1}
+_BETWEEN_KEYS = -1
+"""Stands for the type where nothing of the next key has been read, so that a run may start."""
 
 LOST_PRODUCERS = "imported without the IDs by which XADD IDMP recognizes a repeated entry"
 LOST_METADATA = "imported without the metadata that a module has attached"
@@ -56,7 +60,7 @@ import leaves behind.
 
 
 class Entry(NamedTuple):
-    """A key or a function library from an RDB file."""
+    """A key, a run of small keys or a function library from an RDB file."""
 
     database: int
     key: bytes
@@ -66,6 +70,8 @@ class Entry(NamedTuple):
     rdb_type: int
     module: str = ""
     """The name of the value's type, if a module defines it."""
+    run: Sequence[SmallValue] = ()
+    """The keys of a run. Of the other fields, only `database` then applies."""
 
     @property
     def is_library(self) -> bool:
@@ -101,6 +107,10 @@ class RdbFile:
         last_key = None
         try:
             for database, key, _, rdb_type in self._heads():
+                if rdb_type == _BETWEEN_KEYS:
+                    while run := read_run(self.reader, self.flavor, b"", decodes=False):
+                        last_key = run[-1][0]
+                    continue
                 if rdb_type == FUNCTIONS:
                     skip_string(self.reader)
                     continue
@@ -117,14 +127,18 @@ class RdbFile:
         if stored not in (NO_CHECKSUM, computed):
             raise FormatError("the checksum is wrong: the file is damaged")
 
-    def entries(self, small_bytes: float = SMALL_VALUE_BYTES) -> Iterator[Entry]:
-        """Yield the keys and libraries in order.
+    def entries(self, small_bytes: float = SMALL_VALUE_BYTES, *, in_runs: bool = False) -> Iterator[Entry]:
+        """Yield the keys and libraries in order. With `in_runs`, most small keys come in runs.
 
         For a value larger than `small_bytes`, the reader is left at its start. The caller reads either all of
         the value or nothing.
         """
-        reader = self.reader
+        reader, in_runs = self.reader, in_runs and small_bytes >= MAX_RUN_VALUE_BYTES
         for database, key, expires_ms, rdb_type in self._heads():
+            if rdb_type == _BETWEEN_KEYS:
+                while in_runs and (run := read_run(reader, self.flavor, VERSION + NO_CHECKSUM)):
+                    yield Entry(database, b"", b"", 0, rdb_type, run=run)
+                continue
             if rdb_type == FUNCTIONS:
                 yield Entry(database, b"", reader.string(), 0, rdb_type)
                 continue
@@ -156,7 +170,11 @@ class RdbFile:
         """Yield (database, key, expiry time, RDB type). The caller reads the value that follows."""
         reader = self.reader
         database = expires_ms = metadata_count = 0
-        while (kind := reader.take(1)[0]) != END:
+        while True:
+            if not (expires_ms or metadata_count):
+                yield database, b"", 0, _BETWEEN_KEYS
+            if (kind := reader.take(1)[0]) == END:
+                return
             if kind < FIRST_OPCODE and kind not in _NUMBERS_BY_OPCODE:
                 try:
                     key = reader.string()
@@ -168,8 +186,7 @@ class RdbFile:
                 yield database, key, expires_ms, kind
                 expires_ms = metadata_count = 0
             elif kind == MILLISECONDS:
-                at_ms = reader.time()
-                expires_ms = 0 if at_ms == -1 else max(at_ms, 1)
+                expires_ms = read_expiry(reader)
             elif kind == SECONDS:
                 expires_ms = max(1000 * int.from_bytes(reader.take(4), "little"), 1)
             elif kind == DATABASE:

@@ -37,7 +37,11 @@ def listpack(data: bytes, *, long_backlens: bool = False) -> Iterator[bytes]:
     """Decode the elements of a listpack. With `long_backlens`, assume that form without looking."""
     at = 6
     try:
-        while data[at] != END:
+        while (first := data[at]) != END:
+            if 0x80 <= first < 0xC0 and (end := at + first - 0x7F) <= len(data):  # The usual, short string.
+                yield data[at + 1 : end]
+                at = end + 1
+                continue
             element, size = _listpack_element(data, at)
             yield element
             at += size

@@ -9,7 +9,7 @@ from comity.store.limits import MAX_STRING_BYTES
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import listpack
 
-_LZF_STRING = b"\xc3"
+LZF_STRING = b"\xc3"
 """The first byte of a compressed string."""
 
 
@@ -58,6 +58,13 @@ class Reader:
 
     def string(self) -> bytes:
         """Read a string, which may be stored as an integer or compressed with LZF."""
+        data, at = self.data, self.offset + 1
+        if at < len(data) and (size := data[at - 1]) < 0x80:  # A short, plain string needs no further calls.
+            if size >= 0x40:
+                size, at = (size & 63) << 8 | data[at], at + 1
+            if (end := at + size) <= len(data):
+                self.offset = end
+                return data[at:end]
         size, special = self.length()
         if not special:
             return self.take(size)
@@ -74,7 +81,7 @@ class Reader:
 
     def string_head(self, size: int) -> bytes:
         """Read a string and return its first `size` bytes. The rest of it is not decompressed."""
-        if self.data[self.offset : self.offset + 1] != _LZF_STRING:
+        if self.data[self.offset : self.offset + 1] != LZF_STRING:
             return self.string()[:size]
         self.take(1)
         compressed, whole = self.number(), self.number()

@@ -127,6 +127,8 @@ _SHARED_LAYOUTS: dict[int, tuple[Skipper, ...]] = {
     MODULE: (skip_module_value,),
     18: (_counted(FileReader.number, skip_string),),
 }
+PLAIN_TYPES = frozenset(_SHARED_LAYOUTS) - {MODULE}
+"""The RDB types of strings, and of the hashes, lists, sets and sorted sets that both flavors share."""
 _skip_redis_fields = _counted(FileReader.number, skip_string, skip_string)
 _skip_stream_nodes = _counted(skip_string, skip_string)
 _LAYOUTS: dict[Flavor, dict[int, tuple[Skipper, ...]]] = {

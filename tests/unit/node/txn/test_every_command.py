@@ -23,6 +23,7 @@ ARGUMENTS = {
     "COPY": "k:a k:b REPLACE",
     "MSET MSETNX": "k:na 1 k:nb 2",
     "MSETEX": "2 k:a 1 k:b 2 EX 9999",
+    "COMITY.RESTORE": "STRINGS k:a 0 1 k:lb 4102444800000 2",
     "BITOP": "XOR k:na k:a k:b",
     "PFCOUNT PFMERGE": "k:pa k:pb",
     "LMOVE": "k:la k:lb LEFT RIGHT",

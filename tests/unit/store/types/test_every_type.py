@@ -13,6 +13,7 @@ from comity.ops.export.rdb_file import RdbFile as ExportedFile
 from comity.ops.export.snapshot import take_snapshot
 from comity.ops.importer.rdb_values import write_entries
 from comity.ops.transfer.equality import payload_digest
+from comity.store.commands.dumps import block_command, by_form
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import RdbFile
 from comity.store.rdb.flavors import Flavor
@@ -76,6 +77,10 @@ class Samples:
 
     def wants(self, database, key):
         return True
+
+    def put_run(self, database, run):
+        for values in by_form(run):
+            self.do(*block_command(values))
 
     def put_dump(self, database, key, expires_ms, dump):
         self.do("RESTORE", key, expires_ms, dump, "ABSTTL")

@@ -27,11 +27,11 @@ class _Snapshot(RdbFile):
 
     def __init__(self, reader: FileReader, report_loss: ReportLoss) -> None:
         super().__init__(reader, report_loss)
-        self._remaining = super().entries()
+        self._remaining = super().entries(in_runs=True)
         self.deadline = 0.0
         self.is_read = False
 
-    def entries(self, small_bytes: float = SMALL_VALUE_BYTES) -> Iterator[Entry]:
+    def entries(self, small_bytes: float = SMALL_VALUE_BYTES, *, in_runs: bool = True) -> Iterator[Entry]:
         for entry in self._remaining:
             yield entry
             if time.monotonic() >= self.deadline:

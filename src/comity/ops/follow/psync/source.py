@@ -130,11 +130,14 @@ class PsyncSource:
     def keys(self, database: int, start: int = 0) -> Iterator[tuple[bytes, Stored]]:
         """Yield each key of a database once, from the hash `start` on."""
 
+        def is_read_from(shard: Shard, key: bytes) -> bool:
+            holders = self._holders_of(key)
+            return shard in holders and not _find(holders[: holders.index(shard)], database, key)
+
         def walk(shard: Shard, store: ScratchStore) -> Iterator[tuple[bytes, Stored]]:
-            found = store.databases[database]
+            found, has_all = store.databases[database], self._holders == [(shard,)]
             for key, cell in found.cells(start):
-                holders = self._holders_of(key)
-                if shard in holders and not _find(holders[: holders.index(shard)], database, key):
+                if has_all or is_read_from(shard, key):
                     yield key, Stored(found.machine.context, cell, store.rejection(cell))
 
         return in_order(walk(shard, store) for shard, store in self._stores() if database in store.databases)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -17,6 +17,7 @@ from comity.ops.importer.rdb_values import Sink, file_of_pieces, write_entries
 from comity.ops.transfer.connection import Command
 from comity.ops.transfer.spool import temporary_cipher
 from comity.store.command_table import arity_fits, find, keys_of
+from comity.store.commands.dumps import block_command, by_form
 from comity.store.engines import Engine
 from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.layout import HASH_BYTES, Cell
@@ -30,6 +31,7 @@ from comity.store.rdb.files import SMALL_VALUE_BYTES, RdbFile
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import FOOTER_BYTES
 from comity.store.rdb.reading import Reader
+from comity.store.rdb.runs import STRING_TYPE, SmallValue
 from comity.store.scripts.libraries import LibraryError, name_of
 from comity.store.types.registry import key_pieces
 from comity.store.values.paged_string import as_string
@@ -46,8 +48,8 @@ ENGINE_MEMORY_BYTES = 16 << 20
 """The size of the storage engine's block cache, and that of its memory table."""
 COMMANDS_PER_ENTRY, BYTES_PER_ENTRY = 200, 256 << 10
 """A database applies an empty log entry after this many commands, or this many bytes of arguments."""
-STRING_TYPE = 0
-"""The RDB type of a string."""
+MIN_BLOCK_KEYS = 20
+"""Fewer keys are not worth the log entry that a block gets."""
 
 _LIMITS = StoreLimits(cache_bytes=CACHE_BYTES, replicated=ReplicatedLimits().for_checked_writes())
 _EMPTY_ENTRY = encode_proposal(REPLAY_CLOCK_MS, [])
@@ -90,6 +92,11 @@ class ScratchDatabase:
         if self.changed_keys is not None:
             self.changed_keys.add(key)
         self.machine.context.put(key, data, expires_ms)
+
+    def put_block(self, values: Sequence[SmallValue]) -> bool:
+        """Replace keys with values of one form. Return False, with nothing changed, if one is invalid."""
+        self._start_entry()
+        return not self.execute(block_command(values)).startswith(b"-")
 
     def _count_command(self, size_bytes: int) -> None:
         if self._commands_left <= 0 or self._bytes_left <= 0:
@@ -192,7 +199,7 @@ class ScratchStore:
 
     def rejection(self, cell: Cell | None) -> str:
         """Return why a key cannot be imported, or ""."""
-        data = None if cell is None else as_string(cell[0])
+        data = cell and (cell[0] if cell[0].__class__ is bytes else as_string(cell[0]))
         if data is None or data[: len(self._marker)] != self._marker:
             return ""
         return str(data[len(self._marker) :].partition(b"\0")[0].decode(errors="replace"))
@@ -250,6 +257,16 @@ class ScratchStore:
     def wants(self, database: int, key: bytes) -> bool:
         """Return True, because a selected key may be computed from any other."""
         return True
+
+    def put_run(self, database: int, run: Sequence[SmallValue]) -> None:
+        """Replace the keys of a run."""
+        for values in by_form({each[0]: each for each in run}.values()):
+            if len(values) < MIN_BLOCK_KEYS or not self.database(database).put_block(values):
+                for key, expires_ms, data, is_dump in values:
+                    if is_dump:
+                        self.put_dump(database, key, expires_ms, data)
+                    else:
+                        self.database(database).put_string(key, data, expires_ms)
 
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with a DUMP payload."""
