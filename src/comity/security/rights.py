@@ -85,6 +85,8 @@ class _CompiledSelector:
             argument = args[1].decode("latin-1").lower() if len(args) > 1 else ""
             if f"{name}|{argument}" not in self.allowed_first_arguments:
                 return Denial(COMMAND, name.encode())
+        if name == "comity.restore" and "restore" not in self.allowed_commands:
+            return Denial(COMMAND, b"restore")  # It can do all that RESTORE does.
         if not self.all_keys:
             for key, does in touched:
                 if not self.allows_key(key, does):

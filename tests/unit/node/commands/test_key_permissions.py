@@ -10,6 +10,7 @@ from comity.store.command_table import TABLE
 SHOW_VALUES = {"SIBLINGS": "k:a", "AT": "eventual GET k:a", "CHANGES": "k 0", "BACKUP": "x", "DIGEST": "k"}
 SHOW_METADATA = {"RANGE": "k:a k:z", "LASTID": "k:a"}
 AUTHORIZED_BY_CHARTER = {"SIGNED", "CHARTER"}
+ONLY_WRITE = ("RESTORE",)
 WITHOUT_KEYS = {
     *("CLUSTER", "CONSISTENCY", "DESTRUCTIVE", "EVENTS", "FINALIZE", "PIN", "QUORUM", "RESETCLOCK", "ROUTES"),
     *("SCOPE", "SCRUB", "SESSION", "SPANS", "STATUS", "TOKEN", "TRACE", "VERDICT", "WRITES"),
@@ -19,7 +20,7 @@ WITHOUT_KEYS = {
 def test_every_comity_command_is_classified():
     table = {name[7:].decode(): entry for name, entry in TABLE.items() if name.startswith(b"COMITY.")}
     public = {name for name, entry in table.items() if "internal" not in entry.flags}
-    assert public == {*SHOW_VALUES, *SHOW_METADATA, *AUTHORIZED_BY_CHARTER, *WITHOUT_KEYS}
+    assert public == {*SHOW_VALUES, *SHOW_METADATA, *AUTHORIZED_BY_CHARTER, *WITHOUT_KEYS, *ONLY_WRITE}
     assert not any(table[name].first_key for name in WITHOUT_KEYS)
 
 
