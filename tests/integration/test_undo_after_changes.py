@@ -279,13 +279,14 @@ def test_undo_without_a_pin_says_how_to_revert_a_write_that_a_swap_has_overtaken
 
 
 @pytest.mark.parametrize("command", ["FLUSHALL", "SWAPDB 5 9"])
-def test_restore_as_a_database_fails_if_that_is_flushed_or_swapped_meanwhile(operator, command):
+def test_restore_as_a_database_fails_if_that_is_flushed_or_swapped_meanwhile(operator, command, monkeypatch):
+    monkeypatch.setattr("comity.ops.backup.live_target.PROGRESS_KEYS", 1)
     event = operator.event("SELECT 5", "MSET a 1 b 2", "FLUSHDB")
     with operator.plan(event) as undo:
         source = undo.image, ":db5", no_bar
-        with before_call("put_cell", 2, lambda: operator.run("FLUSHDB")):
+        with before_call("put_run", 2, lambda: operator.run("FLUSHDB")):
             assert LiveTarget(operator.url, "", 8).restore(*source) == ({":db8": 2}, [])
-        change = before_call("put_cell", 2, lambda: operator.run(command))
+        change = before_call("put_run", 2, lambda: operator.run(command))
         with change, pytest.raises(CommandError, match="only partly restored") as raised:
             LiveTarget(operator.url, "", 9).restore(*source)
     assert ("run FLUSHDB" in str(raised.value)) == (command == "FLUSHALL")

@@ -46,21 +46,24 @@ def restored_cells(image: Image, keyspace: str, name: str) -> Iterator[tuple[byt
 
     With an empty `name`, the keys keep their names, as they do when they are restored as a database.
     """
+    old, new = _prefixes(keyspace, name)
     for _, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
-        yield _renamed(key, keyspace, name), cell
+        yield new + key[len(old) :], cell
 
 
 def restored_siblings(image: Image, keyspace: str, name: str) -> dict[bytes, list[bytes]]:
     """Return the `Image.siblings` that belong to the `restored_cells`."""
+    old, new = _prefixes(keyspace, name)
     return {
-        _renamed(key, keyspace, name): values
+        new + key[len(old) :]: values
         for source in source_keyspaces(image, keyspace)
         for key, values in image.siblings_of(source).items()
     }
 
 
-def _renamed(key: bytes, keyspace: str, name: str) -> bytes:
-    return b"%b:%b" % (name.encode(), key[len(key_prefix(keyspace)) :]) if name else key
+def _prefixes(keyspace: str, name: str) -> tuple[bytes, bytes]:
+    """Return the prefix that a restored key loses, and the one that it gets."""
+    return (key_prefix(keyspace), name.encode() + b":") if name else (b"", b"")
 
 
 def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:

@@ -105,13 +105,14 @@ def write(target: Target, differences: Iterable[Difference]) -> Iterator[Differe
             target.delete(target.only_database, each.key)
         else:
             target.put_cell(target.only_database, each.key, each.wanted)
-        _require_no_rejection(target)
+        require_no_rejection(target)
         yield each
     target.flush()
-    _require_no_rejection(target)
+    require_no_rejection(target)
 
 
-def _require_no_rejection(target: Target) -> None:
+def require_no_rejection(target: Target) -> None:
+    """Raise `redis.ResponseError` if the cluster has rejected a key."""
     for _, key, reason in target.report.rejections():
         raise redis.ResponseError(f"the key {repr(key[:60])[1:]} was rejected: {reason}")
 

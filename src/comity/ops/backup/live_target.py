@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 
 import redis
 
@@ -18,7 +19,7 @@ from comity.formats.keyspace_names import database_keyspace, key_prefix
 from comity.keyspaces.catalogue import DestructiveEvent, KeyspaceError, check_name
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.backup.common import ProgressBar
-from comity.ops.backup.differences import Difference, differing, live_keys, write
+from comity.ops.backup.differences import differing, live_keys, require_no_rejection, write
 from comity.ops.backup.events import interference_text, recorded_events
 from comity.ops.backup.siblings import restore_siblings
 from comity.ops.errors import CommandError
@@ -26,14 +27,16 @@ from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, 
 from comity.ops.redis_connection import execute
 from comity.ops.transfer.connection import is_error
 from comity.ops.transfer.destination import members_url, open_cluster
+from comity.ops.transfer.payloads import small_value
 from comity.ops.transfer.pins import TargetReplacedError
 from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetUnreachableError
+from comity.store.engines.layout import Cell
 
 KEYSPACE_TIMEOUT_S = 60.0
 """How long a restore waits for a keyspace that is being dropped or created."""
 PROGRESS_KEYS = 200
-WATCH_KEYS = 5000
+WATCH_KEYS = 25 * PROGRESS_KEYS
 """After this many keys, a restore checks that no destructive command has affected its target."""
 
 
@@ -141,12 +144,15 @@ class LiveTarget:
         count, total = 0, image.count_keys(keyspace)
         cells = partial(restored_cells, image, keyspace, self.name)
         with bar("restoring") as advance:
-            for _ in write(target, (Difference(*each, is_later_write=False) for each in cells())):
-                count += 1
-                if not count % PROGRESS_KEYS:
-                    advance(count, total)
+            remaining = iter(cells())
+            while written := _put_all(target, islice(remaining, PROGRESS_KEYS)):
+                count += written
+                require_no_rejection(target)
+                advance(count, total)
                 if not count % WATCH_KEYS:
                     watch()
+            target.flush()
+            require_no_rejection(target)
         watch()
         if has_lost_writes := target.has_lost_writes():
             deque(write(target, differing(target, cells())), maxlen=0)
@@ -166,6 +172,20 @@ class LiveTarget:
 
     def _has_keyspace(self, name: str) -> bool:
         return name in keyspace_states(self.url)
+
+
+def _put_all(target: Target, cells: Iterable[tuple[bytes, Cell]]) -> int:
+    """Queue keys that the target does not have, the small ones together. Return their number."""
+    database, takes_blocks = target.only_database, target.limits.all_take_blocks()
+    run, others = [], 0
+    for key, cell in cells:
+        if takes_blocks and (small := small_value(key, cell)):
+            run.append(small)
+        else:
+            target.put_cell(database, key, cell)
+            others += 1
+    target.put_run(database, run)
+    return len(run) + others
 
 
 def keyspace_states(url: str) -> dict[str, str]:
