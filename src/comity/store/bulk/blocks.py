@@ -15,11 +15,11 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from comity.store.compat.arguments import INTEGER_MAX
-from comity.store.engines.layout import Cell
+from comity.store.engines.layout import ABSENT, Cell
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.values.balance import build
-from comity.store.values.records import EXPIRES, STRING, split_record
+from comity.store.values.records import EXPIRES, STRING, plain_cells, split_record
 from comity.store.values.rows import Rows, ValueRows
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH, KINDS, LIST, SET, SORTED_SET, Kind, Value
@@ -110,15 +110,16 @@ def decode_records(ctx: CommandContext, records: Sequence[bytes]) -> list[Cell]:
     tree keys are not computed again.
     """
     index = ctx.index
-    cells: list[Cell] = []
+    cells = plain_cells(records, index)
     collections = []
     try:
-        for number, expires_ms, data in map(split_record, records):
+        for at in [at for at, cell in enumerate(cells) if cell is ABSENT]:
+            number, expires_ms, data = split_record(records[at])
             if expires_ms > INTEGER_MAX:
                 raise CommandError(MALFORMED)
             if number != STRING:
-                collections.append((len(cells), KINDS[number], _checked(_DECODERS[number].decode(data))))
-            cells.append((data, index, expires_ms))
+                collections.append((at, KINDS[number], _checked(_DECODERS[number].decode(data))))
+            cells[at] = data, index, expires_ms
     except (msgspec.MsgspecError, struct.error, LookupError, RecursionError):
         raise CommandError(MALFORMED) from None
     for at, kind, found in collections:  # This may add rows, so it follows all checks.

@@ -41,7 +41,7 @@ def _only_need_storing(ctx: CommandContext, keys: Sequence[bytes], cells: Sequen
     now_ms = ctx.now_ms
     for data, _, expires_ms in cells:
         if 0 < expires_ms <= now_ms or (
-            len(data) > MAX_WHOLE_BYTES if data.__class__ is bytes else data.metadata
+            len(data) > MAX_WHOLE_BYTES if type(data) is bytes else data.metadata
         ):
             return False
     return not ctx.blocked_keys or ctx.blocked_keys.isdisjoint(keys)

@@ -11,7 +11,7 @@ and it becomes stale only when the engine changes: see `RecordReader.forget`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import filterfalse
+from itertools import filterfalse, islice
 
 from comity.store.engines import Engine
 from comity.store.engines.disk_speed import SLOW_READ_NS, DiskSpeed
@@ -20,6 +20,8 @@ from comity.units import MILLISECOND_NS
 
 MAX_SLICE_RECORDS = 64
 """The most records that the loop reads without looking at the clock."""
+MAX_SLICE_BYTES = 64 << 10
+"""The slices of a scan shrink while they are larger than this."""
 MAX_HEALTHY_READ_NS = 100 * MILLISECOND_NS
 """A longer wait for one record is not reported as progress, so that peers still suspect a failing disk."""
 
@@ -119,6 +121,19 @@ class RecordReader:
                 fast_records = 0
             yield record
             began_ns, fast_records = clock_ns(), fast_records + 1
+
+    def scan_slices(self, engine: Engine, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
+        """Like `scan`, but cheaper for a long range, because it reads some records ahead."""
+        speed, records, count = self.speed, engine.scan(start, end), 1
+        began_ns = speed.clock_ns()
+        while found := list(islice(records, count)):
+            took_ns, size = speed.clock_ns() - began_ns, sum([len(record) for _, record in found])
+            speed.observe(took_ns, len(found), size)
+            if took_ns > SLOW_READ_NS + size:
+                self._report_wait(took_ns)
+            count = min(2 * count, MAX_SLICE_RECORDS) if size < MAX_SLICE_BYTES else max(1, count // 2)
+            yield found
+            began_ns = speed.clock_ns()
 
     def _report_wait(self, took_ns: int) -> None:
         if took_ns < MAX_HEALTHY_READ_NS:

@@ -16,7 +16,7 @@ import contextlib
 import os
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import islice
 from pathlib import Path
 from typing import cast
 
@@ -367,8 +367,7 @@ class RocksEngine:
         """
         try:
             iterator.seek(start)
-            while iterator.valid():
-                key = iterator.key()
+            while (key := iterator.key()) is not None:
                 if key >= end:
                     return
                 yield key, iterator.value()
@@ -488,7 +487,7 @@ class RocksEngine:
 
 
 def _size_of(puts: Puts) -> int:
-    return sum(map(len, filter(None, chain.from_iterable(puts))))
+    return sum([len(key) + len(value) if value else len(key) for key, value in puts])
 
 
 def _move_to_write_batches(

@@ -15,13 +15,17 @@ from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.state.context import CommandContext
 from comity.store.state.key_backlog import KeyBacklog
 from comity.store.state.key_versions import INDEX_MASK
-from comity.store.values.records import STRING, decode_cell, split_record
+from comity.store.values.records import EXPIRES, STRING, decode_cell, split_record
 
 MAX_SCANNED = 4096
 """The maximum number of keys scanned in one step, which matters when few keys match the prefix."""
 
 MAX_STEP_BYTES = 1 << 20
 """The target size of the values in one step. The last value may exceed it."""
+
+RECORDS_PER_KEY = 4
+"""This many strings in a block count as one key that is copied with a command."""
+_STRINGS = (STRING, STRING + EXPIRES)
 
 DECODING_FACTOR = 4
 """The record of a collection takes about this many times its size once the target has decoded it."""
@@ -141,18 +145,20 @@ class MigrationCursor:
         Once the initial scan is complete and `is_drained` is true, no keys are returned until a flush or
         `collect_changes` finds further changes.
         """
-        found, records = self.next_with_records(limit)
+        found, records = self.next_with_records(limit, 1)
         return found + [(key, decode_cell(record, self.context.rows)) for key, record in records.items()]
 
-    def next_with_records(self, limit: int) -> tuple[KeyCells, Records]:
-        """Like `next`, but leave the scanned records that are portable undecoded. A key may be in both."""
+    def next_with_records(self, limit: int, ratio: int = RECORDS_PER_KEY) -> tuple[KeyCells, Records]:
+        """Like `next`, but leave the scanned records that are portable undecoded. `ratio` strings count as
+        one key toward the limit. A key may be in both results.
+        """
         records: Records = {}
         if self.lost_reason:
             return [], records
         found = self._take_changed_keys(limit)
         changed, room = len(found), MAX_STEP_BYTES - _size_of(found)
         if not self.scan_complete and len(found) < limit and room > 0:
-            cells, records = self._continue_scan(limit - len(found), room)
+            cells, records = self._continue_scan(ratio * (limit - len(found)), room, ratio)
             found += cells
         scanned = len(found) - changed + len(records)
         self.excess_changes = max(-MAX_SCAN_CREDIT, self.excess_changes + changed - scanned)
@@ -186,7 +192,7 @@ class MigrationCursor:
             (self._sent_deletions.add if cell is None else self._sent_deletions.discard)(key)
         return handed_out
 
-    def _continue_scan(self, limit: int, room: int) -> tuple[KeyCells, Records]:
+    def _continue_scan(self, limit: int, room: int, ratio: int) -> tuple[KeyCells, Records]:
         """Return the next unexpired keys: the cells of some, and the portable records of the others."""
         context, prefix, through_ms = self.context, self.prefix, self._expired_through_ms
         cells: KeyCells = []
@@ -199,16 +205,17 @@ class MigrationCursor:
             last, key = place, place[key_at:]
             if prefix and not key.startswith(prefix):
                 continue
-            is_plain = record[0] == STRING
-            if not is_plain and 0 < split_record(record)[1] <= through_ms:
+            if (kind := record[0]) != STRING and 0 < split_record(record)[1] <= through_ms:
                 continue
-            limit -= 1
-            if is_plain or is_portable(record):
+            if kind in _STRINGS:
                 records[key] = record
-                room -= len(place) + (len(record) if is_plain else DECODING_FACTOR * len(record))
+                limit, room = limit - 1, room - len(key) - len(record)
+            elif is_portable(record):
+                records[key] = record
+                limit, room = limit - ratio, room - len(key) - DECODING_FACTOR * len(record)
             else:
                 cells.append((key, context.dirty.get(key) or decode_cell(record, context.rows)))
-                room -= _size_of(cells[-1:])
+                limit, room = limit - ratio, room - _size_of(cells[-1:])
         else:
             self.scan_complete = True
         if self._sent_deletions:

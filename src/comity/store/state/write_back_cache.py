@@ -282,7 +282,7 @@ class WriteBackCache:
         if not (0 < len(added) == len(keys) and self._are_new(keys, min(hashes))):
             return False
         size = weight = sum(map(len, keys)) + sum([len(cell[0]) for cell in cells])
-        for value in [cell[0] for cell in cells if cell[0].__class__ is not bytes]:
+        for value in [data for data, _, _ in cells if type(data) is not bytes]:
             size += COLLECTION_OVERHEAD_BYTES
             weight += value.charged_weight - value.size
         self.dirty_bytes += size
@@ -375,7 +375,8 @@ class WriteBackCache:
     def walk_records(self, position: int) -> Iterator[tuple[bytes, bytes]]:
         """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush."""
         family, start = self.family, position.to_bytes(layout.HASH_BYTES, "big")
-        stored = self.scan_engine(family + start, layout.prefix_end(family))
+        slices = self.rows.reader.scan_slices(self.engine, family + start, layout.prefix_end(family))
+        stored = chain.from_iterable(slices)
         return self._with_unflushed(stored, start) if self.dirty or self.flushing else stored
 
     def _with_unflushed(

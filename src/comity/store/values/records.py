@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from struct import Struct
 
-from comity.store.engines.layout import Cell
+from comity.store.engines.layout import ABSENT, Cell
 from comity.store.values.rows import Rows
 from comity.store.values.value import decode_collection
 
@@ -46,7 +46,7 @@ def encode_cells(cells: Iterable[Cell]) -> Iterator[bytes | None]:
     """Yield the `encode_cell` of each record, or None for a deleted key. Plain strings need no call."""
     for cell in cells:
         held, version, expires_ms = cell
-        if held.__class__ is bytes and not expires_ms:
+        if type(held) is bytes and not expires_ms:
             yield _pack_short(STRING, version) + held
         else:
             yield None if held is None else encode_cell(cell)
@@ -64,6 +64,14 @@ def split_record(record: bytes) -> tuple[int, int, bytes]:
         return kind, 0, record[_SHORT_BYTES:]
     kind, _, expires_ms = _unpack_long(record)
     return kind - EXPIRES if kind else STRING, expires_ms, record[_LONG_BYTES:]
+
+
+def plain_cells(records: Iterable[bytes], version: int) -> list[Cell]:
+    """Return the cell of each string without a TTL, with a new version, and `ABSENT` for other records."""
+    return [
+        (each[_SHORT_BYTES:], version, 0) if len(each) >= _SHORT_BYTES and each[0] == STRING else ABSENT
+        for each in records
+    ]
 
 
 def decode_cell(record: bytes, rows: Rows) -> Cell:

@@ -54,6 +54,7 @@ from comity.replica import LINEARIZABLE, NEVER, KeyedProtocol
 from comity.store.bulk.blocks import LOAD, Records, load_command
 from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_element_commands
 from comity.store.errors import CommandError
+from comity.store.machine.migration_cursor import RECORDS_PER_KEY
 from comity.units import MILLISECOND_NS
 
 THROTTLE_LATENCY_NS = 4 * MILLISECOND_NS
@@ -86,7 +87,8 @@ class InflightCopy(msgspec.Struct, eq=False):
     keys: list[bytes] = []
     on_done: Callable[[list[bytes]], None] | None = None
     replies: list[bytes] = []
-    record_count: int = 0
+    block_commands: int = 0
+    """The number of further commands that a block counts as in flow control."""
 
 
 SourceFactory = Callable[[Callable[[int], None]], MigrationSource]
@@ -533,9 +535,9 @@ class MigrationWorker:
         sent = InflightCopy(
             group, connection, len(commands), size, now_ns, at_full_speed, keys or [], on_done
         )
-        if commands[0][0] == LOAD:  # Each of its records counts as a command.
-            sent.record_count = len(sent.keys)
-            self.inflight_commands += sent.record_count
+        if commands[0][0] == LOAD:
+            sent.block_commands = len(sent.keys) // RECORDS_PER_KEY
+            self.inflight_commands += sent.block_commands
         if keys and not group.has_log:
             names = [args[1] for args in commands]
             submit_and_gather(group, commands, partial(self._on_leaderless_copy, sent, names), connection)
@@ -565,7 +567,7 @@ class MigrationWorker:
         if sent.replies_left:
             return
         self.inflight_bytes -= sent.size
-        self.inflight_commands -= sent.record_count
+        self.inflight_commands -= sent.block_commands
         took_ns = self.context.now_ns - sent.sent_ns - self.pacing.distance_ns
         if took_ns > THROTTLE_LATENCY_NS:
             self.paused_until_ns = self.context.now_ns + took_ns
