@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -25,6 +25,7 @@ from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import Answer, Batch, decode_batch, encode_batch
 from comity.store.sessions.receipts import Receipt, Receipts
 from comity.store.state.context import CommandContext
+from comity.store.state.write_back_cache import WriteBackCache
 
 _original_step, _original_freeze = MigrationWorker.step, LogSource.freeze
 _original_find = Receipts.find
@@ -100,6 +101,13 @@ def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -
     """
     inherited = (receipt for receipt in self.inherited_receipts.values() if receipt.sequence == sequence)
     return _original_find(self, sequence, scope, digest) or next(inherited, None)
+
+
+def stored_records_only(
+    self: WriteBackCache, stored: Iterator[tuple[bytes, bytes]], start: bytes
+) -> Iterator[tuple[bytes, bytes]]:
+    """Fill blocks from the storage engine alone, without the writes since the last flush."""
+    return stored
 
 
 def _crash_during_migration(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -199,6 +207,14 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="keys that change during the copy are not copied again",
         rule="all changes are copied before the target takes over",
         replacements=((MigrationCursor, "_newly_changed_keys", always(())),),
+        plan=world(Settings(), often("reshape", 500, 0)),
+        per_second=60,
+    ),
+    mutant(
+        name="block-misses-unflushed",
+        wrong="a block of records lacks the writes that its source has not flushed",
+        rule="a block has the records of the applied state",
+        replacements=((WriteBackCache, "_with_unflushed", stored_records_only),),
         plan=world(Settings(), often("reshape", 500, 0)),
         per_second=60,
     ),

@@ -13,6 +13,7 @@ encrypting files by offset would reuse a key stream after a torn write.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from typing import Protocol
 
 from comity.store.engines import Engine, EngineView, layout
@@ -146,9 +147,10 @@ class EncryptedEngine:
     def _encrypt_puts(
         self, puts: Iterable[tuple[bytes, bytes | None]]
     ) -> Iterator[tuple[bytes, bytes | None]]:
-        encrypt = self._cipher.encrypt
+        # A key with a TTL has two records with its name.
+        encrypt, hide = self._cipher.encrypt, cache(self._cipher.encrypt_name)
         for key, value in puts:
-            place = _encrypt_key(self._cipher, key)
+            place = key[:_PLAIN_BYTES] + hide(key[_PLAIN_BYTES:]) if _has_key_name(key) else key
             yield place, None if value is None else encrypt(value, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:

@@ -25,6 +25,7 @@ MAX_STEP_BYTES = 1 << 20
 
 RECORDS_PER_KEY = 4
 """This many strings in a block count as one key that is copied with a command."""
+_START = bytes(HASH_BYTES)
 _STRINGS = (STRING, STRING + EXPIRES)
 
 DECODING_FACTOR = 4
@@ -62,7 +63,8 @@ class MigrationCursor:
         """Whether the initial scan of all keys is complete."""
         self.excess_changes = 0
         """How many more changed keys than scanned keys were returned."""
-        self._position = 0
+        self._position = _START
+        """The hash and name of the next key to scan."""
         self._queued_through_index = context.index
         """The log index up to which all changes have been queued."""
         self._sent_deletions: set[bytes] = set()
@@ -130,7 +132,7 @@ class MigrationCursor:
 
     def rewind(self) -> None:
         """Restart the scan, so that all keys are sent again."""
-        self.scan_complete, self._position = False, 0
+        self.scan_complete, self._position = False, _START
 
     def collect_changes(self) -> int:
         """Queue the unflushed changes, and return the number of queued keys."""
@@ -197,12 +199,9 @@ class MigrationCursor:
         context, prefix, through_ms = self.context, self.prefix, self._expired_through_ms
         cells: KeyCells = []
         records: Records = {}
-        key_at, last = len(context.family) + HASH_BYTES, b""
-        for scanned, (place, record) in enumerate(context.walk_records(self._position)):
-            if (limit <= 0 or room <= 0 or scanned >= MAX_SCANNED) and place[:key_at] != last[:key_at]:
-                self._position = int.from_bytes(place[key_at - HASH_BYTES : key_at], "big")
-                break
-            last, key = place, place[key_at:]
+        stored, key_part = context.walk_records(self._position), slice(len(context.family) + HASH_BYTES, None)
+        for place, record in islice(stored, MAX_SCANNED):
+            key = place[key_part]
             if prefix and not key.startswith(prefix):
                 continue
             if (kind := record[0]) != STRING and 0 < split_record(record)[1] <= through_ms:
@@ -216,6 +215,10 @@ class MigrationCursor:
             else:
                 cells.append((key, context.dirty.get(key) or decode_cell(record, context.rows)))
                 limit, room = limit - ratio, room - _size_of(cells[-1:])
+            if limit <= 0 or room <= 0:
+                break
+        if following := next(stored, None):
+            self._position = following[0][len(context.family) :]
         else:
             self.scan_complete = True
         if self._sent_deletions:

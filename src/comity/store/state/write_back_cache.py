@@ -372,9 +372,11 @@ class WriteBackCache:
                 self.created_keys.discard(place)
             place = next(above, None)
 
-    def walk_records(self, position: int) -> Iterator[tuple[bytes, bytes]]:
-        """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush."""
-        family, start = self.family, position.to_bytes(layout.HASH_BYTES, "big")
+    def walk_records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush.
+        `start` is a hash, which a key may follow.
+        """
+        family = self.family
         slices = self.rows.reader.scan_slices(self.engine, family + start, layout.prefix_end(family))
         stored = chain.from_iterable(slices)
         return self._with_unflushed(stored, start) if self.dirty or self.flushing else stored

@@ -10,6 +10,7 @@ from tests.support.type_commands import GRAMMAR, fill_template, templates
 from comity.store.bulk.blocks import LOAD, MALFORMED, is_portable, load_command
 from comity.store.commands.migration import copy_commands
 from comity.store.limits import StoreLimits
+from comity.store.state.txn_table import PreparedTxn
 from comity.store.values.records import encode_cell
 
 OK = b"+OK\r\n"
@@ -68,6 +69,13 @@ def test_only_values_that_are_whole_in_their_record_are_portable():
     source.run(*map(words, f"{whole}|{others}".split("|")))
     found = [place[8:] for place, cell in source.machine.context.walk() if is_portable(encode_cell(cell))]
     assert sorted(found) == words("a b c d e")
+
+
+def test_a_block_with_a_locked_key_stores_nothing():
+    target = Replica(Log())
+    target.machine.context.txns.prepare((1, 1, 1), PreparedTxn([7], [b"b"], [], [], 0, 0))
+    (reply,) = target.run(load_command([b"a", b"b"], [encode_cell((b"x", 1, 0))] * 2))
+    assert (reply[:9], target.machine.context.keys) == (b"-TRYAGAIN", 0)
 
 
 def test_a_damaged_block_is_rejected_whole_or_can_be_stored():

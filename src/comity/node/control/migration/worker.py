@@ -88,7 +88,7 @@ class InflightCopy(msgspec.Struct, eq=False):
     on_done: Callable[[list[bytes]], None] | None = None
     replies: list[bytes] = []
     block_commands: int = 0
-    """The number of further commands that a block counts as in flow control."""
+    """The number of further commands that a block counts as in flow control; 0 without a block."""
 
 
 SourceFactory = Callable[[Callable[[int], None]], MigrationSource]
@@ -536,7 +536,7 @@ class MigrationWorker:
             group, connection, len(commands), size, now_ns, at_full_speed, keys or [], on_done
         )
         if commands[0][0] == LOAD:
-            sent.block_commands = len(sent.keys) // RECORDS_PER_KEY
+            sent.block_commands = 1 + len(sent.keys) // RECORDS_PER_KEY
             self.inflight_commands += sent.block_commands
         if keys and not group.has_log:
             names = [args[1] for args in commands]
@@ -581,6 +581,8 @@ class MigrationWorker:
             transient = (
                 b"-TRYAGAIN",
                 b"-CLUSTERDOWN",
+                # The keys are copied again with commands. The leader may not know of the upgrade yet.
+                *([b"-ERR"] if sent.block_commands else []),
                 *([b"-INDETERMINATE"] if _preserves_write_order(group) else []),
             )
             if group.number in self.target_namespaces and failed[0].startswith(b"-ERR"):
