@@ -24,6 +24,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
+from operator import attrgetter, countOf
 
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
@@ -48,6 +50,7 @@ from comity.node.dispatch.waiters import (
     is_valid_pop,
     last_ids_command,
     pop_of_first_key,
+    poppable_elements,
     shows_data,
     timeout_ms,
     wait_class_of,
@@ -69,7 +72,11 @@ RETRY_MIN_NS = 2 * MILLISECOND_NS
 """The first delay after an attempt that a lock may have postponed. It grows to `POLL_MIN_NS`."""
 MAX_YIELD_NS = 500 * MILLISECOND_NS
 """How long others may wait for a pop, which can outlast their deadlines."""
+MAX_WOKEN_CONSUMERS = 16
+"""The most pops that one change starts. Other nodes' clients may take the elements first."""
+MAX_COUNTED_POPS = 256
 
+_keys_and_class = attrgetter("keys", "wait_class")
 _STREAM_ID = re.compile(rb"\d+-\d+")
 
 Finish = Callable[[list[bytes]], list[bytes] | None]
@@ -627,7 +634,7 @@ class BlockedClients(Commands):
 
     def _wake(self, wait_key: WaitKey, wait_class: bytes, is_passed_on: bool) -> None:
         """Retry, in order, the clients blocked on a key for one data type and consumer group (`wait_class`):
-        every reader, but only one client that consumes data, or two if another client passes its wake-up on.
+        every reader, but of the clients that consume data only `_consumers_to_wake`.
 
         An attempt may fail at once and wake further clients. They are queued, so that calls do not nest.
         """
@@ -646,8 +653,21 @@ class BlockedClients(Commands):
         if not waiters or (not wait_class.startswith(b"stream ") and self._is_missing(wait_key)):
             return  # The write that creates the key wakes them. Only the deletion of a stream is an event.
         are_readers = waiters.first(1)[0].request.info.kind == READ
-        for waiter in waiters.first(len(waiters) if are_readers else 1 + is_passed_on):
+        count = len(waiters) if are_readers else self._consumers_to_wake(wait_key, wait_class, is_passed_on)
+        for waiter in waiters.first(count):
             self._retry(waiter, None if is_passed_on else wait_key[1])
+
+    def _consumers_to_wake(self, wait_key: WaitKey, wait_class: bytes, is_passed_on: bool) -> int:
+        """Return one for each element that no pop in flight will take. Those pops pass their wake-ups on.
+
+        If the number of elements is unknown here, a change wakes one client, and each that ends wakes two.
+        """
+        group = self.router.serving_handle(wait_key[0])
+        if not (count := poppable_elements(group, wait_key[1], wait_class)):
+            return 1 + is_passed_on
+        pops = islice(self.writes_in_flight.values(), MAX_COUNTED_POPS)
+        spare = count - countOf(map(_keys_and_class, pops), ((wait_key,), wait_class))
+        return max(0 if is_passed_on else 1, min(spare, 2 if is_passed_on else MAX_WOKEN_CONSUMERS))
 
     def _is_missing(self, wait_key: WaitKey) -> bool:
         """Return whether this node has a replica of a key's group, and the key does not exist there. A key

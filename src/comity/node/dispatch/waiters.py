@@ -11,6 +11,8 @@ from comity.formats import resp
 from comity.formats.versions import SUPPORTED
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.request import ClientRequest
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import PARK_TIMEOUT
 from comity.replica import NEVER
 from comity.store.command import Command
@@ -20,9 +22,11 @@ from comity.store.scripts.fetched_keys import FetchedKeys
 from comity.store.types.blocking import parse_timeout_ms, parse_timeout_seconds
 from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.streams.read_options import option_value, streams_position
+from comity.store.values.value import LIST, SORTED_SET, Value
 from comity.units import MILLISECOND_NS
 
 MAX_REMEMBERED_POP_BYTES = 1024
+_POPPED_KINDS = {b"list ": LIST, b"sorted-set ": SORTED_SET}
 NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The null replies with which a blocking command reports that it found nothing."""
 
@@ -191,3 +195,10 @@ def first_stream_id_position(args: list[bytes]) -> int:
     """Return the position of the first stream ID in the arguments of XREAD."""
     start = min(streams_position(args) + 1, len(args))
     return start + (len(args) - start) // 2
+
+
+def poppable_elements(group: GroupHandle, key: bytes, wait_class: bytes) -> int:
+    """Return the length of a list or sorted set in a local replica, if `wait_class` pops from it, else 0."""
+    kind = _POPPED_KINDS.get(wait_class)
+    cell = group.machine.context.cell(key) if kind and isinstance(group, LogReplicaBase) else None
+    return len(cell[0].trees[0]) if cell and type(cell[0]) is Value and cell[0].kind is kind else 0

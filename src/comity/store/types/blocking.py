@@ -7,6 +7,7 @@ node does the waiting and retries them (`comity.node.dispatch.blocking`).
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 from comity.formats.versions import WITH_CORRECTED_PARSING
 from comity.store.command import Apply
@@ -20,6 +21,7 @@ _HEXADECIMAL = re.compile(rb"[+-]?0x[0-9a-f]{1,64}", re.IGNORECASE)
 NEGATIVE_TIMEOUT = b"ERR timeout is negative"
 
 
+@lru_cache(maxsize=16)
 def parse_timeout_seconds(text: bytes, cluster_format: int) -> float:
     """Parse the timeout argument of a command such as BLPOP."""
     is_hexadecimal = cluster_format >= WITH_CORRECTED_PARSING and _HEXADECIMAL.fullmatch(text)

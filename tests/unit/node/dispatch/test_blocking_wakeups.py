@@ -169,3 +169,14 @@ def test_client_without_a_replica_can_block_in_an_asynchronous_keyspace(command,
     client = blocked(cluster, 1, command)
     admin(write)
     assert has_data(client.receive())
+
+
+@pytest.mark.parametrize("kind", ["list", "sorted set"])
+def test_write_wakes_one_client_for_each_element_in_one_entry(kind):
+    cluster = started(1)
+    (command, write), metrics = TYPES[kind], cluster.hosts[1].metrics
+    workers = [blocked(cluster, 1, command.format(seconds=0)) for _ in range(6)]
+    batches, commands = metrics.batches, metrics.batched_commands
+    assert Client(cluster)(write) == 3
+    assert [has_data(worker.receive(within_ms=5)) for worker in workers] == [True] * 3 + [False] * 3
+    assert (metrics.batches - batches, metrics.batched_commands - commands) == (2, 4)
