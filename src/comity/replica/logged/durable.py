@@ -145,12 +145,12 @@ class DurableLog(Log):
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index to `index` and emit the newly committed entries for applying."""
-        commit, base = self.commit, self.base
-        if not base <= commit < index <= self.last:
+        if not self.base <= self.commit < index <= self.last:
             raise self.disk.history.broken(
-                f"entries {commit + 1} to {index} are to be applied, but the log holds ({base}, {self.last}]"
+                f"entries {self.commit + 1} to {index} are to be applied, "
+                f"but the log holds ({self.base}, {self.last}]"
             )
-        for _ in range(index - commit):
+        while self.commit < index:
             self.disk.effects.apply.append(self.commit_next())
 
     def commit_next(self) -> Committed:
@@ -223,10 +223,11 @@ class DurableLog(Log):
             )
         disk.synced = records
         unsynced = self.unsynced
-        while unsynced and unsynced[0][0] <= records:
-            self.durable = max(self.durable, unsynced.popleft()[1])
         if records == disk.written:
             self.durable = self.last
+            unsynced.clear()
+        while unsynced and unsynced[0][0] <= records:
+            self.durable = max(self.durable, unsynced.popleft()[1])
         while self.unsynced_bases and self.unsynced_bases[0][0] <= records:
             self.compacted = max(self.compacted, self.unsynced_bases.popleft()[1])
 

@@ -9,7 +9,8 @@ from tests.support.memory_cluster import MILLISECOND_NS, encode
 from comity.node import Host
 from comity.node.runtime.messages import KIND_CORE
 from comity.protocols.raft.messages import CODEC, AppendReply
-from comity.replica import AddMember, RemoveMember, TransferLeadership
+from comity.replica import AddMember, InvariantBroken, RemoveMember, TransferLeadership
+from comity.simulator.mutants import mutant_named
 
 TIMES_MS = {"heartbeat": 10, "retry": 10, "campaign": 10, "election": 30, "election_max": 50}
 
@@ -44,8 +45,9 @@ class Shard(Interleaved):
         for _, envelopes in turn.frames:
             for message in [CODEC.decode(body) for _, kind, body in envelopes if kind == KIND_CORE]:
                 if type(message) is AppendReply and message.term == core.term:
-                    assert message.match <= core.log.durable
-        assert sum(host.default.core.log.durable >= core.log.commit for host in self.hosts.values()) >= 2
+                    assert message.match <= core.log.durable, "not durable"
+        copies = sum(host.default.core.log.durable >= core.log.commit for host in self.hosts.values())
+        assert copies >= 2, "not durable"
         super().perform(node, turn)
 
     def drain(self, rng):
@@ -61,6 +63,24 @@ def test_entry_is_replicated_without_collecting_effects(monkeypatch, origin):
     cluster.submit(origin, {client: encode(("INCR", "k"))})
     cluster.drain(random.Random(0))
     assert cluster.received(origin, client) == b":1\r\n"
+
+
+@pytest.mark.parametrize("name", ["gate-open", "own-ack-before-fsync"])
+def test_mutant_of_a_shared_rule_breaks_the_steps(monkeypatch, name):
+    cluster, rng = Shard(), random.Random(0)
+    leader = cluster.leader()
+    client = cluster.connect(leader)
+    monkeypatch.delattr(Host, "_apply_effects")
+    for replacement in mutant_named(name).replacements:
+        monkeypatch.setattr(*replacement)
+
+    def write():
+        for _ in range(50):
+            cluster.submit(leader, {client: encode(("INCR", "k"))})
+            cluster.drain(rng)
+
+    with pytest.raises((AssertionError, InvariantBroken), match="durable"):
+        write()
 
 
 @pytest.mark.slow

@@ -103,6 +103,7 @@ def test_wave_gets_more_time_only_if_most_shards_are_slow_and_near(is_near, slow
         wave.on_sent(key, 1)
         context.now_ns += 2 * MAX_WAVE_NS if key < slow_shards else 1000
         wave.on_answered(key)
+    assert (wave.max_linger_ns() == MAX_WAVE_NS) == holds
     wave.on_sent(1, MIN_WAVE_COMMANDS)
     wave.on_sent(2, 1)
     for expected in (holds, False):

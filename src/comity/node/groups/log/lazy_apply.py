@@ -13,12 +13,10 @@ from comity.store.payloads.batches import has_control_command
 from comity.units import MILLISECOND_NS
 
 APPLY_INTERVAL_NS = 25 * MILLISECOND_NS
-"""After `LazyApply.postpone` has returned False, entries are postponed until the next multiple of this time,
-so that all groups apply theirs in the same turn.
-"""
+"""Entries are postponed only for this long after the last time that `LazyApply.postpone` returned False."""
 MAX_DELAY_NS = 50 * MILLISECOND_NS
-"""The time, counted from that call, at which a timer applies the postponed entries if nothing else has. It
-exceeds `APPLY_INTERVAL_NS`, so that steady writes need no timer.
+"""The time, counted like `APPLY_INTERVAL_NS`, at which a timer applies the postponed entries if nothing else
+has. It exceeds that interval, so that steady writes need no timer.
 """
 MAX_POSTPONED_BYTES = 16 << 10
 """Unapplied entries are postponed only up to this total size."""
@@ -41,20 +39,16 @@ class LazyApply:
         """Return whether to postpone the unapplied entries, which end with `newest` and have this size. If
         not, the caller must apply them.
         """
-        if self.try_postpone(now_ns, newest, size_bytes):
-            return True
-        self._applied_ns, self._checked_index = now_ns, newest.index
-        return False
-
-    def try_postpone(self, now_ns: int, newest: Committed, size_bytes: int) -> bool:
-        """Like `postpone`, but change nothing if the entries may not be postponed."""
+        new_entries = newest.index - self._checked_index
+        self._checked_index = newest.index
         if (
-            now_ns // APPLY_INTERVAL_NS == self._applied_ns // APPLY_INTERVAL_NS
+            now_ns - self._applied_ns < APPLY_INTERVAL_NS
             and size_bytes <= MAX_POSTPONED_BYTES
-            and newest.index <= self._checked_index + 1  # Entries committed together are a batch already.
+            and new_entries <= 1  # Entries that were committed together are a batch already.
             and newest.kind == COMMAND
             and not has_control_command(newest.payload)  # Other components wait for these.
         ):
-            self.deadline_ns, self._checked_index = self._applied_ns + MAX_DELAY_NS, newest.index
+            self.deadline_ns = self._applied_ns + MAX_DELAY_NS
             return True
+        self._applied_ns = now_ns
         return False

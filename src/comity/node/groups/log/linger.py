@@ -76,7 +76,9 @@ class BatchLinger:
         self._answered_ns = 0
         self._backoff = Backoff()
 
-    def on_answered(self, now_ns: int, arrived_ns: int, count: int, waiting: int) -> None:
+    def on_answered(
+        self, now_ns: int, arrived_ns: int, count: int, waiting: int, max_ns: int = MAX_LINGER_NS
+    ) -> None:
         """Start lingering after `count` commands were answered, the first of which arrived at `arrived_ns`.
 
         `waiting` commands are already queued for the next batch. There is no lingering while backing off, or
@@ -90,7 +92,7 @@ class BatchLinger:
             return
         self.enough_commands = waiting + (self._answered_commands + 3) // 4
         self._seen_commands, self._all_commands = waiting, waiting + self._answered_commands
-        self.until_ns = now_ns + min(max(now_ns - arrived_ns, MIN_LINGER_NS), MAX_LINGER_NS)
+        self.until_ns = now_ns + min(max(now_ns - arrived_ns, MIN_LINGER_NS), max_ns)
 
     def is_lingering(self, waiting: int) -> bool:
         """Return whether a batch with `waiting` commands should keep lingering."""

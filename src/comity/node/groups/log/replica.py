@@ -212,7 +212,7 @@ class LogReplica(LogReplicaBase):
         self.writes.proposer.gathers = False
         self.writes.proposer.gathering.busy_until_ns.clear()
         if type(self.core) is RaftCore:  # A subclass may have changed the methods that the steps skip.
-            self.steps = ShardSteps(self, self.core, self.jobs.wal, self._apply_soon)
+            self.steps = ShardSteps(self, self.core, self.jobs.wal)
 
     def replica_set(self) -> Hashable:
         members = self.core.members
@@ -336,15 +336,6 @@ class LogReplica(LogReplicaBase):
         if self.traced_entries:
             self.entry_tracer.on_committed(entries[-1].index)
 
-    def _apply_soon(self) -> None:
-        """Have the next turn apply the newest entries, unless they can join those that are postponed."""
-        if not (
-            self.lazy.deadline_ns != NEVER
-            and self.may_postpone_entries
-            and self.lazy.try_postpone(self.context.now_ns, self.committed_entries[-1], self.committed_bytes)
-        ):
-            self.context.dirty_groups.setdefault(self.key, ONLY_APPLY)
-
     def _pace_sender(self) -> None:
         """Delay acknowledgements while too many entries wait to be applied."""
         if not isinstance(self.core, LoggedCore):
@@ -391,7 +382,8 @@ class LogReplica(LogReplicaBase):
             if self._throttled:
                 return False
         elif (
-            self.leader != self.context.node
+            not self.steps  # The turn applies the entries of several shards in a row anyway.
+            and self.leader != self.context.node
             and self.may_postpone_entries
             and self.lazy.postpone(now_ns, entries[-1], self.committed_bytes)
         ):

@@ -10,9 +10,8 @@ each time. If they do not hold, it changes nothing, and the event takes the gene
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from comity.node.groups.local import LogReplicaBase, Steps
+from comity.node.runtime.context import ONLY_APPLY
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.storage.wal import WriteAheadLog
 from comity.protocols.raft import RaftCore
@@ -25,13 +24,11 @@ _encode = CODEC.encode
 
 
 class ShardSteps(Steps):
-    """The steps of one replica. `apply_soon` is called when it has new entries to apply."""
+    """The steps of one replica."""
 
-    def __init__(
-        self, replica: LogReplicaBase, core: RaftCore, wal: WriteAheadLog, apply_soon: Callable[[], None]
-    ) -> None:
+    def __init__(self, replica: LogReplicaBase, core: RaftCore, wal: WriteAheadLog) -> None:
         self._replica, self._context, self._number = replica, replica.context, replica.number
-        self._core, self._log, self._wal, self._apply_soon = core, core.log, wal, apply_soon
+        self._core, self._log, self._wal = core, core.log, wal
         self._follower, self._leader = StableFollower(core), StableLeader(core)
 
     def append(self, payload: bytes) -> int:
@@ -71,7 +68,9 @@ class ShardSteps(Steps):
                 return False
             core.elections.on_leader_contact(now_ns)
             self._write(record)
-            self._acknowledge(peer, AppendReply(message.term, self._log.matched))
+            reply = (self._number, KIND_CORE, _encode(AppendReply(message.term, self._log.matched)))
+            if not self._wal.hold_until_durable(peer, reply):
+                self._context.send(peer, *reply)
         elif not (
             type(message) is Heartbeat
             and not message.round
@@ -82,9 +81,6 @@ class ShardSteps(Steps):
             core.as_follower.follow_commit(message.commit)
             self._queue_committed()
         return True
-
-    def _acknowledge(self, leader: NodeId, reply: AppendReply) -> None:
-        self._wal.hold_until_durable(leader, (self._number, KIND_CORE, _encode(reply)))
 
     def on_persisted(self, records: int) -> bool:
         if self._core.elections.role is FOLLOWER:
@@ -101,7 +97,8 @@ class ShardSteps(Steps):
         """Commit the leader's log up to `index`, and announce that."""
         core, context = self._core, self._context
         self._log.commit_to(index)
-        core.rounds.announce_commit(context.now_ns, core.options.eager_commit)
+        # A notice shares its frames with those of the other shards. Delayed, each would need its own timer.
+        core.rounds.announce_commit(context.now_ns, eager=True)
         for send in core.effects.send:
             context.frames.setdefault(send.peer, []).append((self._number, KIND_CORE, _encode(send.message)))
         core.effects.send.clear()
@@ -111,4 +108,4 @@ class ShardSteps(Steps):
         if entries := self._core.effects.apply:
             self._replica.commit(entries)
             entries.clear()
-            self._apply_soon()
+            self._context.dirty_groups.setdefault(self._replica.key, ONLY_APPLY)

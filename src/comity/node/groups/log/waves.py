@@ -119,6 +119,12 @@ class Wave:
         """Return how long the median batch takes beyond what distance may explain."""
         return max(0, self._median_ns - MAX_ROUND_TRIPS * self.context.flow.distance_ns())
 
+    def max_linger_ns(self) -> int:
+        """Return how long a batch may wait for clients. Slow nodes need longer to answer and read them."""
+        if self._median_ns <= MAX_LINGER_NS:
+            return MAX_LINGER_NS
+        return min(max(self._processing_ns(), MAX_LINGER_NS), MAX_WAVE_NS)
+
     def on_answered(self, key: int) -> bool:
         """Count a group's answer. Return whether the wave decides when the group sends its next batch."""
         count = self._inflight.pop(key, 0)
@@ -138,8 +144,7 @@ class Wave:
                 self._open()
             else:
                 now_ns, self._is_lingering = self.context.now_ns, True
-                limit_ns = max(MAX_LINGER_NS, self._processing_ns())
-                linger_ns = min(2 * (now_ns - self.closed_ns), limit_ns) + self._extra_linger_ns
+                linger_ns = min(2 * (now_ns - self.closed_ns), self.max_linger_ns()) + self._extra_linger_ns
                 self._set_timer(now_ns + min(linger_ns, MAX_WAVE_NS))
         return True
 

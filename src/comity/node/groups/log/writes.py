@@ -403,8 +403,11 @@ class WritePipeline:
         if now_ns - arrived_ns >= self.clients.monitor.threshold_ns and pending.trace is None:
             self.clients.sampler.on_slow(runs[0])
             self._trace(pending)
-        if self.wave is None or (pending.awaited and not self.wave.on_answered(self.replica.key)):
+        if self.wave is None:
             self.linger.on_answered(now_ns, arrived_ns, count, self.queue.waiting_commands)
+        elif pending.awaited and not self.wave.on_answered(self.replica.key):
+            max_ns = self.wave.max_linger_ns()
+            self.linger.on_answered(now_ns, arrived_ns, count, self.queue.waiting_commands, max_ns)
         if self.queue.waiting_commands and not self.held:
             self.context.dirty_groups[self.replica.key] = None
         if pending.trace is not None:
