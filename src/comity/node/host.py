@@ -86,7 +86,7 @@ class Host(Components):
         """The bytes of log entries that each group may apply in one pass of this turn."""
         self._applying_ns = 0
         """The time that this turn has spent on applying entries."""
-        self._skipped_groups: dict[int, None] = {}
+        self._skipped_groups: dict[int, bool | None] = {}
         """The groups for whose entries this turn had no time. They go first in the next."""
         self._stop_deadline_ns = NEVER
         self._system_ms = 0
