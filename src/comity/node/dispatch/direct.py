@@ -1,4 +1,4 @@
-"""Direct dispatch: passes the commands of many clients to a local replica, bypassing their queues.
+"""Direct dispatch: passes the commands of many clients to a replica or proxy, bypassing their queues.
 
 Most input is one keyed command from a client that has nothing outstanding and uses no feature that changes
 how it is dispatched or answered (see `Connection.is_plain`). Such commands are collected into lists of
@@ -42,7 +42,7 @@ _connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("
 
 
 class DirectDispatch:
-    """Submits the commands of plain connections straight to the local replicas."""
+    """Submits the commands of plain connections straight to their groups."""
 
     def __init__(self, admission: Admission, router: KeyRouter) -> None:
         self.admission = admission

@@ -150,7 +150,7 @@ class GroupProxy(RemoteGroup):
             and self.context.format >= WITH_TICKETS
             and (info.kind != READ or (level == LINEARIZABLE and "fast" in info.command.flags))
             and not self.clients.outage.is_active
-            and self.has_room_for(len(commands))
+            and (len(commands) > 1 or self.has_room_for(1))  # For more, the caller asks.
         )
 
     def has_room_for(self, count: int) -> bool:
@@ -192,9 +192,7 @@ class GroupProxy(RemoteGroup):
         if level == EVENTUAL and run.follows_watch(self.number):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._candidate_replicas()
-        is_joint = inflight.pooled is not None and inflight.pooled.is_joint
-        inflight.target = self._joint_replica(able) if is_joint else self._choose_replica(able, run, level)
-        inflight.may_decline = len(able) > 1
+        inflight.target, inflight.may_decline = self._choose_replica(able, run, level), len(able) > 1
         inflight.sent_ns, inflight.is_lost = context.now_ns, inflight.target not in self.peers.up
         request = context.next_request_id()
         self.requests[request] = inflight
@@ -386,14 +384,6 @@ class GroupProxy(RemoteGroup):
             return self.preferred_leader
         near = self.peers.nearest(able)
         return near[request.sender % len(near)]
-
-    def _joint_replica(self, able: Sequence[int]) -> int:
-        """Choose the same near replica for all shards on these nodes. It adds the commands to its own
-        batches, which costs less than a frame to each leader. The nodes without one choose in turn.
-        """
-        near = sorted(self.peers.nearest(able))
-        senders = sorted({self.context.node, *self.peers.up.difference(self.replica_nodes)})
-        return near[senders.index(self.context.node) % len(near)]
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a replica's replies to proxied commands. Replies to requests from before this node restarted

@@ -27,8 +27,6 @@ class Pooled(msgspec.Struct, eq=False):
 
     members: list[ClientRequest]
     queue: RelayQueue
-    is_joint: bool
-    """See `RelayQueue.is_joint`."""
 
 
 class RelayPool:
@@ -66,7 +64,7 @@ class RelayPool:
             requests = self.waiting.pop(sort) if sort[0] is queue else []
             while requests:
                 members, requests = requests[:limit], requests[limit:]
-                pooled = Pooled(members, queue, queue.is_joint)
+                pooled = Pooled(members, queue)
                 queue.on_sent(pooled, len(members))
                 self._start(shared_request(members) if len(members) > 1 else members[0], sort[1], pooled)
 

@@ -1,4 +1,4 @@
-"""Decides when pooled commands leave, so that the shards on the same nodes share frames.
+"""Decides when pooled commands leave, so that a busy node sends few and large requests.
 
 Like a replica, a busy node has one batch in flight for each set of replicas, and collects the next one
 meanwhile. Reads do not wait for writes. This only delays commands, so no guarantee depends on it.
@@ -37,8 +37,6 @@ class RelayQueue:
         self._linger, self._backoff = BatchLinger(), Backoff()
         self.until_ns = NEVER
         """The latest time at which the waiting commands leave, or `NEVER` if they need not wait."""
-        self.is_joint = False
-        """Whether the commands that are leaving are many, and for several shards."""
 
     def add(self, key: int, count: int, send: Sender) -> None:
         """Count commands of a proxy. The proxy runs when they may leave, and must then call `flush`."""
@@ -54,7 +52,6 @@ class RelayQueue:
         if self.until_ns != NEVER:
             return
         senders, self._senders = self._senders, {}
-        self.is_joint = len(senders) > 1 and self._waiting_commands >= MIN_BUSY_COMMANDS
         self._linger.tick(self._context.now_ns, self._waiting_commands)
         self._linger.until_ns, self._waiting_commands = NEVER, 0
         for send in senders.values():

@@ -17,14 +17,14 @@ KEYS = [f"o:{number}" for number in range(CLIENTS)]
 class Crowd(Cluster):
     """Five nodes, of which the last three replicate the keyspace `o`, and several clients of the first."""
 
-    def __init__(self, shards: int = 1) -> None:
+    def __init__(self) -> None:
         self.held_kind = -1
         self.held: list[tuple[int, int, bytes]] = []
         self.relays: list[tuple[int, int]] = []
         """The target and the number of commands of each proxied request."""
         super().__init__(5)
         self.elect()
-        assert self.ask("KEYSPACE", "CREATE", "o", "SHARDS", shards, "NODES", "3,4,5") == b"+OK\r\n"
+        assert self.ask("KEYSPACE", "CREATE", "o", "NODES", "3,4,5") == b"+OK\r\n"
         self.run(1200)
         self.crowd = [self.connect(PROXY) for _ in KEYS]
         self.relays.clear()
@@ -63,11 +63,16 @@ def test_clients_share_requests_and_keep_their_replies_and_sessions() -> None:
     assert cluster.relays == [(LEADER, CLIENTS)] * 2
 
 
-def test_shards_on_the_same_nodes_share_a_target() -> None:
-    cluster = Crowd(shards=3)
-    cluster.send_together("INCR")
-    assert cluster.outputs() == [b":1\r\n"] * CLIENTS
-    assert len(cluster.relays) > len(dict(cluster.relays)) == 1
+def test_commands_behind_a_batch_in_flight_leave_together() -> None:
+    cluster = Crowd()
+    cluster.send_together("INCR", held_kind=messages.KIND_RELAY)
+    for key in KEYS[:3]:
+        cluster.send(PROXY, cluster.connect(PROXY), ("INCR", key))
+        cluster.run(1)
+    cluster.hosts[LEADER].peer_input.on_frame(PROXY, cluster.held)
+    cluster.turn(LEADER)
+    cluster.run(20)
+    assert cluster.relays == [(LEADER, CLIENTS), (LEADER, 3)]
 
 
 @pytest.mark.parametrize("lost", [messages.KIND_RELAY, messages.KIND_RELAYED], ids=["request", "reply"])
