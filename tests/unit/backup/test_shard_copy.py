@@ -12,6 +12,8 @@ from tests.support.backup_setup import start_backup
 import comity
 from comity.backup import bootstrap, shard_copy
 from comity.backup.image import NO_ORIGIN, apply_commands, flush
+from comity.backup.salvage import open_offline, salvage
+from comity.backup.verify import first_difference
 from comity.formats.versions import SUPPORTED
 from comity.ops.backup.common import audit_records
 from comity.server.config import ServerConfig
@@ -106,3 +108,21 @@ def test_restored_node_serves_copied_shards_ranges_and_indexes(tmp_path, monkeyp
         assert [call("HSET", key, "text", "new") for key in ("s:0", "r:1", "d:2", "r:new")] == [0, 0, 0, 1]
         assert call("DBSIZE") == 151
         assert call("FT.SEARCH", "words", "@text:{old}", "LIMIT", 0, 0) == [147]
+
+
+@pytest.mark.slow
+def test_restore_of_an_overfull_cache_evicts_nothing(tmp_path) -> None:
+    backup = start_backup(count=1)
+    backup.do("KEYSPACE", "ALTER", "default", "SHARDS", 2)
+    backup.cluster.run(2000)
+    for key in range(50):
+        backup.do("SET", key, bytes(50_000))
+    backup.do("CONFIG", "SET", "maxmemory", "77777777", "maxmemory-policy", "allkeys-random")
+    image = backup.image(backup.moment())
+    image.release_memory()
+    (limit,) = [name for name, value in image.catalogue.settings.items() if value == "77777777"]
+    image.catalogue.settings[limit] = "1000000"
+    settings = ServerConfig(data=str(tmp_path / "node"))
+    bootstrap.bootstrap_cluster(image, settings, audit_records(["test"]))
+    with open_offline(settings) as host:
+        assert not first_difference(image, salvage([host], MemoryEngine())[0])
