@@ -144,7 +144,8 @@ class LogSource(MigrationSource):
     def next_with_records(self, limit: int) -> tuple[KeyCopies, Records]:
         found, records = self.cursor.next_with_records(limit)
         # A record must not overtake an earlier copy, or replace the value that later edits will build on.
-        for others in filter(None, (dict(found), self._patch_senders, self._keys_in_flight)):
+        begun: list[Container[bytes]] = [dict(found), self._patch_senders, self._keys_in_flight or ()]
+        for others in filter(None, begun):
             for key in list(filter(others.__contains__, records)):
                 found.append((key, decode_cell(records.pop(key), self.machine.context.rows)))
         self.keys_copied += len(records)
