@@ -7,9 +7,9 @@ clients in arrival order, and disconnected clients are never retried.
 An attempt to pop begins with a `Peek`, unless a key is known to have data. The command itself then runs in
 its group, or as a transaction if it needs several.
 
-A change wakes one client for each data type and consumer group that clients wait for, and each client that
-succeeds wakes two more. This serves many clients quickly with few wasted attempts. Reads consume nothing, so
-a change wakes all blocked readers. No client is woken for a list or sorted set that is already empty again.
+A change wakes clients for each data type and consumer group that they wait for: one for each element if a
+local replica can count those, and otherwise one. Each client that succeeds wakes up to two more. This serves
+many clients quickly with few wasted attempts. Reads consume nothing, so a change wakes all blocked readers.
 Only an attempt that finds nothing ends such a chain. A client that leaves otherwise wakes the next ones.
 
 A null reply promises that an attempt was executed and found nothing. Until one has been, the command outlasts

@@ -8,7 +8,7 @@ from tests.support.settled_cluster import settled_cluster
 LIMIT, VALUE, WRITES = 1 << 20, "v" * 2000, 60
 
 
-@pytest.mark.parametrize(("pause_ms", "max_evictions", "min_share"), [(1, 15, 0.96), (25, WRITES, 0.995)])
+@pytest.mark.parametrize(("pause_ms", "max_evictions", "min_share"), [(1, 15, 0.96), (110, WRITES, 0.995)])
 def test_only_close_writes_share_evictions(pause_ms, max_evictions, min_share):
     cluster = settled_cluster(Cluster(1))
     client, replica = Client(cluster), cluster.hosts[1].default

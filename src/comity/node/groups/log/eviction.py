@@ -44,7 +44,7 @@ MAX_HOLD_NS = 500 * MILLISECOND_NS
 """The longest such wait for one eviction, since the metadata group may be unavailable."""
 MAX_HEADROOM = 1 / 32
 """The part of a shard's limit that an eviction may leave free, so that the next writes need none."""
-HEADROOM_NS = 20 * MILLISECOND_NS
+HEADROOM_NS = 100 * MILLISECOND_NS
 """The headroom is for the writes of about this long, so a shard that is seldom written gets none."""
 EVICT_ONE_IN = 4
 """At most one in this many keys of a sample is evicted, rounded up."""
