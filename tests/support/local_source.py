@@ -38,6 +38,9 @@ class LocalSource:
     def keys(self, database, start=0):
         return ((key, self.find(database, key)) for key, _ in self.store.database(database).cells(start))
 
+    def first_copy(self, database):
+        return None
+
     def find(self, database, key):
         found = self.store.databases.get(database)
         cell = found and found.cell(key)

@@ -3,7 +3,8 @@
 `RequestParser` has three paths, which give the same result. A chunk with one short request is split at its
 line ends, and its headers are checked against the lengths. A chunk of complete, ordinary arrays goes to
 hiredis, which keeps no state between chunks. Anything else is parsed header by header in Python, buffering
-only the incomplete command, so a declared count or length takes no memory before its bytes arrive.
+only the incomplete command, so a declared count or length takes no memory before its bytes arrive. There, the
+short arguments of a long array are again split at their line ends.
 
 hiredis was written for replies: it preallocates for declared counts and accepts types that are invalid in a
 request. Chunks that may contain these take the Python path.
@@ -15,6 +16,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from itertools import compress
+from operator import ne
 from typing import Any
 
 import hiredis
@@ -57,6 +60,9 @@ _SHORT_BYTES = 512
 _ARRAY_HEADER_BY_LINE_COUNT = {6: b"*2", 8: b"*3"}
 """Maps the line count of a request with two or three arguments to its expected array header."""
 _BULK_HEADERS = [b"$%d" % size for size in range(_SHORT_BYTES)]
+_SHORT_HEADER_OF = dict(enumerate(_BULK_HEADERS)).get
+_MANY_ARGUMENTS, _SPLIT_BYTES = 64, 16 << 10
+"""While more arguments than this are missing, the short ones are split off a window of this size."""
 
 VALUE_TOO_LARGE = (
     b"-ERR string exceeds maximum allowed size (proto-max-bulk-len): %d bytes, and the limit is %d; nothing "
@@ -357,7 +363,18 @@ class RequestParser:
                     "unauthenticated multibulk length" if self.unauthenticated else "invalid multibulk length"
                 )
             missing = self.declared_arguments = max(count, 0)
+        split_at = missing - 1
         while missing:
+            if _MANY_ARGUMENTS < missing <= split_at:
+                # No argument that ends within this window can exceed a limit.
+                room = min(
+                    _SPLIT_BYTES, longest_value, limit - position + start - missing * _MIN_ARGUMENT_BYTES
+                )
+                found, size = _short_arguments(bytes(buffer[position : position + max(room, 0)]), missing - 1)
+                position, missing = position + size, missing - len(found)
+                if command is not None:
+                    command += found
+                split_at = _next_split(missing, size)
             header = _LENGTH(buffer, position)
             if header is None:
                 self._missing_arguments = missing
@@ -435,6 +452,20 @@ def _first_command_is_long(data: bytes) -> bool:
     return len(data) > _LONG_BYTES and data.find(b"\r\n*", 0, _LONG_BYTES) < 0
 
 
+def _short_arguments(data: bytes, max_count: int) -> tuple[list[bytes], int]:
+    """Return the leading bulk strings that are complete, short and without CRLF, and their encoded size."""
+    lines = data.split(b"\r\n", 2 * max_count)
+    strings = lines[1:-1:2]
+    differences = map(ne, lines[::2], map(_SHORT_HEADER_OF, map(len, strings)))
+    count = next(compress(range(len(strings)), differences), len(strings))
+    return strings[:count], len(data) - len(b"\r\n".join(lines[2 * count :]))
+
+
+def _next_split(missing: int, size: int) -> int:
+    """Return with how many missing arguments to split again, after a split has yielded `size` bytes."""
+    return missing if 4 * size >= _SPLIT_BYTES else missing - 4 * _MANY_ARGUMENTS
+
+
 def _error(text: str) -> ProtocolError:
     return ProtocolError(f"Protocol error: {text}")
 
@@ -461,8 +492,13 @@ def _arguments(buffer: bytes | bytearray) -> list[bytes]:
     assert header is not None
     position = header.end()
     command: list[bytes] = []
+    split_at = count = int(header[1])
     with memoryview(buffer) as view:
-        for _ in range(int(header[1])):
+        while (missing := count - len(command)) > 0:
+            if _MANY_ARGUMENTS < missing <= split_at:
+                found, size = _short_arguments(bytes(view[position : position + _SPLIT_BYTES]), missing - 1)
+                command += found
+                position, split_at = position + size, _next_split(missing - len(found), size)
             header = _LENGTH(buffer, position)
             assert header is not None
             begin = header.end()

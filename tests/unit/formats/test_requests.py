@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import tracemalloc
+from random import Random
 from unittest import mock
 
 import pytest
@@ -205,6 +206,18 @@ def test_every_cut_of_well_formed_requests_gives_the_same_commands(
 
 
 # -- limits
+
+
+def test_long_arrays_match_reference_parser() -> None:
+    for random in map(Random, range(300)):
+        choices = [b"", b"abc", b"$3", b"\r", b"v" * 100, b"v" * 600, b"a\r\n$1\r\nb"]
+        words = random.choices(choices, [50, 50, 50, 50, 50, 1, 1], k=random.randrange(60, 600))
+        data = bytearray(array(*words) * 2)
+        limit = random.choice((1 << 20, len(data) // 2, len(data) // 2 - 1, len(data) // 3)), 1000
+        if random.random() < 0.5:
+            data[random.randrange(len(data))] = random.choice(b"$*09\r\nx")
+        chunks = split_at(bytes(data), random.sample(range(len(data)), random.randrange(4)))
+        assert feed_all(chunks, *limit) == read_requests(bytes(data), *limit)
 
 
 def peak_memory(chunks: list[bytes], parser: RequestParser) -> int:

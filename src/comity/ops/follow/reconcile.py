@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from comity.ops.follow.sender import Sender, is_alive, small_payload
 from comity.ops.follow.source import Source, Stored, place_of
+from comity.ops.importer.aof.loaded_runs import Portion
 from comity.ops.transfer.payloads import small_value
 from comity.ops.transfer.target import Target
 from comity.store.errors import CommandError
@@ -27,18 +28,36 @@ class Reconciliation:
         self._next_place = 0
         self._has_keys: bool | None = None
         """Whether the destination had any of the copy's keys. None before the first step."""
+        self._portions: Iterator[Portion] | None = None
+        """The rest of `Source.first_copy`, if that is used. It has no order, so all changes are sent."""
         self.is_done = False
         sender.forget(database)
 
     def will_reach(self, key: bytes) -> bool:
         """Return whether a later step writes a key, if the copy has it then."""
-        return place_of(key) >= self._next_place
+        return self._portions is None and place_of(key) >= self._next_place
 
     def step(self) -> Iterator[int]:
         """Reconcile the next `STEP_KEYS` keys. Yield how many more keys of the copy are done."""
         if self._has_keys is None:
             self._has_keys = self._delete_others()
-        yield from (self._compare if self._has_keys else self._copy)(self._next_keys())
+            self._portions = None if self._has_keys else self._source.first_copy(self._database)
+        if self._portions is not None:
+            yield from self._copy_portions(self._portions)
+        else:
+            yield from (self._compare if self._has_keys else self._copy)(self._next_keys())
+
+    def _copy_portions(self, portions: Iterator[Portion]) -> Iterator[int]:
+        target, database, left = self._target, self._database, STEP_KEYS
+        for run, keys in portions:
+            yield target.put_run(database, run)
+            for key in keys:
+                if target.wants(database, key) and (stored := self._source.find(database, key)):
+                    self._sender.replace(database, key, stored)
+                    yield 1
+            if (left := left - len(run) - len(keys)) <= 0:
+                return
+        self.is_done = True
 
     def _next_keys(self) -> Iterator[tuple[bytes, Stored]]:
         source, target, database, last_place = self._source, self._target, self._database, None

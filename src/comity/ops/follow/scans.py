@@ -102,6 +102,9 @@ class ScanSource:
             for key, cell in found.cells(start):
                 yield key, Stored(found.machine.context, cell, self._store.rejection(cell))
 
+    def first_copy(self, database: int) -> None:
+        """Return None, because `keys` is the only way."""
+
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, which may have expired, or None."""
         found = self._store.databases.get(database)

@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 
 from xxhash import xxh3_64_intdigest
 
+from comity.ops.importer.aof.loaded_runs import Portion
 from comity.store.engines.layout import Cell
 from comity.store.state.context import CommandContext
 
@@ -111,6 +112,12 @@ class Source(Protocol):
 
     def keys(self, database: int, start: int = 0) -> Iterator[tuple[bytes, Stored]]:
         """Yield each key of a database once, by `place_of` from `start` on. Some may have expired."""
+
+    def first_copy(self, database: int) -> Iterator[Portion] | None:
+        """Return the present keys in any order, if that is cheaper than `keys`. Some may come twice.
+
+        Take the first portion at once. The source may advance between portions, and reports what they miss.
+        """
 
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, which may have expired, or None."""

@@ -30,7 +30,7 @@ class Sink(Protocol):
     def wants(self, database: int, key: bytes) -> bool:
         """Return whether a key is selected."""
 
-    def put_run(self, database: int, run: Sequence[SmallValue]) -> None:
+    def put_run(self, database: int, run: Sequence[SmallValue]) -> object:
         """Replace those keys of a run that are selected."""
 
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:

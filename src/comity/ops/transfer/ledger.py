@@ -33,7 +33,7 @@ class CopyLedger:
 
     def __init__(self) -> None:
         self._cipher = temporary_cipher()
-        self._table = sqlite3.connect("", isolation_level=None)
+        self._table = sqlite3.connect("", isolation_level=None, check_same_thread=False)
         self._table.execute("PRAGMA journal_mode = OFF")
         self._table.execute(
             "CREATE TABLE copied (db, key, digest, expires_ms, scan, PRIMARY KEY (db, key)) WITHOUT ROWID"

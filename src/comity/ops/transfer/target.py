@@ -163,8 +163,8 @@ class Target:
 
     # -- writing
 
-    def put_run(self, database: int, run: Sequence[SmallValue]) -> None:
-        """Replace the keys of a run; see `store.rdb.runs`. This costs far less than a call for each."""
+    def put_run(self, database: int, run: Sequence[SmallValue]) -> int:
+        """Replace the selected keys of a run (see `store.rdb.runs`), and return their number."""
         now_ms, takes_all = time.time() * 1000, self.match == b"*" and self.database_for(database) is not None
         run = [
             each
@@ -172,8 +172,8 @@ class Target:
             if ((takes_all and not each[0].endswith(SUFFIX)) or self.wants(database, each[0]))
             and not 0 < each[1] <= now_ms
         ]
-        if not run:
-            return
+        if not (count := len(run)):
+            return 0
         number, is_writable = self._number(database), not (self.dry_run or self._database_error(database))
         if not (is_writable and self.limits.all_take_blocks()):
             fits = [is_writable and self._takes_blocks(database, each[0]) for each in run]
@@ -188,6 +188,7 @@ class Target:
         if run:
             self.may_have_written = True
             self._queue_values(database, run)
+        return count
 
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with a DUMP payload. `expires_ms` is in Unix milliseconds, or 0 for no expiry."""

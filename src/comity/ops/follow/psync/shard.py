@@ -25,7 +25,11 @@ class Probe(NamedTuple):
 class Shard:
     """A link and the copy that it feeds. The old copy stays readable while a new snapshot loads."""
 
-    def __init__(self, link: Link, root: ScratchStore, report_loss: ReportLoss) -> None:
+    def __init__(
+        self, link: Link, root: ScratchStore, report_loss: ReportLoss, written: bytearray | None = None
+    ) -> None:
+        """With the filter `written`, the first copy keeps its `LoadedRuns`."""
+        self._written = written
         self.link, self._root, self._report_loss = link, root, report_loss
         self.replica: Replica | None = None
         """The latest copy that has been loaded."""
@@ -50,7 +54,8 @@ class Shard:
         if latest is None or latest.history is not history:
             if self.loading:
                 self.loading.close()
-            latest = self.loading = Replica(history, self._root.sibling(), self._report_loss)
+            store = self._root.sibling(None if self.replica else self._written)
+            latest = self.loading = Replica(history, store, self._report_loss)
         if self._end and latest.end_offset is None:
             is_same = self._end.replication_id == history.replication_id
             latest.end_offset = self._end.offset if is_same else history.received_offset

@@ -8,6 +8,7 @@ the time in which neither copy has the key.
 from __future__ import annotations
 
 import re
+import sqlite3
 import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -25,6 +26,7 @@ from comity.ops.follow.psync.replica import now_ms
 from comity.ops.follow.psync.rereading import Wants, reread_doubtful_keys
 from comity.ops.follow.psync.shard import Probe, Shard
 from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError, in_order
+from comity.ops.importer.aof.loaded_runs import FILTER_BYTES, LoadedRuns, Portion
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.servers import Address, SourceServers
@@ -78,6 +80,8 @@ class PsyncSource:
         self._deletions = HeldDeletions()
         self._last_survey: int | None = None
         """The survey that confirms the last deletions before the end. Later ones are expiries or moves."""
+        self._written: bytearray | None = bytearray(FILTER_BYTES)
+        """The filter of all `LoadedRuns`. None once it is too late for `first_copy`."""
         self._changes = Changes()
         self._losses: dict[tuple[int, bytes, str], None] = {}
         self._problem = ""
@@ -97,6 +101,8 @@ class PsyncSource:
 
     def advance(self, wait_s: float) -> Changes:
         """Apply a bounded amount of what has arrived, waiting up to `wait_s` if nothing has."""
+        if self._written and self._is_complete():
+            self._drop_unused_runs()
         if time.monotonic() >= self._probe_at:
             interval_s = SURVEY_INTERVAL_S if self._deletions else DISCOVERY_INTERVAL_S
             self._observe(discovers=time.monotonic() >= self._discovered_at + interval_s)
@@ -130,17 +136,25 @@ class PsyncSource:
     def keys(self, database: int, start: int = 0) -> Iterator[tuple[bytes, Stored]]:
         """Yield each key of a database once, from the hash `start` on."""
 
-        def is_read_from(shard: Shard, key: bytes) -> bool:
-            holders = self._holders_of(key)
-            return shard in holders and not _find(holders[: holders.index(shard)], database, key)
-
         def walk(shard: Shard, store: ScratchStore) -> Iterator[tuple[bytes, Stored]]:
             found, has_all = store.databases[database], self._holders == [(shard,)]
             for key, cell in found.cells(start):
-                if has_all or is_read_from(shard, key):
+                if has_all or self._is_read_from(shard, database, key):
                     yield key, Stored(found.machine.context, cell, store.rejection(cell))
 
         return in_order(walk(shard, store) for shard, store in self._stores() if database in store.databases)
+
+    def first_copy(self, database: int) -> Iterator[Portion] | None:
+        """Return the keys as the snapshots had them, unless most would have to be looked up."""
+        found = {
+            s: store.databases[database].loaded for s, store in self._stores() if database in store.databases
+        }
+        usable = {
+            shard: runs
+            for shard, runs in found.items()
+            if runs and not (runs.is_taken or runs.is_closed) and runs.run_keys > runs.other_writes
+        }
+        return self._portions(database, usable) if len(usable) == len(found) else None
 
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, which may have expired, or None."""
@@ -216,6 +230,28 @@ class PsyncSource:
             return self._holders[key_slot(key)]
         return self._holders[0] if self._holders else ()
 
+    def _is_read_from(self, shard: Shard, database: int, key: bytes) -> bool:
+        holders = self._holders_of(key)
+        return shard in holders and not _find(holders[: holders.index(shard)], database, key)
+
+    def _portions(self, database: int, loaded: dict[Shard, LoadedRuns]) -> Iterator[Portion]:
+        try:
+            for shard, portions in [(shard, runs.take()) for shard, runs in loaded.items()]:
+                for run, keys in portions:
+                    if self._holders != [(shard,)]:
+                        run[:] = [each for each in run if self._is_read_from(shard, database, each[0])]
+                    yield Portion(run, keys)
+        finally:
+            for runs in loaded.values():
+                runs.close()
+
+    def _drop_unused_runs(self) -> None:
+        self._written = None
+        for _, store in self._stores():
+            for each in store.databases.values():
+                if each.loaded and not each.loaded.is_taken:
+                    each.loaded.close()
+
     def _report_loss(self, database: int | None, name: bytes, reason: str) -> None:
         if (database, name) != (None, SEARCH_INDEXES):  # `IndexDuties` copies those.
             self._losses[NO_DATABASE if database is None else database, name, reason] = None
@@ -241,7 +277,7 @@ class PsyncSource:
                 self._adopt_layout()
         except SpoolError as error:
             raise OSError(str(error)) from error
-        except StoreError as error:
+        except (StoreError, sqlite3.OperationalError) as error:
             raise OSError(f"cannot keep a copy in a temporary directory (see TMPDIR): {error}") from error
 
     def _adopt_layout(self) -> None:
@@ -407,7 +443,7 @@ class PsyncSource:
                 shard.link.options = options
                 return self._shards.pop(old_address)
         link = Link(options, self._arrived, must_connect=not self._discovered)
-        return Shard(link, self._root, self._report_loss)
+        return Shard(link, self._root, self._report_loss, self._written)
 
 
 def _arriving_slots(words: list[bytes]) -> list[int]:

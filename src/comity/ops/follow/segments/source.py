@@ -170,6 +170,9 @@ class SegmentSource:
         """Yield each key of a database once, from the hash `start` on."""
         return self._copy.keys(database, start)
 
+    def first_copy(self, database: int) -> None:
+        """Return None, because `keys` is the only way."""
+
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, or None."""
         return self._copy.find(database, key)

@@ -13,6 +13,7 @@ from typing import Any
 import hiredis
 
 from comity.formats.errors import FormatError
+from comity.ops.importer.aof.loaded_runs import LoadedRuns
 from comity.ops.importer.rdb_values import Sink, file_of_pieces, write_entries
 from comity.ops.transfer.connection import Command
 from comity.ops.transfer.spool import temporary_cipher
@@ -64,16 +65,27 @@ class ScratchDatabase:
         """The commands and argument bytes that may still be executed before the next empty log entry."""
         self.changed_keys: set[bytes] | None = None
         """The keys that commands may have written, if they are tracked."""
+        self.loaded: LoadedRuns | None = None
+        """What a first copy can use instead of `cells`, if it was asked for."""
         self.doubts: dict[bytes, str] = {}
         """The keys that may differ from the source's although no command has failed, with the reason."""
 
     def execute(self, args: list[bytes], now_ms: int = REPLAY_CLOCK_MS) -> bytes:
         """Execute a command at the time `now_ms`, and return its reply."""
-        self._count_command(sum(map(len, args)))
-        if self.changed_keys is not None:
+        if self.changed_keys is not None or self.loaded:
             entry = find(args[0])
             if entry is not None and "readonly" not in entry.flags and arity_fits(entry, len(args)):
-                self.changed_keys.update(keys_of(entry, args))
+                self._note_written(keys_of(entry, args))
+        return self._execute(args, now_ms)
+
+    def _note_written(self, keys: list[bytes]) -> None:
+        if self.changed_keys is not None:
+            self.changed_keys.update(keys)
+        if self.loaded:
+            self.loaded.note_written(keys)
+
+    def _execute(self, args: list[bytes], now_ms: int) -> bytes:
+        self._count_command(sum(map(len, args)))
         context = self.machine.context
         context.now_ms, context.reply_budget = now_ms, _LIMITS.replicated.answer_bytes
         reply = execute(context, args)
@@ -89,14 +101,19 @@ class ScratchDatabase:
     def put_string(self, key: bytes, data: bytes, expires_ms: int) -> None:
         """Replace a key with a string. This is much faster than a command."""
         self._count_command(len(key) + len(data))
-        if self.changed_keys is not None:
-            self.changed_keys.add(key)
+        self._note_written([key])
         self.machine.context.put(key, data, expires_ms)
 
     def put_block(self, values: Sequence[SmallValue]) -> bool:
         """Replace keys with values of one form. Return False, with nothing changed, if one is invalid."""
         self._start_entry()
-        return not self.execute(block_command(values)).startswith(b"-")
+        if self._execute(command := block_command(values), REPLAY_CLOCK_MS).startswith(b"-"):
+            return False
+        if self.loaded and self.changed_keys is None:
+            self.loaded.add_run(values)
+        else:
+            self._note_written(command[2::3])
+        return True
 
     def _count_command(self, size_bytes: int) -> None:
         if self._commands_left <= 0 or self._bytes_left <= 0:
@@ -155,11 +172,15 @@ class ScratchStore:
         """The source code of each library, by name."""
         self._tracked: dict[int, ScratchDatabase] | None = None
         """The database that had each number when changes were last taken, or that was first to have it."""
+        self._written: bytearray | None = None
 
-    def sibling(self) -> ScratchStore:
-        """Return an empty store that shares this one's engine, and so needs no closing."""
+    def sibling(self, written: bytearray | None = None) -> ScratchStore:
+        """Return an empty store that shares this one's engine. With the filter `written`, the databases that
+        it gets before `track_changes` have `LoadedRuns`, until they are flushed.
+        """
         other = copy.copy(self)
         other.databases, other.libraries, other._tracked = {}, {}, None  # noqa: SLF001
+        other._written = written  # noqa: SLF001
         return other
 
     def track_changes(self) -> None:
@@ -190,11 +211,15 @@ class ScratchStore:
             if self._tracked is not None:
                 database.changed_keys = set()
                 self._tracked.setdefault(number, database)
+            elif self._written:
+                database.loaded = LoadedRuns(self._written)
         return self.databases[number]
 
     def flush_database(self, number: int) -> None:
         """Delete all keys of a database."""
-        if (database := self.databases.pop(number, None)) and database.machine.flushed:
+        if (database := self.databases.pop(number, None)) and database.loaded:
+            database.loaded.close()
+        if database and database.machine.flushed:
             database.machine.erase()
 
     def rejection(self, cell: Cell | None) -> str:
