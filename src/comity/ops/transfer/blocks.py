@@ -21,6 +21,8 @@ from comity.store.commands.dumps import RESTORE_BLOCK, block_command, by_form
 from comity.store.rdb.runs import SmallValue
 
 BLOCK_KEYS = 1000
+MIN_BATCH_BLOCKS = 4
+"""A batch has room for a block for each shard, and for at least this many."""
 ROUTES_MAX_AGE_S = 1.0
 REJECTED_PAUSE_S = 5.0
 """For how long a command is not used after the destination has rejected it."""
@@ -100,8 +102,8 @@ class BlockPacker:
         for name, _, partition, has_log, rows, *_ in () if is_error(reply) else reply[1]:
             starts, groups = tuple(row[0] for row in rows), tuple(row[1] for row in rows)
             self._shards[name] = Shards(partition.decode(), starts, groups) if has_log else None
-        counts = (len(each.groups) for each in self._shards.values() if each)
-        self.batch_keys = BLOCK_KEYS * (max(counts, default=1) if self._may_use(RESTORE_BLOCK) else 1)
+        blocks = max([MIN_BATCH_BLOCKS, *(len(each.groups) for each in self._shards.values() if each)])
+        self.batch_keys = BLOCK_KEYS * (blocks if self._shards and self._may_use(RESTORE_BLOCK) else 1)
 
 
 def _grouped(labels: Sequence[Any], values: list[SmallValue]) -> dict[Any, list[SmallValue]]:

@@ -82,6 +82,7 @@ class PsyncSource:
         """The survey that confirms the last deletions before the end. Later ones are expiries or moves."""
         self._written: bytearray | None = bytearray(FILTER_BYTES)
         """The filter of all `LoadedRuns`. None once it is too late for `first_copy`."""
+        self._has_reported_load = False
         self._changes = Changes()
         self._losses: dict[tuple[int, bytes, str], None] = {}
         self._problem = ""
@@ -101,7 +102,7 @@ class PsyncSource:
 
     def advance(self, wait_s: float) -> Changes:
         """Apply a bounded amount of what has arrived, waiting up to `wait_s` if nothing has."""
-        if self._written and self._is_complete():
+        if self._written and self._has_reported_load:
             self._drop_unused_runs()
         if time.monotonic() >= self._probe_at:
             interval_s = SURVEY_INTERVAL_S if self._deletions else DISCOVERY_INTERVAL_S
@@ -112,6 +113,7 @@ class PsyncSource:
         changes, self._changes = self._changes, Changes()
         if self._servers.owners:
             changes = self._deletions.filter(changes, self._as_of_ms(), self.find)
+        self._has_reported_load |= changes.everything
         changes.losses, self._losses = list(self._losses), {}
         return changes
 
