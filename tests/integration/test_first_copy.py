@@ -1,4 +1,4 @@
-"""The first copy of a follower sends the snapshot's runs, while clients go on writing to the source."""
+"""The first copy of a follower sends the snapshot's runs, while clients keep writing to the source."""
 
 import shutil
 import time
