@@ -14,9 +14,10 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
+import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,8 @@ class Tls:
         context.check_hostname = False
         context.verify_mode = verify
         context.load_cert_chain(self._certificate_path(), self.path(PRIVATE_KEY_FILE))
+        if protocol == ssl.PROTOCOL_TLS_SERVER:
+            self._load_whole_chain(context)
         context.load_verify_locations(self.path(CA_CERTIFICATE_FILE))
         if os.path.exists(self.path(REVOCATION_LIST_FILE)):
             context.load_verify_locations(self.path(REVOCATION_LIST_FILE))
@@ -148,6 +151,22 @@ class Tls:
         if protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0  # Connections are long-lived, so session resumption is not needed.
         return context
+
+    def _load_whole_chain(self, context: ssl.SSLContext) -> None:
+        """Add the CA to a certificate that has no chain. Otherwise OpenSSL finds and verifies that same chain
+        in every handshake. It reads chains only from files.
+        """
+        chain = read_pem(self._certificate_path()) + b"\n" + read_pem(self.path(CA_CERTIFICATE_FILE))
+        if chain.count(b"-----BEGIN ") != 2:
+            return
+        with ExitStack() as stack:
+            try:
+                file = stack.enter_context(tempfile.NamedTemporaryFile(buffering=0))
+                is_written = file.write(chain) == len(chain)
+            except OSError:
+                return  # There is no writable temporary directory.
+            if is_written:
+                context.load_cert_chain(file.name, self.path(PRIVATE_KEY_FILE))
 
     # -- identifying the other end
 

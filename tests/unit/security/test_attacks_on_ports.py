@@ -243,3 +243,9 @@ def test_encrypted_node_writes_no_plaintext_to_disk(tmp_path: Path) -> None:
     assert len(files) > 5
     assert not [path for path in files if b"PLANTED" in path.read_bytes()]
     assert not [path for path in files if node.password.encode() in path.read_bytes()]
+
+
+def test_tls_works_without_a_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    with running_tls_node(tmp_path) as node, node.connect(node.node.redis_port) as connection:
+        assert answer(connection, ["AUTH", "admin", node.password]) == b"+OK\r\n"
