@@ -26,6 +26,7 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.formats.versions import SUPPORTED, Formats
+from comity.node.fast_path.delayed_messages import MAX_BYTES
 from comity.observe.log import level_of
 from comity.server import peer_client, peer_server
 from comity.server.peer_client import PeerLink
@@ -143,6 +144,10 @@ def test_delayed_messages_arrive_together_and_before_later_ones() -> None:
         one.port.delayed.add(2, a, 0)  # Only the timer sends this one.
         await async_until(lambda: len(two.peers.received) == 5)
         assert [frame for _, frame in two.peers.received] == [[a, b], [c], [a, b], [c], [a]]
+        one.port.delayed.add(2, (7, 1, bytes(MAX_BYTES - 1)), 10**12)
+        assert one.port.delayed.envelopes
+        one.port.delayed.add(2, a, 10**12)
+        assert not one.port.delayed.envelopes
 
     run(body)
 

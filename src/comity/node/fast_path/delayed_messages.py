@@ -8,8 +8,8 @@ from typing import Protocol
 from comity.node.fast_path.output import Frames
 from comity.node.runtime.turn import Envelope
 
-MAX_MESSAGES = 16
-"""The messages are sent at once when they reach this number."""
+MAX_MESSAGES, MAX_BYTES = 16, 32 << 10
+"""The messages are sent at once when they reach this number or size."""
 
 
 class Timer(Protocol):
@@ -31,7 +31,7 @@ class DelayedMessages:
     ) -> None:
         self._call_later, self._send = call_later, send
         self.envelopes: list[Envelope] = []
-        self.peer = 0
+        self.peer = self._bytes = 0
         self._timer: Timer | None = None
 
     def add(self, peer: int, envelope: Envelope, delay_ns: int) -> None:
@@ -42,7 +42,8 @@ class DelayedMessages:
             self.release()
             self.peer = peer
         self.envelopes.append(envelope)
-        if len(self.envelopes) >= MAX_MESSAGES:
+        self._bytes += len(envelope[2])
+        if len(self.envelopes) >= MAX_MESSAGES or self._bytes >= MAX_BYTES:
             self.release()
         elif self._timer is None:
             self._timer = self._call_later((delay_ns // 1_000_000 + 1) / 1000, self.release)
@@ -51,6 +52,6 @@ class DelayedMessages:
         """Send the waiting messages, if there are any."""
         if self._timer is not None:
             self._timer.cancel()
-        envelopes, self.envelopes, self._timer = self.envelopes, [], None
+        envelopes, self.envelopes, self._timer, self._bytes = self.envelopes, [], None, 0
         if envelopes:
             self._send([(self.peer, envelopes)])

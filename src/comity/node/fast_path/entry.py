@@ -161,12 +161,14 @@ class FastPath:
     def _decline(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
         """Pass a frame to the general path. A mark or a receipt at its end needs no turn."""
         context = self.context
-        if context.dirty_groups or not (0 < len(envelopes) <= 2 and envelopes[-1][1] in _FLOW_SIGNALS):
+        if context.dirty_groups or not (
+            0 < len(envelopes) <= MAX_APPENDS_PER_STEP and envelopes[-1][1] in _FLOW_SIGNALS
+        ):
             context.on_fast_path = False
-        elif len(envelopes) == 2:
+        elif len(envelopes) > 1:
             frames = self._metrics.peer_frames
-            self.on_frame(peer, envelopes[:1])
-            self._metrics.peer_frames, envelopes = frames, envelopes[1:]
+            self.on_frame(peer, envelopes[:-1])
+            self._metrics.peer_frames, envelopes = frames, envelopes[-1:]
         self.node.peer_input.on_frame(peer, envelopes)
         if context.flow.busy:
             context.on_fast_path = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from comity.node.fast_path.output import Frames
 from comity.node.fast_path.replica import StableReplica, encode
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES
@@ -19,7 +20,7 @@ from comity.units import MILLISECOND_NS
 
 USEFUL_DELAYS_NS = range(MILLISECOND_NS // 2, 3 * MILLISECOND_NS)
 """An Append is delayed only if the follower must be told the commit index in 0.5 to 3 ms anyway."""
-MAX_DELAYED_BYTES = 1 << 10
+MAX_DELAYED_BYTES = 16 << 10
 """A larger entry is sent at once, because it has enough commands to be worth its own fsync."""
 
 
@@ -113,7 +114,7 @@ class Leader(StableReplica):
         envelope = (self.number, KIND_CORE, encode(message))
         size = len(envelope[2])
         if size > MAX_CONTROL_BYTES and (paced := context.flow.reserve(self.followers, size)):
-            frames = [(peer, [envelope]) for peer in self.followers if peer not in paced]
+            frames: Frames = [(peer, [envelope]) for peer in self.followers if peer not in paced]
             self.send(frames + context.flow.frames({peer: [envelope] for peer in paced}))
             is_buffered = size > BULK_BYTES
         elif notice_ns in USEFUL_DELAYS_NS:
@@ -173,10 +174,16 @@ class Leader(StableReplica):
             self.apply_queued()
         if replica.reads.awaiting_round or replica.expiry_deadline_ns() < replica.scheduled_ns:
             self.scheduler.schedule(replica)
-        # The next batch usually ends both waits.
-        self.scheduler.set_tentative(replica, min(rounds.commit_deadline_ns, self.writes.linger.until_ns))
-        self.update_deadline()
+        self._schedule_waits()
         self.send_replies()
+
+    def _schedule_waits(self) -> None:
+        """Set the deadline of the waits that the next batch usually ends."""
+        deadline_ns = min(
+            self.rounds.commit_deadline_ns, self.writes.linger.until_ns, self.replica.reads.linger.until_ns
+        )
+        self.scheduler.set_tentative(self.replica, deadline_ns)
+        self.update_deadline()
 
     def on_timer(self) -> None:
         """Send the commit notice if it is due, and no batch or heartbeat is about to carry it."""
@@ -184,8 +191,7 @@ class Leader(StableReplica):
         if rounds.commit_deadline_ns <= now_ns < min(until_ns, rounds.deadline_ns):
             rounds.announce_commit(now_ns, self.core.options.eager_commit)
             self.send(self.take_messages())
-            self.scheduler.set_tentative(self.replica, until_ns)
-            self.update_deadline()
+            self._schedule_waits()
 
     def _start_read_round(self) -> None:
         reads = self.replica.reads
@@ -195,7 +201,10 @@ class Leader(StableReplica):
         self.context.dirty_groups.clear()
         reads.start_round(self.context.now_ns)
         if reads.awaiting_round:
-            self.schedule()
+            if reads.linger.is_lingering(len(reads.awaiting_round)):
+                self._schedule_waits()
+            else:
+                self.schedule()
         self._continue_reads()
 
     def _continue_reads(self) -> None:
@@ -209,8 +218,11 @@ class Leader(StableReplica):
             self.send(self.take_messages())
         if core.effects.reply:
             self.complete_reads()
-            if replica.reads.awaiting_round or replica.reads.linger.until_ns < replica.scheduled_ns:
+            reads = replica.reads
+            if reads.awaiting_round and not reads.linger.is_lingering(len(reads.awaiting_round)):
                 self.schedule()
+            elif reads.linger.until_ns != NEVER:
+                self._schedule_waits()
             if core.effects.send:
                 self.send(self.take_messages())
             self.send_replies()
