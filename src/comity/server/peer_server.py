@@ -101,10 +101,12 @@ class Inbound(asyncio.Protocol):
         frame = self.parser.single_frame(data)
         if not (frame and self.peer):
             self._on_stream_data(data)
-        elif frame[0][0] == self.port.sole_group:
-            self._step(frame)
-        else:
+        elif frame[0][0] != self.port.sole_group:
             self._share_turn(frame)
+        elif self._driver.deliver_collected or self._rejected_peers:
+            self._step(frame)
+        elif self._driver.step(self._on_frame, self.peer, frame):
+            self._driver.flush_soon()
 
     def _on_stream_data(self, data: bytes) -> None:
         """Process a read that is not exactly one small, ordinary frame from an authenticated peer."""

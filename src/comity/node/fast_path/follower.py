@@ -71,7 +71,6 @@ class Follower(StableReplica):
         if wal.bytes_written >= self.wal_limit_bytes or wal.inflight is not None:
             return False
         records: list[tuple[int, int, bytes]] = []
-        commit = 0
         for message in messages:
             if (record := self.rules.on_append(peer, message)) is None:
                 if records:  # A turn writes these. It finds that the log already has their entries.
@@ -79,13 +78,12 @@ class Follower(StableReplica):
                     log.await_last()
                 return False
             records.append((number, log.last, record))
-            commit = max(commit, message.commit)
         self.core.elections.on_leader_contact(self.context.now_ns)
         acknowledgement = (number, KIND_CORE, encode(AppendReply(message.term, log.matched)))
         if self.write(records) or not wal.hold_until_durable(peer, acknowledgement):
             self.broadcast((peer,), acknowledgement)
-        if commit > log.commit:
-            self._follow_commit(commit)
+        if message.commit > log.commit:
+            self._follow_commit(message.commit)
         return True
 
     def on_wal_written(self, released: list[tuple[int, Envelope]]) -> None:

@@ -112,8 +112,9 @@ class Leader(StableReplica):
         record, message = self.rules.append(context.now_ns, payload)
         self.writes.proposer.last_proposal_index = index = self.log.last
         envelope = (self.number, KIND_CORE, encode(message))
-        size = len(envelope[2])
-        if size > MAX_CONTROL_BYTES and (paced := context.flow.reserve(self.followers, size)):
+        if (size := len(envelope[2])) > MAX_CONTROL_BYTES and (
+            paced := context.flow.reserve(self.followers, size)
+        ):
             frames: Frames = [(peer, [envelope]) for peer in self.followers if peer not in paced]
             self.send(frames + context.flow.frames({peer: [envelope] for peer in paced}))
             is_buffered = size > BULK_BYTES

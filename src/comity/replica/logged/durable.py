@@ -221,11 +221,11 @@ class DurableLog(Log):
             raise disk.history.broken(
                 f"invalid sync: {records} records durable of {disk.written} written, previously {disk.synced}"
             )
+        if records == disk.written:
+            self.all_persisted()
+            return
         disk.synced = records
         unsynced = self.unsynced
-        if records == disk.written:
-            self.durable = self.last
-            unsynced.clear()
         while unsynced and unsynced[0][0] <= records:
             self.durable = max(self.durable, unsynced.popleft()[1])
         while self.unsynced_bases and self.unsynced_bases[0][0] <= records:
@@ -233,7 +233,12 @@ class DurableLog(Log):
 
     def all_persisted(self) -> None:
         """Record that all WAL records written so far have been synced."""
-        self.persisted(self.disk.written)
+        self.disk.synced = self.disk.written
+        self.durable = self.last
+        if self.unsynced:
+            self.unsynced.clear()
+        while self.unsynced_bases:
+            self.compacted = max(self.compacted, self.unsynced_bases.popleft()[1])
 
     def flaw(self) -> str:
         """Describe a violated invariant that needs no scan of the entries, or return ""."""
