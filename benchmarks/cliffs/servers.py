@@ -97,6 +97,19 @@ class Server(ExitStack):
             ports = sorted(self.ports)
             self.ports = ports[leader - 1 :] + ports[: leader - 1]
 
+    def wait_for_even_leaders(self, keyspace: str = "default") -> None:
+        """Wait until each shard is led by its first replica, which spreads the leaders over the nodes."""
+
+        def are_even() -> bool:
+            return all(
+                shard.get("leader") == node
+                for node, port in enumerate(sorted(self.ports), 1)
+                for shard in self.keyspace(keyspace, self.ports.index(port))["shards"]
+                if shard["nodes"][0] == node
+            )
+
+        wait_for(are_even, "evenly spread leaders")
+
     def key(self) -> str:
         """Return a random one of the keys that `fill` writes."""
         return f"{self.prefix}{random.randrange(KEYS)}"
@@ -165,7 +178,7 @@ def sharded(program: Program, port: int) -> Iterator[Server]:
     """Run comity with a keyspace of 16 shards, which is used through one node as by an ordinary client."""
     with comity(program, port) as server:
         wait_for(lambda: server.admin("KEYSPACE", "CREATE", "key", "SHARDS", 16), "the shards")
-        time.sleep(3)  # The leaders spread over the nodes.
+        server.wait_for_even_leaders("key")
         yield server
 
 

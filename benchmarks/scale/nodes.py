@@ -30,7 +30,8 @@ def _clusters(system: System, port: int, *shapes: tuple[int, int]) -> Iterator[l
             reshard(servers[-1], shards, "REPLICAS", 3)
             servers[-1].fill()
             port += nodes
-        time.sleep(5)  # The leaders spread over the nodes.
+        for server in servers:
+            server.wait_for_even_leaders()
         yield servers
 
 
