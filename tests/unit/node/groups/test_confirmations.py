@@ -1,7 +1,7 @@
 """The reads of all shards share one confirmation for each pair of nodes."""
 
 import pytest
-from tests.support.memory_cluster import Cluster
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.formats.versions import SUPPORTED, WITH_SHARED_READS, Formats
 from comity.node.runtime import messages
@@ -94,3 +94,15 @@ def test_no_query_is_sent_before_the_upgrade_is_finalized():
     cluster = ShardedCluster(formats=Formats(SUPPORTED.oldest, WITH_SHARED_READS - 1))
     assert cluster.call(2, *READS) == MISSING * len(KEYS)
     assert not cluster.asked()
+
+
+def test_refused_reads_make_no_other_shard_linger():
+    cluster = ShardedCluster()
+    table = cluster.hosts[2].router.tables[0]
+    lost = table.route_key(KEYS[0].encode())
+    other = next(key for key in KEYS if table.route_key(key.encode()) is not lost)
+    lost.core.peer_lost(cluster.now_ns, 1)
+    for _ in range(8):
+        cluster.hosts[2].client_input.on_data(cluster.connect(2), encode(READS[0]))
+    cluster.turn(2)
+    assert cluster.call(2, ("GET", other), within_ms=0) == MISSING

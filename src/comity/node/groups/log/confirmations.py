@@ -156,12 +156,18 @@ class Confirmations:
         self._context.dirty_groups[CONFIRMATIONS_KEY] = None
 
     def _finish(self, confirmation: Confirmation) -> None:
+        """Execute the reads, and linger for the clients that have been answered."""
+        waiting = self._submitted_reads
+        if confirmation.nodes != OWN_CORE:
+            self._pass_to_shards(confirmation)
+        done = [found.reads for _, found in confirmation.rounds if found.reads and found.reads[0].done]
+        if done and not confirmation.is_late:
+            self._linger.on_answered(
+                self._context.now_ns, done[0][0].arrived_ns, sum(map(len, done)), waiting
+            )
+
+    def _pass_to_shards(self, confirmation: Confirmation) -> None:
         now_ns, nodes, rounds = self._context.now_ns, confirmation.nodes, confirmation.rounds
-        if not confirmation.is_late and (first := rounds[0][1].reads):
-            count = sum([len(found.reads) for _, found in rounds])
-            self._linger.on_answered(now_ns, first[0].arrived_ns, count, self._submitted_reads)
-        if nodes == OWN_CORE:
-            return
         for (reads, found), (_, term), *answers in zip(
             rounds, confirmation.terms, *confirmation.answers.values(), strict=True
         ):
