@@ -74,16 +74,16 @@ class FastPath:
         except ValueError:
             self._on_several_messages(peer, envelopes)
             return
-        if kind and kind in CONFIRMATION_KINDS:
-            is_handled = self._on_confirmation(peer, kind, body)
+        if kind:  # KIND_CORE is 0.
+            if kind == KIND_FORWARD and not context.dirty_groups and peer not in self._rejected:
+                replica = (context.on_fast_path and self.replicas.get(number)) or self._find(number)
+                is_handled = replica is not None and replica.on_forward(peer, body)
+            else:
+                is_handled = kind in CONFIRMATION_KINDS and self._on_confirmation(peer, kind, body)
         elif context.dirty_groups or not (
             replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number)
         ):
             is_handled = False
-        elif kind:  # KIND_CORE is 0.
-            is_handled = (
-                kind == KIND_FORWARD and peer not in self._rejected and replica.on_forward(peer, body)
-            )
         else:
             try:
                 message = _decode(body)

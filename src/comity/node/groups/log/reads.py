@@ -181,7 +181,8 @@ class ReadPipeline:
 
     def start_round(self, now_ns: int) -> None:
         """Start a ReadIndex round for the waiting reads, if one may start now."""
-        self.linger.tick(now_ns, len(self.awaiting_round))
+        if self.linger.until_ns != NEVER:
+            self.linger.tick(now_ns, len(self.awaiting_round))
         if not self.awaiting_round or self.held or now_ns < self.next_round_ns:
             return
         if self.confirmer is not None:
