@@ -4,8 +4,10 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.formats.versions import SUPPORTED, WITH_SHARED_READS, Formats
+from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime import messages
 from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT, TermQuery, TermReport
+from comity.node.runtime.messages import KIND_CORE
 from comity.replica import TransferLeadership
 
 KEYS = [f"k:{number}" for number in range(24)]
@@ -106,3 +108,40 @@ def test_refused_reads_make_no_other_shard_linger():
         cluster.hosts[2].client_input.on_data(cluster.connect(2), encode(READS[0]))
     cluster.turn(2)
     assert cluster.call(2, ("GET", other), within_ms=0) == MISSING
+
+
+@pytest.mark.parametrize("is_link_down", [False, True])
+def test_follower_that_reaches_only_its_leader_reads_through_it(is_link_down):
+    cluster = ShardedCluster(5)
+    for peer in (3, 4, 5):
+        cluster.cut.add((2, peer))
+        if is_link_down:
+            cluster.hosts[2].peers.link_down(peer, refused=False)
+    for _ in range(0 if is_link_down else 4):
+        assert cluster.call(2, READS[0], within_ms=110) == MISSING
+    assert cluster.call(2, READS[0], within_ms=0) == MISSING
+    cluster.cut.clear()
+    cluster.hosts[2].peers.link_up(3)
+    for _ in range(3):
+        cluster.run(200)
+        cluster.sent.clear()
+        assert cluster.call(2, READS[0], within_ms=0) == MISSING
+    assert cluster.asked()
+
+
+def test_shard_has_time_for_its_own_round_after_a_long_wait_for_a_query():
+    cluster = ShardedCluster()
+    host, connection = cluster.hosts[2], cluster.connect(2)
+    slow = TermReport((host.incarnation, 0, cluster.now_ns - ROUND_TIMEOUT_NS), [])
+    host.peer_input.on_frame(1, [(0, KIND_TERM_REPORT, messages.encode(slow))])
+    cluster.cut.add((1, 2))
+    cluster.send(2, connection, READS[0])
+    cluster.cut.clear()
+    cluster.run(995)
+    cluster.cut.add((1, 2))
+    cluster.sent.clear()
+    cluster.run(10)
+    delayed = [each for node, peer, each in cluster.sent if (node, peer, each[1]) == (1, 2, KIND_CORE)]
+    host.peer_input.on_frame(1, delayed)
+    cluster.turn(2)
+    assert cluster.received(2, connection) == MISSING

@@ -9,7 +9,7 @@ from tests.support.memory_cluster import MILLISECOND_NS, encode
 from comity.node import Host
 from comity.node.runtime.messages import KIND_CORE
 from comity.protocols.raft.messages import CODEC, AppendReply
-from comity.replica import AddMember, InvariantBroken, RemoveMember, TransferLeadership
+from comity.replica import AddMember, InvariantBroken, RemoveMember, ReplaceMembers, TransferLeadership
 from comity.simulator.mutants import mutant_named
 
 TIMES_MS = {"heartbeat": 10, "retry": 10, "campaign": 10, "election": 30, "election_max": 50}
@@ -20,9 +20,9 @@ class Shard(Interleaved):
 
     joins_frames = True
 
-    def __init__(self, is_eager=True, is_fast=False):
-        options = {f"{name}_ns": ms * MILLISECOND_NS for name, ms in TIMES_MS.items()}
-        super().__init__(3, ("default",), options | {"eager_commit": is_eager}, is_fast)
+    def __init__(self, is_eager=True, is_fast=False, count=3, **options):
+        options |= {f"{name}_ns": ms * MILLISECOND_NS for name, ms in TIMES_MS.items()}
+        super().__init__(count, ("default",), options | {"eager_commit": is_eager}, is_fast)
         self.elect()
         for host in self.hosts.values():
             host.default.join(host.waves)
@@ -123,3 +123,37 @@ def test_membership_changes_finish_between_writes():
         cluster.drain(rng)
         assert cluster.hosts[leader].default.core.steady
     assert cluster.hosts[leader].default.core.members.learners == (member.node,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_reads_are_current_while_leaders_and_members_change(seed):
+    cluster, rng = Shard(False, bool(seed & 1), 5, lease_reads=bool(seed & 2)), random.Random(seed)
+    clients = {(node, cluster.connect(node)): name for node in cluster.hosts for name in ("GET", "INCR")}
+    floors, newest, isolated, reads = {}, 0, (), 0
+    for now_ms in range(600):
+        if now_ms % 200 == 50:
+            isolated = (cluster.leader(), rng.randint(1, 5))
+        elif now_ms % 200 == 170:
+            isolated = ()
+        elif now_ms % 8 == 0:
+            voters = tuple(sorted(rng.sample(range(1, 6), rng.choice((3, 4)))))
+            members = cluster.hosts[cluster.leader()].default.core.members.everyone()
+            absent = [AddMember(each) for each in cluster.members if each.node not in members]
+            cluster.administer(rng.choice(absent or [ReplaceMembers(voters)] * 3 + [TransferLeadership(0)]))
+        if (client := rng.choice(list(clients))) not in floors:
+            floors[client] = newest
+            cluster.submit(client[0], {client[1]: encode((clients[client], "k"))})
+        for _ in range(rng.choice((4, 16, 32))):
+            for (node, source), events in cluster.pending.items():
+                if source and (node in isolated) != (source in isolated):
+                    events.clear()
+            cluster.deliver_one(rng)
+        cluster.tick()
+        for client in list(cluster.replies):
+            floor, reply = floors.pop(client), cluster.received(*client)
+            if not reply.startswith(b"-"):
+                value = max(0, int(reply.split()[-1].lstrip(b":$")))
+                assert value >= floor, "stale"
+                newest, reads = max(newest, value), reads + (clients[client] == "GET")
+    assert reads > 20

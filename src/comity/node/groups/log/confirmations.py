@@ -18,7 +18,7 @@ import msgspec
 from comity.formats.versions import WITH_SHARED_READS
 from comity.node.groups.local import Replica
 from comity.node.groups.log.linger import BatchLinger
-from comity.node.groups.log.nearest_quorums import NearestQuorums, Nodes
+from comity.node.groups.log.nearest_quorums import OWN_CORE, NearestQuorums, Nodes
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS, ReadIndexRound, ReadPipeline
 from comity.node.runtime import messages
 from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT, TermQuery, TermReport
@@ -33,12 +33,8 @@ CONFIRMATIONS_KEY = -1
 """The key in `NodeContext.dirty_groups` that asks for a call of `Confirmations.run`."""
 MIN_HOLDING_READS = 4
 """A confirmation with fewer reads holds back no others, because the node then has time to spare."""
-LOST_NS = 100 * MILLISECOND_NS
-"""A query counts as lost after this long, plus two round trips."""
 RANKING_INTERVAL_NS = 200 * MILLISECOND_NS
 """While there are reads, the peers are measured and ranked this often."""
-OWN_CORE: Nodes = frozenset()
-"""The queue of the shards that ask their own protocol cores."""
 
 Rounds = list[tuple[ReadPipeline, ReadIndexRound]]
 
@@ -142,7 +138,7 @@ class Confirmations:
                 del self._inflight[request_id]
         elif len(nodes) == 1:
             self._on_answered(request_id)
-        elif self._context.now_ns >= self._next_ranking_ns:
+        if self._context.now_ns >= self._next_ranking_ns:
             self._next_ranking_ns = self._context.now_ns + RANKING_INTERVAL_NS
             self._send(0, sorted(self._quorums.passed_over), [])
             self._quorums.passed_over.clear()
@@ -243,11 +239,12 @@ class Confirmations:
                 self._ask_others(each, rounds)
                 continue
             del self._inflight[request_id]
+            self._quorums.reconsider()
             for reads, found in rounds:
                 reads.ask_core(found)
 
     def _mark_late(self, confirmation: Confirmation) -> None:
-        wait_ns = LOST_NS + 2 * max(map(self._quorums.latency_ns, confirmation.nodes))
+        wait_ns = max(map(self._quorums.timeout_ns, confirmation.nodes))
         confirmation.is_late = True
         confirmation.deadline_ns = confirmation.sent_ns + min(wait_ns, ROUND_TIMEOUT_NS)
 

@@ -7,8 +7,14 @@ from collections.abc import Container
 from comity.node.runtime.context import NodeContext
 from comity.protocols.raft import RaftCore, shared_reads
 from comity.replica import NodeId
+from comity.units import MILLISECOND_NS
 
 Nodes = frozenset[NodeId]
+
+OWN_CORE: Nodes = frozenset()
+"""The choice for a shard that sends no query, and asks its own protocol core."""
+LOST_NS = 100 * MILLISECOND_NS
+"""A query counts as lost after this long, plus two round trips."""
 
 
 class NearestQuorums:
@@ -32,6 +38,16 @@ class NearestQuorums:
         """Return the last round trip to a peer, or 0 if none is known."""
         return self._latency_ns.get(peer) or self._context.round_trip_ns.get(peer, 0)
 
+    def timeout_ns(self, peer: NodeId) -> int:
+        """Return the time after which a query to a peer counts as lost."""
+        return LOST_NS + 2 * self.latency_ns(peer)
+
+    def _waited_ns(self, peer: NodeId) -> int:
+        return self._context.now_ns - self.unanswered_since_ns.get(peer, self._context.now_ns)
+
+    def _is_unreachable(self, peer: NodeId) -> bool:
+        return peer not in self._context.connected_peers or self._waited_ns(peer) >= self.timeout_ns(peer)
+
     def of(self, core: RaftCore) -> Nodes:
         """Return the nodes for a replica that has a leader. The choice stands until `reconsider`."""
         members = core.configurations.members
@@ -43,15 +59,16 @@ class NearestQuorums:
 
     def choose(self, core: RaftCore, avoided: Container[NodeId] = ()) -> Nodes:
         """Return the fastest nodes for a replica that has a leader, if possible without the `avoided`."""
-        now_ns, connected = self._context.now_ns, self._context.connected_peers
 
         def rank(peer: NodeId) -> tuple[bool, bool, int]:
-            waited_ns = now_ns - self.unanswered_since_ns.get(peer, now_ns)
-            return peer not in connected, peer in avoided, max(self.latency_ns(peer), waited_ns)
+            delay_ns = max(self.latency_ns(peer), self._waited_ns(peer))
+            return self._is_unreachable(peer), peer in avoided, delay_ns
 
         voters = sorted(core.elections.other_voters(), key=rank)
         nodes = shared_reads.choose_nodes(core, voters)
-        if nodes - {core.node, core.leader}:
+        if followers := nodes - {core.node, core.leader}:
+            if core.node != core.leader and any(map(self._is_unreachable, followers)):
+                nodes = OWN_CORE  # The leader may still reach them.
             self.passed_over.update(set(voters) - nodes)
         return nodes
 

@@ -57,6 +57,8 @@ class ReadIndexRound(msgspec.Struct):
     started_ms: int
     """The Unix time of the request. The reads must not see keys that had expired by then."""
     reads: list[ClientRequest]
+    retry_ns: int = NEVER
+    """The time at which the round is abandoned. It is set when the core is asked."""
 
 
 class Confirmer(Protocol):
@@ -187,10 +189,8 @@ class ReadPipeline:
             return
         if self.confirmer is not None:
             self._share()
-            return
-        request = self._begin_round().request_id
-        self.replica.core_callbacks[request] = self._on_read_index
-        self.replica.core.read(now_ns, request)
+        else:
+            self.ask_core(self._begin_round())
 
     def _begin_round(self) -> ReadIndexRound:
         runs, self.awaiting_round = self.awaiting_round, []
@@ -218,8 +218,10 @@ class ReadPipeline:
         self.context.dirty_groups[self.replica.key] = None
 
     def ask_core(self, found: ReadIndexRound) -> None:
-        """Leave the shared round in flight to this replica's core."""
-        self._stop_sharing()
+        """Leave the round in flight to this replica's core."""
+        if self.is_shared:
+            self._stop_sharing()
+        found.retry_ns = self.context.now_ns + ROUND_TIMEOUT_NS
         self.replica.core_callbacks[found.request_id] = self._on_read_index
         self.replica.core.read(self.context.now_ns, found.request_id)
 
@@ -454,7 +456,7 @@ class ReadPipeline:
     def deadline_ns(self) -> int:
         """Return the time at which a ReadIndex round must be started or retried."""
         if self.round is not None:
-            return NEVER if self.is_shared else self.round.started_ns + ROUND_TIMEOUT_NS
+            return self.round.retry_ns
         return (
             max(self.next_round_ns, self.context.now_ns) if self.awaiting_round and not self.held else NEVER
         )
@@ -472,7 +474,7 @@ class ReadPipeline:
         """Abandon a ReadIndex round that has been unanswered for too long, and queue its reads for
         a new one.
         """
-        if self.round is not None and self.round.started_ns <= now_ns - ROUND_TIMEOUT_NS:
+        if self.round is not None and self.round.retry_ns <= now_ns:
             self.awaiting_round = self._abandon_round() + self.awaiting_round
 
     def _abandon_round(self) -> list[ClientRequest]:
