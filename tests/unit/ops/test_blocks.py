@@ -14,6 +14,7 @@ from comity.ops.transfer import blocks
 from comity.ops.transfer.target import Target
 from comity.store.commands.dumps import MAX_BLOCK_DUMP_BYTES, RESTORE_BLOCK
 from comity.store.rdb.payloads import with_footer
+from comity.store.rdb.writing import string
 
 LATER_MS = 1 << 42
 SET_DUMP = with_footer(b"\2\1\1a")
@@ -130,3 +131,11 @@ def test_invalid_block_changes_nothing(destination):
     ]:
         assert error in destination.client([RESTORE_BLOCK, "DUMPS", "a", 0, large, *rest])
     assert destination.client("DBSIZE") == 0
+
+
+def test_blocks_stay_within_the_limit_on_payloads(destination):
+    dump = with_footer(b"\2\1" + string(bytes(8000)))
+    with destination.target(restoring=True) as target:
+        target.put_run(0, [(b"%d" % number, 0, dump, True) for number in range(200)])
+        target.flush()
+    assert (destination.client("DBSIZE"), destination.sent[b"RESTORE"]) == (200, 0)

@@ -17,7 +17,7 @@ from comity.ops.transfer.connection import Command, is_error
 from comity.ops.transfer.target_links import TargetLinks
 from comity.ops.transfer.writer import Write
 from comity.placement import Shards
-from comity.store.commands.dumps import RESTORE_BLOCK, block_command, by_form
+from comity.store.commands.dumps import MAX_BLOCK_DUMP_BYTES, RESTORE_BLOCK, block_command, by_form
 from comity.store.rdb.runs import SmallValue
 
 BLOCK_KEYS = 1000
@@ -58,6 +58,8 @@ class BlockPacker:
         command: Command
         if len(values) == 1:
             return [self._alone(*values)]
+        if values[0][3] and sum([len(each[2]) for each in values]) > MAX_BLOCK_DUMP_BYTES:
+            return self._block(values[::2]) + self._block(values[1::2])
         if self._may_use(RESTORE_BLOCK):
             command = block_command(values)
         elif not self._may_use(b"MSET"):

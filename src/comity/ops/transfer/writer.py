@@ -102,7 +102,7 @@ class PipelinedWriter:
             self._send()
 
     def add_values(self, packer: Packer, values: Sequence[SmallValue]) -> None:
-        """Queue values that replace their keys, and that are together no larger than a run."""
+        """Queue values that replace their keys. They all go into one batch."""
         added = {each[0]: each for each in values}
         keys = added.keys()
         is_other = packer.database != self._database or (self._values and packer is not self._packer)

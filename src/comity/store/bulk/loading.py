@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import compress
 
 from comity.store.engines.layout import Cell
@@ -10,16 +10,10 @@ from comity.store.state.context import CommandContext
 from comity.store.values.paged_string import MAX_WHOLE_BYTES
 
 
-def load_cells(
-    ctx: CommandContext,
-    keys: Sequence[bytes],
-    cells: Sequence[Cell],
-    args_of: Callable[[bytes], list[bytes]] | None = None,
-) -> None:
+def load_cells(ctx: CommandContext, keys: Sequence[bytes], cells: Sequence[Cell]) -> None:
     """Replace the record of each key with its (value, `ctx.index`, expiry time), in order.
 
-    The changes are reported as those of the current command, or of the command that `args_of` returns for
-    each key. Replicas may take different branches here, so both must give the same state.
+    Replicas may take different branches here, so both must give the same state.
     """
     if _only_need_storing(ctx, keys, cells) and ctx.store_new(keys, cells):
         ctx.keys += len(keys)
@@ -30,8 +24,6 @@ def load_cells(
     ctx.prefetch(keys)
     for key, (data, _, expires_ms) in zip(keys, cells, strict=True):
         ctx.put(key, data, expires_ms)
-        if args_of is not None and ctx.changes.enabled:
-            ctx.changes.end_command(args_of(key))
 
 
 def _only_need_storing(ctx: CommandContext, keys: Sequence[bytes], cells: Sequence[Cell]) -> bool:
