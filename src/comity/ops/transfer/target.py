@@ -230,7 +230,7 @@ class Target:
         keyspace, size = self.limits.keyspace_of(number, key), len(key) + len(value)
         if objection := self.limits.objection(keyspace, (b"SET", key, value), size):
             self.reject(database, key, objection)
-        elif self.limits.takes_blocks(keyspace):
+        elif self._writer.fences_all and self.limits.takes_blocks(keyspace):  # See `_write_alone`.
             self._queue_values(database, [(key, expires_ms, value, False)])
         else:
             self._writer.add(number, self._set_write(database, key, expires_ms, value), size)
