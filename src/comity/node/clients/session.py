@@ -77,6 +77,8 @@ class Session(msgspec.Struct, eq=False):
     """
     is_unordered: bool = False
     """Whether linearizable commands on different keys need no order, like the parts of one command."""
+    is_shared: bool = False
+    """Whether the commands are from different clients of another node; see `groups.relay_pool`."""
 
     def fork(self, default_level: str = "") -> Session:
         """Return the session for a part of a command. It shares the positions, so the part advances them."""
@@ -86,6 +88,10 @@ class Session(msgspec.Struct, eq=False):
     def allow_any_order(self) -> None:
         """Let this sender's linearizable commands on different keys run in parallel."""
         self.is_unordered = True
+
+    def mark_shared(self) -> None:
+        """Record that each command is from another client, and so must not wait or fail for the others."""
+        self.is_shared = True
 
     def on_caught_up(self) -> None:
         """Record that this node has reached `awaited_index`."""

@@ -14,8 +14,6 @@ class Ticket(msgspec.Struct, eq=False):
     """The position of each command in the request, by the `id` of its arguments."""
     replies: list[bytes]
     """The replies so far, apart from those that are still in the connection's output."""
-    is_shared: bool = False
-    """Whether the commands are from different clients."""
     is_refused: bool = False
     """Whether the log has refused a command, because a ticket was fenced or its channel evicted."""
     spans_groups: bool = False

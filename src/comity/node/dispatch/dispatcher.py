@@ -203,7 +203,7 @@ class Dispatcher:
                 elif error is STOPPING and connection.proxied_group != NO_GROUP:
                     error = MOVED  # The proxying node keeps its client waiting and retries.
                 if error is None and group.has_locks and level != EVENTUAL and group.is_blocked(args):
-                    error = HELD
+                    error = MOVED if connection.session.is_shared else HELD
                     self.context.lock_contended = True
                     self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:

@@ -111,11 +111,13 @@ class ProxyServer(Commands):
             self._unanswered[relayed] = self.context.now_ns
             self._timer.advance(self.context.now_ns + self._notice_interval_ns)
         group = self.router.replicas.get(number)
+        if relay.is_unordered and group is not None and group.has_log:
+            connection.session.mark_shared()
+            if relay.ticket is None:
+                relayed.oversize_reply = MOVED
         if relay.ticket is not None and group is not None:
             positions = dict(zip(map(id, relay.commands), count()))
-            connection.session.use_ticket(
-                Ticket(*relay.ticket, positions, relayed.replies, relay.is_unordered)
-            )
+            connection.session.use_ticket(Ticket(*relay.ticket, positions, relayed.replies))
             group.serves_tickets = True
         first = relay.commands[0][0] if relay.commands else b""
         if number in self.router.unsupported:
@@ -141,7 +143,7 @@ class ProxyServer(Commands):
             else:
                 submit_and_gather(group, relay.commands, partial(self._answer, connection), connection)
             return
-        elif relay.is_unordered and group.has_log and self._would_wait(group, relay.commands):
+        elif connection.session.is_shared and self._has_cold_read(group, relay.commands):
             rejection = MOVED
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
             is_pipeline = len(relay.commands) > 1 and not relay.is_unordered
@@ -171,10 +173,8 @@ class ProxyServer(Commands):
         connection.queue.clear()
         self._answer(connection, [rejection] * len(relay.commands))
 
-    def _would_wait(self, group: GroupHandle, commands: list[list[bytes]]) -> bool:
-        """Return whether a command of a shared request would make the others wait for a lock or a disk."""
-        if group.has_locks and any(map(group.is_blocked, commands)):
-            return True
+    def _has_cold_read(self, group: GroupHandle, commands: list[list[bytes]]) -> bool:
+        """Return whether a command of a shared request would make the others wait for a slow disk."""
         if not (self.context.has_slow_disk and commands):
             return False
         info = self.admission.command_index.find(commands[0][0])
@@ -296,7 +296,7 @@ class ProxyServer(Commands):
                 self._buffer(relayed, [reply], may_stop)
             return
         if size > room or relayed.oom_votes:
-            kept = replies[0] if size <= room else REPLY_TOO_LARGE
+            kept = replies[0] if size <= room else relayed.oversize_reply
             if replies[0] == REFUSED:
                 kept = relayed.oom_votes.get(len(relayed.replies), kept)
             replies, size = [kept], len(kept)
@@ -320,6 +320,8 @@ class ProxiedRequest(msgspec.Struct, eq=False):
     replies: list[bytes] = []
     reply_bytes: int = 0
     """The total size of the buffered replies."""
+    oversize_reply: bytes = REPLY_TOO_LARGE
+    """What replaces a reply that has no room. A shared read is returned instead, because it may fit alone."""
     oom_votes: dict[int, bytes] = {}
     """By position in the request, the out-of-memory votes for the two-phase commit prepare requests that were
     rejected because the shard is at `maxmemory`.

@@ -282,12 +282,13 @@ def test_large_jobs_survive_the_loss_of_their_replies(fault: str, monkeypatch: p
 
 
 @pytest.mark.parametrize("form", POPS)
-def test_pops_wait_while_lost_replies_fill_the_room(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.groups.relay_pool.MAX_SHARED_COMMANDS", 1)  # A ticket for each pop.
+def test_pops_wait_while_lost_replies_fill_the_room(form: str) -> None:
     cluster, jobs = Shard(limits=SMALL_TABLE), 32 if form in ("pipeline", "scripts") else 20
     cluster.held_kind = messages.KIND_RELAYED
-    workers = start_workers(cluster, [[POP]] * 8, jobs, 15_000)
-    cluster.run(20)
+    workers = start_workers(cluster, [], jobs, 15_000)
+    for sharing in (1, 2, 2, 2, 1):  # The fourth request fills the room.
+        workers += start_workers(cluster, [[POP]] * sharing, 0, 0)
+        cluster.run(60)
     cluster.held_kind = -1
     workers += start_workers(cluster, [POPS[form]] * 12, 0, 0)
     cluster.run(30)

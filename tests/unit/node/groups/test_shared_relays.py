@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
+from comity.node.groups.base import STALE_EPOCH
 from comity.node.runtime import messages
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.turn import Turn
 
 pytestmark = pytest.mark.slow
@@ -17,12 +19,12 @@ KEYS = [f"o:{number}" for number in range(CLIENTS)]
 class Crowd(Cluster):
     """Five nodes, of which the last three replicate the keyspace `o`, and several clients of the first."""
 
-    def __init__(self) -> None:
+    def __init__(self, bounds: NodeLimits | None = None) -> None:
         self.held_kind = -1
         self.held: list[tuple[int, int, bytes]] = []
         self.relays: list[tuple[int, int]] = []
         """The target and the number of commands of each proxied request."""
-        super().__init__(5)
+        super().__init__(5, bounds=bounds)
         self.elect()
         assert self.ask("KEYSPACE", "CREATE", "o", "NODES", "3,4,5") == b"+OK\r\n"
         self.run(1200)
@@ -127,10 +129,55 @@ def test_lost_request_holds_back_later_commands_only_briefly() -> None:
     assert cluster.call(PROXY, ("INCR", "o:other"), within_ms=100) == b":1\r\n"
 
 
-def test_locked_key_holds_back_only_its_own_client(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_locked_late", [False, True])
+@pytest.mark.parametrize(("name", "reply"), [("GET", b"$-1\r\n"), ("INCR", b":1\r\n")])
+def test_locked_key_holds_back_only_its_own_client(
+    name: str, reply: bytes, is_locked_late: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = Crowd()
     replica = cluster.hosts[LEADER].router.by_name[b"o"]
+    if is_locked_late:
+        with monkeypatch.context() as patch:  # The request waits at the replica until the key is locked.
+            patch.setattr(type(replica), "frozen", property(lambda each: each is replica))
+            replica.admission_epoch = STALE_EPOCH
+            cluster.send_together(name)
     monkeypatch.setattr(type(replica), "has_locks", property(lambda each: each is replica))
-    monkeypatch.setattr(replica, "is_blocked", lambda args: args[1] == b"o:0")
+    monkeypatch.setattr(replica, "is_blocked", lambda args: args[1] == b"o:2")
+    if not is_locked_late:
+        cluster.send_together(name)
+    cluster.run(30)
+    assert cluster.outputs() == [b"" if key == "o:2" else reply for key in KEYS]
+    monkeypatch.undo()
+    cluster.run(30)
+    assert cluster.outputs()[2] == reply
+
+
+def test_read_does_not_fail_because_the_replies_to_others_are_large() -> None:
+    cluster, value = Crowd(NodeLimits(waiting_bytes=100_000)), "x" * 30_000
+    for key in KEYS:
+        assert cluster.ask("SET", key, value) == b"+OK\r\n"
     cluster.send_together("GET")
-    assert cluster.outputs() == [b""] + [b"$-1\r\n"] * (CLIENTS - 1)
+    assert [output[:6] for output in cluster.outputs()] == [b"$30000"] * CLIENTS
+
+
+def test_full_shard_rejects_only_the_shared_writes_that_add_data() -> None:
+    cluster = Crowd()
+    cluster.send_together("SET", "v")
+    cluster.outputs()
+    assert cluster.ask("CONFIG", "SET", "o:maxmemory", 1) == b"+OK\r\n"
+    cluster.run(200)
+    commands = map(encode, zip(["DEL", "INCR", "UNLINK"] * 2, KEYS, strict=True))
+    cluster.hosts[PROXY].client_input.on_chunks(dict(zip(cluster.crowd, commands, strict=True)))
+    cluster.turn(PROXY)
+    cluster.run(50)
+    assert cluster.relays[-1] == (LEADER, CLIENTS)
+    assert [output[:4] for output in cluster.outputs()] == [b":1\r\n", b"-OOM", b":1\r\n"] * 2
+
+
+def test_client_that_leaves_does_not_affect_the_retry_of_the_others() -> None:
+    cluster = Crowd()
+    cluster.send_together("INCR", held_kind=messages.KIND_RELAY)
+    cluster.hosts[PROXY].client_input.on_disconnect(cluster.crowd.pop(0))
+    cluster.kill(LEADER)
+    cluster.run(3000)
+    assert cluster.outputs() == [b":1\r\n"] * (CLIENTS - 1)

@@ -48,7 +48,7 @@ class ClaimBuilder:
     def _add(
         self, request: ClientRequest, first: list[bytes], at: int, count: int, replies: list[bytes]
     ) -> None:
-        ticket = request.session.ticket
+        ticket, is_shared = request.session.ticket, request.session.is_shared
         assert ticket is not None
         position = ticket.positions[id(first)]
         # Earlier reads and rejections are recorded too, because they cannot be repeated after this write.
@@ -57,7 +57,7 @@ class ClaimBuilder:
             earlier = answered[len(attempt.replies) : position] if attempt else []
             position, replies = position - len(earlier), earlier + replies
         self.claims.append(
-            Claim(ticket.channel, ticket.sequence, at, count, position, self._kept(replies), ticket.is_shared)
+            Claim(ticket.channel, ticket.sequence, at, count, position, self._kept(replies), is_shared)
         )
 
     def _kept(self, replies: list[bytes]) -> list[bytes]:
