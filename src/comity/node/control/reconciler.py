@@ -103,7 +103,13 @@ class CatalogueReconciler:
         self.dirty_key_feeds = DirtyKeyFeeds(context, router, self.stored.is_synced)
         self.memory_limits = MemoryLimits(context, router, self.lease)
         self.migration_workers = MigrationWorkers(
-            context, router, self._schedule_report, self.dirty_key_feeds, feeds, self.indexes
+            context,
+            router,
+            self._schedule_report,
+            self.dirty_key_feeds,
+            feeds,
+            self.indexes,
+            self.factory.jobs,
         )
         settings = {spec.name: spec for spec in self.config.wanted}
         self.static_keyspaces = StaticKeyspaces(

@@ -45,6 +45,9 @@ class MeteredEngine:
             left_bytes -= len(key) + len(value)
             yield key, value
 
+    def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self.scan(start, end)
+
     def view(self) -> MeteredEngine:
         assert isinstance(self._source, MemoryEngine)
         return MeteredEngine(self._source.view(), self._on_read)

@@ -52,6 +52,9 @@ class Engine(Protocol):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end in byte order. Later writes may be visible."""
 
+    def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `scan`, for records that will not be read again. They take no room in a cache."""
+
     def view(self) -> EngineView:
         """Return a view of the current content that later writes do not affect. It may include a part of
         a write in progress.

@@ -12,7 +12,7 @@ encrypting files by offset would reuse a key stream after a torn write.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Protocol
 
@@ -63,6 +63,12 @@ class EncryptedView:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
         """Yield the decrypted (key, value) pairs with start <= key < end, in plain-text byte order."""
+        return self.scan_with(self._view.scan, start, end)
+
+    def scan_with(
+        self, scan: Callable[[bytes, bytes], Iterator[Row]], start: bytes, end: bytes
+    ) -> Iterator[Row]:
+        """Like `scan`, given the function that reads the encrypted rows."""
         at_start, stop, writes = start[:_PLAIN_BYTES], end, self._writes
         start_of = at_start if _has_key_name(start) else start
         if _has_key_name(end):
@@ -74,7 +80,7 @@ class EncryptedView:
                     yield row[0], self._cipher.decrypt(row[1], _encrypt_key(self._cipher, row[0]))
             start_of = (int.from_bytes(at_start, "big") + 1).to_bytes(_PLAIN_BYTES, "big")
         decrypt, reveal = self._cipher.decrypt, self._cipher.decrypt_name
-        stored = self._view.scan(start_of, stop)
+        stored = scan(start_of, stop)
         following = next(stored, None)
         while following is not None:
             place, value = following
@@ -155,6 +161,9 @@ class EncryptedEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
         return self._live_view.scan(start, end)
+
+    def scan_once(self, start: bytes, end: bytes) -> Iterator[Row]:
+        return self._live_view.scan_with(self._engine.scan_once, start, end)
 
     def view(self) -> EncryptedView:
         return EncryptedView(self._engine.view(), self._cipher)

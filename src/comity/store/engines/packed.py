@@ -119,6 +119,9 @@ class PackedEngine:
         self._blocks.recover()
         self._changes.recover()
 
+    def scan_once(self, start: bytes, end: bytes) -> Iterator[Record]:
+        return self.scan(start, end)
+
     def view(self) -> NoReturn:
         raise NotImplementedError
 

@@ -123,8 +123,8 @@ class RecordReader:
             began_ns, fast_records = clock_ns(), fast_records + 1
 
     def scan_slices(self, engine: Engine, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Like `scan`, but cheaper for a long range, because it reads some records ahead."""
-        speed, records, count = self.speed, engine.scan(start, end), 1
+        """Like `scan`, for a long range that is read once. It reads some records ahead."""
+        speed, records, count = self.speed, engine.scan_once(start, end), 1
         began_ns = speed.clock_ns()
         while found := list(islice(records, count)):
             took_ns, size = speed.clock_ns() - began_ns, sum([len(record) for _, record in found])

@@ -356,7 +356,12 @@ class RocksEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
-        options = ReadOptions()
+        return self._scan(ReadOptions(), start, end)
+
+    def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self._scan(bulk_read_options(), start, end)
+
+    def _scan(self, options: ReadOptions, start: bytes, end: bytes) -> Scan:
         options.set_readahead_size(SHORT_READ_AHEAD_BYTES)
         options.set_iterate_upper_bound(end)  # Or the last step would cross all deleted keys after the range.
         return self.scan_iterator(self._require_database().iter(options), start, end)

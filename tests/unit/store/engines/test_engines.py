@@ -468,3 +468,13 @@ def test_rocksdb_scan_gives_the_iterator_its_end(tmp_path: Path, monkeypatch: py
     assert not iterator.valid()
     del iterator
     engine.close()
+
+
+def test_records_that_are_scanned_once_stay_out_of_the_block_cache(tmp_path):
+    engine, records = RocksEngine(str(tmp_path)), [(b"%04d" % n, bytes(1000)) for n in range(1000)]
+    engine.write(records)
+    engine.sync()
+    for scan, is_cached in ((engine.scan_once, False), (engine.scan, True)):
+        assert list(scan(b"0", b"9")) == records
+        assert (engine._block_cache.cache.get_usage() > 100_000) == is_cached
+    engine.close()

@@ -15,10 +15,6 @@ IDLE_TARGET_LATENCY_NS = 100 * MILLISECOND_NS
 ahead of it. The first client to arrive may have to wait for those in flight.
 """
 MAX_WINDOW_FACTOR = 4
-MAX_UNFLUSHED_FACTOR = 2
-"""Full speed is suspended while the targets' unflushed rows exceed this multiple of `NodeLimits.flush_bytes`.
-Otherwise they would pile up in memory whenever the storage engine is slower than the copy.
-"""
 
 
 class Pacing:
@@ -31,6 +27,10 @@ class Pacing:
         self._full_size = BatchSize(min_batch, IDLE_MAX_BATCH, IDLE_TARGET_LATENCY_NS)
         self.at_full_speed = False
         """Whether to send large batches, without pauses."""
+        self.awaits_flush = False
+        """Whether the targets have enough keys for the next flush while one is still running. More would
+        only pile up in memory.
+        """
         self._shrunk_ns = 0
         """When the size for full speed was last reduced."""
 
@@ -60,13 +60,13 @@ class Pacing:
             if size.keys < before:
                 self._shrunk_ns = now_ns
 
-    def update(self, targets: Container[int], is_outrun: bool = False) -> None:
+    def update(self, targets: Container[int], is_outrun: bool = False, is_flushing: bool = False) -> None:
         """Choose the speed for the next batch. `targets` are the groups that no client uses yet. A copy that
         `is_outrun` by the writes would never finish gently.
         """
-        hurries = self._detector.is_idle(targets) or is_outrun
-        self.at_full_speed = hurries and not self._is_flush_behind(targets)
+        self.at_full_speed = self._detector.is_idle(targets) or is_outrun
+        self.awaits_flush = is_flushing and not is_outrun and self._is_flush_behind(targets)
 
     def _is_flush_behind(self, targets: Container[int]) -> bool:
         unflushed = [group.machine.dirty_bytes() for each, group in self._replicas.items() if each in targets]
-        return sum(unflushed) > MAX_UNFLUSHED_FACTOR * self._context.bounds.flush_bytes
+        return sum(unflushed) > self._context.bounds.flush_bytes

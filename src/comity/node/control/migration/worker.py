@@ -35,6 +35,7 @@ from comity.node.control.migration.siblings import SiblingCopies
 from comity.node.control.migration.targets import UnusedTargets
 from comity.node.control.migration.verify import CopyVerifier
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.internal_requests import (
     new_session,
@@ -257,6 +258,8 @@ class MigrationWorker:
             self._copy()
 
     def _can_send(self) -> bool:
+        if self.pacing.awaits_flush and self.migration.stage == COPYING:
+            return False
         pauses = self.migration.stage != FROZEN and not self.pacing.at_full_speed
         if pauses and self.context.now_ns < self.paused_until_ns:
             self.deadline_ns = min(self.deadline_ns, self.paused_until_ns)
@@ -625,6 +628,7 @@ class MigrationWorkers:
     feeds: DirtyKeyFeeds
     change_feeds: FeedActivation
     indexes: IndexActivation
+    jobs: StorageJobs
     workers: dict[int, MigrationWorker] = field(default_factory=dict)
     """The workers, by the ID of their source group."""
 
@@ -698,7 +702,7 @@ class MigrationWorkers:
         """Step every worker that is due, and request a report if its state has changed."""
         for worker in self.workers.values():
             if worker.deadline_ns <= self.context.now_ns:
-                worker.pacing.update(self.targets.numbers, worker.source.is_outrun)
+                worker.pacing.update(self.targets.numbers, worker.source.is_outrun, self.jobs.is_flushing)
                 worker.step()
                 state = worker.migration.since, worker.stage_done, worker.error + worker.fatal_error
                 if worker.last_reported_state != state:

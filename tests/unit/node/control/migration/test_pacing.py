@@ -76,7 +76,11 @@ def test_full_speed_ignores_the_copy_itself_and_waits_for_the_flush() -> None:
     assert pacing.at_full_speed
     host.default.machine.context.dirty_bytes += 3 * 4096
     pacing.update({0})
-    assert not pacing.at_full_speed
+    assert not pacing.awaits_flush
+    pacing.update({0}, is_flushing=True)
+    assert pacing.awaits_flush
+    pacing.update({0}, is_outrun=True, is_flushing=True)
+    assert not pacing.awaits_flush
 
 
 def test_one_hiccup_halves_the_batch_size_of_full_speed_once() -> None:
