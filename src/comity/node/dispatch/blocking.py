@@ -5,7 +5,7 @@ A client blocks on the node that it is connected to. If an attempt finds nothing
 clients in arrival order, and disconnected clients are never retried.
 
 An attempt to pop begins with a `Peek`, unless a key is known to have data. The command itself then runs in
-its group, or as a transaction if it needs several.
+its group, or as a transaction if it needs several. Workers that return to a busy queue use `SharedPeeks`.
 
 A change wakes clients for each data type and consumer group that they wait for: one for each element if a
 local replica can count those, and otherwise one. Each client that succeeds wakes up to two more. This serves
@@ -37,6 +37,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.lost_pops import LostPop
 from comity.node.dispatch.peeks import Peek
 from comity.node.dispatch.removals import only_removes
+from comity.node.dispatch.shared_peeks import GATHER_NS, SharedPeeks
 from comity.node.dispatch.waiters import (
     NULL_REPLIES,
     POLL_MAX_NS,
@@ -66,6 +67,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command_table import keys_of
 from comity.store.errors import CommandError
+from comity.store.sessions.tickets import FENCED
 from comity.units import MILLISECOND_NS
 
 RETRY_MIN_NS = 2 * MILLISECOND_NS
@@ -109,6 +111,8 @@ class BlockedClients(Commands):
     _consumer_counts: Counter[WaitKey] = field(default_factory=Counter)
     """For each key that has any, the number of its waiters that run XREADGROUP."""
     _arrivals: int = 0
+    _busy_until_ns: int = 0
+    """The time until which the last write to an awaited key counts as recent."""
     _timeouts: RankedSet[Waiter] = field(default_factory=RankedSet)
     _polls: RankedSet[Waiter] = field(default_factory=RankedSet)
     _awaited_pops: RankedSet[Waiter] = field(default_factory=RankedSet)
@@ -123,6 +127,7 @@ class BlockedClients(Commands):
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.on_timer)
         self.subscriptions = KeySubscriptions(self.context, self.router, self.peers, self)
+        self._shared_peeks = SharedPeeks(self.context, self.router, self._retry, self.timer.advance)
 
     # -- attempts
 
@@ -133,13 +138,43 @@ class BlockedClients(Commands):
         waiter = Waiter(request, args, arrival=self._arrivals, wait_class=wait_class_of(request.info, args))
         if request.info.kind == READ and (ends := last_ids_command(args)):
             self._submit(waiter, self._route(waiter), ends, partial(self._on_last_ids, waiter))
-        else:
+        elif not (self._idle and self._joins_busy_queue(waiter)):
             self._attempt(waiter)
+
+    def _joins_busy_queue(self, waiter: Waiter) -> bool:
+        """Block a new client without an attempt if others are ahead of it. Return whether they are."""
+        connection = waiter.request.connection
+        if self.context.now_ns >= self._busy_until_ns or connection.closed or connection.input.half_closed:
+            return False
+        group = self._route(waiter)
+        if not (
+            isinstance(group, LogReplicaBase)
+            and self.joins_transactions(group)
+            and self._is_valid_pop(waiter)
+        ):
+            return False
+        self._register(waiter)
+        if self._written.isdisjoint(waiter.keys):
+            return False
+        for wait_key in waiter.keys:
+            ahead, key = self._idle.get(wait_key, {}).get(waiter.wait_class), wait_key[1]
+            if ahead is None or group.is_cold(key):
+                return False
+            if group.has_key(key) and not 0 < poppable_elements(group, key, waiter.wait_class) <= len(ahead):
+                return False
+        if request := self._admit(waiter, group, waiter.args, partial(self._on_reply, waiter)):
+            request.begin(request.mode, group.number)
+            request.done, request.finish, waiter.in_flight = True, None, False
+            self._begin_blocking(waiter)
+            self._begin_idling(waiter)
+            self._shared_peeks.add(waiter)
+        return True
 
     def _attempt(self, waiter: Waiter, filled: bytes | None = None) -> None:
         """Try a waiter's command once. `filled` is a key that has just been reported to exist."""
         self._register(waiter)  # Register first, so that a write later in the same log entry is not missed.
         waiter.owes_wake, waiter.changes_seen, waiter.has_missed_changes = True, self._changes, False
+        waiter.is_unchecked = False
         for number, key in waiter.keys:
             group = self.router.serving_handle(number)
             if key == filled or (group.has_log and not group.is_cold(key) and group.has_key(key)):
@@ -204,10 +239,14 @@ class BlockedClients(Commands):
         """Handle the reply to a `pop_of_first_key`. A null says nothing about the other keys."""
         if replies[0] not in NULL_REPLIES:
             return self._on_reply(waiter, replies)
+        return self._continue_with(self._peek, waiter)
+
+    def _continue_with(self, step: Callable[[Waiter], None], waiter: Waiter) -> list[bytes] | None:
+        """After a reply that has decided nothing, take another step unless the wait is over."""
         if waiter.finished or waiter.request.is_abandoned or waiter.expires_ns <= self.context.now_ns:
             return self._on_reply(waiter, [HELD])
         self._on_answered(waiter)
-        self._peek(waiter)
+        step(waiter)
         return None
 
     def _submit(self, waiter: Waiter, group: GroupHandle, args: list[bytes], finish: Finish) -> None:
@@ -219,7 +258,7 @@ class BlockedClients(Commands):
             if not self._spans_groups(group):
                 request.finish = partial(self._on_pop_ended, waiter, group.number, finish)
             if isinstance(group, LogReplicaBase):
-                group.submit_pop(request, [key for _, key in waiter.keys])
+                group.submit_pop(request)
                 return
         if self._spans_groups(group):
             keys = keys_of(request.info.command, waiter.args)
@@ -230,8 +269,10 @@ class BlockedClients(Commands):
     def _on_pop_ended(
         self, waiter: Waiter, group_id: int, finish: Finish, replies: list[bytes]
     ) -> list[bytes] | None:
-        """Pass a pop's reply to `finish`, unless it is unknown and can still be recovered."""
+        """Pass a pop's reply to `finish`, unless the pop is repeated or its unknown reply can be recovered."""
         request = waiter.request
+        if replies[0] == FENCED:
+            return self._continue_with(self._attempt, waiter)
         if replies[0] != INDETERMINATE or not (request.pop_ticket and request.awaits_outcome(self.context)):
             return finish(replies)
         request.finish = finish
@@ -426,28 +467,11 @@ class BlockedClients(Commands):
 
         `reply` is that of its attempt. After an error, it is retried even without a change.
         """
-        request, now_ns = waiter.request, self.context.now_ns
-        number = request.connection.number
-        if not waiter.blocked:
-            try:
-                timeout = timeout_ms(request.info.command, waiter.args)
-            except CommandError:  # The attempt was postponed. Its execution will report the error.
-                return False
-            if timeout is None:
-                return False
-            waiter.give_up_ns = now_ns + self.context.request_timeout_ns
-            if timeout:
-                waiter.deadline_ns = now_ns + int(timeout * MILLISECOND_NS)
-                self._schedule(self._timeouts, waiter, waiter.deadline_ns)
-            request.connection.call_on_close(self.on_disconnect)
-            self.waiters[number] = waiter
-            waiter.blocked = True
-            self.context.interruptions.listen(self)
-        earlier_keys = waiter.keys
+        if not (waiter.blocked or self._begin_blocking(waiter)):
+            return False
+        earlier_keys, now_ns = waiter.keys, self.context.now_ns
         self._register(waiter)
-        for wait_key in waiter.keys:
-            queues = self._idle.setdefault(wait_key, {})
-            queues.setdefault(waiter.wait_class, RankedSet()).put(waiter, waiter.arrival)
+        self._begin_idling(waiter)
         group = self._route(waiter)
         if waiter.keys != earlier_keys or (reply in NULL_REPLIES and waiter.owes_wake):
             self._schedule(self._polls, waiter, now_ns)
@@ -468,12 +492,39 @@ class BlockedClients(Commands):
             waiter.poll_ns = POLL_MIN_NS
         return True
 
+    def _begin_blocking(self, waiter: Waiter) -> bool:
+        """Count a client as blocked, and start its timeout. Return False if its command does not block."""
+        request, now_ns = waiter.request, self.context.now_ns
+        try:
+            timeout = timeout_ms(request.info.command, waiter.args)
+        except CommandError:  # The attempt was postponed. Its execution will report the error.
+            return False
+        if timeout is None:
+            return False
+        waiter.give_up_ns = now_ns + self.context.request_timeout_ns
+        if timeout:
+            waiter.deadline_ns = now_ns + int(timeout * MILLISECOND_NS)
+            self._schedule(self._timeouts, waiter, waiter.deadline_ns)
+        request.connection.call_on_close(self.on_disconnect)
+        self.waiters[request.connection.number] = waiter
+        waiter.blocked = True
+        self.context.interruptions.listen(self)
+        return True
+
+    def _begin_idling(self, waiter: Waiter) -> None:
+        for wait_key in waiter.keys:
+            queues = self._idle.setdefault(wait_key, {})
+            if waiter.wait_class not in queues:
+                queues[waiter.wait_class] = RankedSet()
+            queues[waiter.wait_class].put(waiter, waiter.arrival)
+
     def _register(self, waiter: Waiter) -> None:
         """Register a waiter to be retried when one of its keys changes."""
         request, keys = waiter.request, self._wait_keys(waiter)
         if keys == waiter.keys:
             return
-        self._unregister(waiter)  # Its keys may have migrated.
+        if waiter.keys:  # They have migrated.
+            self._unregister(waiter)
         waiter.keys = keys
         for wait_key in keys:
             if wait_key not in self._waiters_by_key:
@@ -483,8 +534,9 @@ class BlockedClients(Commands):
                 self._consumer_counts[wait_key] += 1
 
     def _wait_keys(self, waiter: Waiter) -> tuple[WaitKey, ...]:
-        keys = awaited_keys(waiter.request.info.command, waiter.args)
-        return tuple([(self._group_of(waiter, key).number, key) for key in keys])
+        request = waiter.request
+        route = self.router.tables[request.connection.database].route_key
+        return tuple([(route(key).number, key) for key in awaited_keys(request.info.command, waiter.args)])
 
     def _group_of(self, waiter: Waiter, key: bytes) -> GroupHandle:
         return self.router.tables[waiter.request.connection.database].route_key(key)
@@ -511,7 +563,7 @@ class BlockedClients(Commands):
 
     def _finish(self, waiter: Waiter) -> None:
         """Mark a waiter as finished, remove it from all tables, and pass on a wake-up that it holds."""
-        waiter.finished = True
+        waiter.finished, waiter.is_unchecked = True, False
         number = waiter.request.connection.number
         if self.waiters.get(number) is waiter:
             del self.waiters[number]
@@ -520,7 +572,9 @@ class BlockedClients(Commands):
             self._timeouts.discard(waiter)
             self._polls.discard(waiter)
         if not self.waiters:
-            self.timer.set(min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank))
+            self.timer.set(
+                min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank, self._shared_peeks.due_ns)
+            )
         elif waiter.owes_wake and not waiter.in_flight:
             waiter.owes_wake = False
             for wait_key in waiter.keys:
@@ -528,7 +582,8 @@ class BlockedClients(Commands):
 
     def _unregister(self, waiter: Waiter) -> None:
         """Unregister a waiter from its keys."""
-        self._end_idling(waiter)
+        if waiter.blocked:
+            self._end_idling(waiter)
         number = waiter.request.connection.number
         for wait_key in waiter.keys:
             waiters = self._waiters_by_key.get(wait_key, {})
@@ -590,6 +645,9 @@ class BlockedClients(Commands):
         """Send the timeout or unblock reply. If an attempt is in flight, its result decides instead."""
         if waiter.in_flight:
             return
+        if waiter.is_unchecked and not waiter.unblock_reply:
+            self._attempt(waiter)
+            return
         request = waiter.request
         request.done, request.finish, request.arrived_ns = False, None, self.context.now_ns
         self._finish(waiter)
@@ -621,6 +679,7 @@ class BlockedClients(Commands):
             self._last_changes[wait_key] = self._changes = self._changes + 1
             if is_recent:
                 self._written.add(wait_key)
+                self._busy_until_ns = self.context.now_ns + GATHER_NS
             queues = self._idle.get(wait_key, {}).items()
             for _, wait_class in sorted([(queue.lowest_rank, name) for name, queue in queues]):
                 self._wake(wait_key, wait_class, is_passed_on=False)
@@ -715,5 +774,7 @@ class BlockedClients(Commands):
         for pop in self._lost_pops.up_to(now_ns):
             self._lost_pops.discard(pop)
             pop.settle()
+        if self._shared_peeks.due_ns <= now_ns:
+            self._shared_peeks.start()
         schedules = self._timeouts, self._polls, self._awaited_pops, self._lost_pops
-        self.timer.set(min([each.lowest_rank for each in schedules]))
+        self.timer.set(min(self._shared_peeks.due_ns, *[each.lowest_rank for each in schedules]))

@@ -49,7 +49,8 @@ class LostPop:
             self._deliver(known[self.request.pop_position] or INDETERMINATE)
         else:
             # Another group may have got the key without the ticket, as after a drop or SWAPDB.
-            self._deliver(HELD if known is not None and owner.number == self.group_id else INDETERMINATE)
+            has_ticket = known or (known is not None and owner.number == self.group_id)
+            self._deliver(HELD if has_ticket else INDETERMINATE)
 
     def _deliver(self, reply: bytes) -> None:
         self.request.done = False

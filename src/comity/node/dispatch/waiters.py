@@ -71,6 +71,8 @@ class Waiter(msgspec.Struct, eq=False):
     """The time at which the command's own timeout ends."""
     found_nothing: bool = False
     """Whether an attempt has been executed and found nothing, which justifies a null reply."""
+    is_unchecked: bool = False
+    """Whether the client has blocked without an attempt, and waits for `SharedPeeks`."""
     owes_wake: bool = False
     """Whether the keys may have data that the latest attempt was meant to take, and has not found missing."""
     has_seen_data: bool = False
@@ -103,6 +105,8 @@ class Waiter(msgspec.Struct, eq=False):
 
 def awaited_keys(command: Command, args: list[bytes]) -> list[bytes]:
     """Return the distinct keys that a command waits on, by priority. A move waits only on its source."""
+    if command.last_key == -2:  # All arguments but the timeout are keys.
+        return list(dict.fromkeys(args[1:-1]))
     return args[1:2] if _is_move(command) else list(dict.fromkeys(keys_of(command, args)))
 
 

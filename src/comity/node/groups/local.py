@@ -293,8 +293,8 @@ class LogReplicaBase(LocalReplica):
         """
 
     @abc.abstractmethod
-    def submit_pop(self, request: ClientRequest, keys: list[bytes]) -> None:
-        """Submit a blocking pop from `keys`, whose reply must survive a snapshot that skips its entry."""
+    def submit_pop(self, request: ClientRequest) -> None:
+        """Submit a blocking pop, whose reply must survive a snapshot that skips its entry."""
         self.submit(request)
 
     def advance_commit(self, command: list[bytes]) -> None:

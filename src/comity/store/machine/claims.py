@@ -35,15 +35,18 @@ def execute_with_claims(
     for claim in batch.claims:
         if claim.at < len(batch.commands):
             claims_by_command.setdefault(id(batch.commands[claim.at]), []).append(claim)
-    at = 0
-    while at < len(commands) and not ctx.is_budget_spent:
-        if claims := claims_by_command.get(id(commands[at])):
-            count = claims[0].count or 1
-            _execute_claimed(claims, ctx, commands[at : at + count], replies, failed)
-            at += count
-        else:
-            execute_batch(ctx, [commands[at]], replies, failed)
-            at += 1
+    done = 0
+    for at in compress(range(len(commands)), map(claims_by_command.__contains__, map(id, commands))):
+        if done < at and not ctx.is_budget_spent:
+            execute_batch(ctx, commands[done:at], replies, failed)
+        if ctx.is_budget_spent:
+            return
+        if done <= at:
+            claims = claims_by_command[id(commands[at])]
+            done = at + (claims[0].count or 1)
+            _execute_claimed(claims, ctx, commands[at:done], replies, failed)
+    if done < len(commands) and not ctx.is_budget_spent:
+        execute_batch(ctx, commands[done:], replies, failed)
 
 
 def _execute_claimed(

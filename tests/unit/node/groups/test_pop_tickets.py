@@ -167,15 +167,12 @@ def test_large_job_of_a_worker_that_has_left_does_not_block_later_pops(node):
 
 def pop_in_one_batch(cluster, node, count):
     """Return workers that have sent their pops together, with another client's write after each."""
-    clients = [Client(cluster, node) for _ in range(2 * count)]
-    for client, command in zip(clients, ["BLPOP q:l 0", "INCR q:n"] * count, strict=True):
-        cluster.hosts[node].client_input.on_data(client.connection, encode(command.split()))
-    cluster.turn(node)
-    return clients[::2]
+    return send_together(cluster, node, *[["BLPOP q:l 0"], ["INCR q:n"]] * count)[::2]
 
 
 def test_pops_of_one_batch_share_one_channel_and_reuse_it():
     cluster = started(1)
+    Client(cluster).pipeline("RPUSH q:l x", "BLPOP q:l 0")
     for _ in range(2):
         assert Client(cluster)("RPUSH q:l a b c") == 3
         assert [each.receive()[0][1] for each in pop_in_one_batch(cluster, 1, 3)] == [b"a", b"b", b"c"]
@@ -187,7 +184,7 @@ def test_pops_of_one_batch_share_one_channel_and_reuse_it():
 @pytest.mark.parametrize("moves", [False, True])
 def test_pops_that_share_a_ticket_each_recover_their_own_job_although_one_has_left(moves):
     cluster = queue_cluster("raft")
-    assert Client(cluster, MEMBER)("RPUSH q:l a b c d") == 4
+    Client(cluster, MEMBER).pipeline("RPUSH q:l x a b c d", "BLPOP q:l 0")
     cut_off_at_pop(cluster, MEMBER)
     first, *workers = pop_in_one_batch(cluster, MEMBER, 3)
     assert first.receive(within_ms=20) == []
@@ -203,3 +200,34 @@ def test_pops_that_share_a_ticket_each_recover_their_own_job_although_one_has_le
         reconnect_after_others_forget(cluster, MEMBER)
     assert [each.receive(within_ms=15_000)[0][1] for each in workers] == [b"b", b"c"]
     assert workers[0]("LRANGE q:l 0 -1") == [b"d"]
+
+
+def send_together(cluster, node, *pipelines):
+    clients = [Client(cluster, node) for _ in pipelines]
+    for client, commands in zip(clients, pipelines, strict=True):
+        data = b"".join(encode(command.split()) for command in commands)
+        cluster.hosts[node].client_input.on_data(client.connection, data)
+    cluster.turn(node)
+    return clients
+
+
+@pytest.mark.parametrize("is_skipped", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_pops_of_one_batch_get_jobs_that_are_too_large_for_one_ticket(monkeypatch, is_skipped):
+    monkeypatch.setattr("comity.store.machine.claims.max_recorded_bytes", lambda _: 75_000)
+    cluster, jobs = queue_cluster("raft"), [letter * 40_000 for letter in "abc"]
+    Client(cluster, MEMBER).pipeline("RPUSH q:l x y", "BLPOP q:l 0")
+    if is_skipped:
+        cut_off_at_pop(cluster, MEMBER)
+    _, *workers = send_together(cluster, MEMBER, ["LPUSH q:l " + " ".join(jobs)], *[["BLPOP q:l 0"]] * 3)
+    if is_skipped:
+        cluster.run(20)
+        reconnect_after_others_forget(cluster, MEMBER)
+    assert [each.receive()[0] for each in workers] == [[b"q:l", job.encode()] for job in reversed(jobs)]
+    assert workers[0]("LRANGE q:l 0 -1") == [b"y"]
+
+
+def test_pop_does_not_overtake_a_write_of_its_own_connection():
+    cluster = started(1)
+    Client(cluster).pipeline("RPUSH l x a b", "BLPOP l 0")
+    _, second = send_together(cluster, 1, ["BLPOP l 0"], ["LPUSH l c", "BLPOP l 0"])
+    assert second.receive(2) == [2, [b"l", b"c"]]

@@ -35,11 +35,11 @@ class ClaimBuilder:
 
     def _add_pop(self, ticket: tuple[bytes, int], at: int, position: int) -> None:
         """Add the claim for a pop. It joins that of the preceding command, if it is next in its ticket."""
-        count = self.claims[-1].count if self.claims else 0
-        if count and self.claims[-1] == Claim(*ticket, at - count, count, position - count, []):
-            self.claims[-1] = replace(self.claims[-1], count=count + 1)
+        last = self.claims[-1] if self.claims else None
+        if last and last.channel == ticket[0] and last.count == at - last.at == position - last.position:
+            self.claims[-1] = replace(last, count=last.count + 1)
         else:
-            self.claims.append(Claim(*ticket, at, 1, position, []))
+            self.claims.append(Claim(*ticket, at, 1, position, [], is_shared=True))
 
     def add_scripts(self, request: ClientRequest, first: list[bytes], replies: list[bytes]) -> None:
         """Add the claim for consecutive scripts of one sender, which begin with the command `first`."""

@@ -1,7 +1,8 @@
 """Gives tickets to the blocking pops of this node's own clients; see `store.sessions.tickets`.
 
 A snapshot can take the place of a pop's log entry. The ticket puts the popped element into that snapshot.
-Recording a ticket costs each replica more than a pop does, so the pops of one batch share one.
+Recording a ticket costs each replica more than a pop does, so the pops of one batch share one. The log fences it
+once the replies are large, so that it keeps the reply of every pop that it executes.
 """
 
 from __future__ import annotations
@@ -15,8 +16,7 @@ from comity.node.groups.idempotency import ProxyRequestIds
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import BatchBuilder
 from comity.node.runtime.errors import HELD, INDETERMINATE, REPLY_NOT_STORED
-from comity.store.sessions.tickets import FENCED, known_attempt
-from comity.store.state.write_back_cache import weight_of
+from comity.store.sessions.tickets import FENCED, MAX_SHARED_REPLY_BYTES, known_attempt
 
 
 class _SharedTicket(msgspec.Struct, eq=False):
@@ -25,12 +25,11 @@ class _SharedTicket(msgspec.Struct, eq=False):
     ticket: tuple[bytes, int]
     first_place: int
     """The place of the first pop among the requests of the batch."""
+    max_count: int
+    """The number of replies that are likely to fit."""
     count: int = 0
     users: int = 0
     """The number of pops that may still need the recorded replies."""
-    keys: set[bytes] = set()
-    weight: int = 0
-    """The size of `keys`, as an estimate of the most that the pops can return."""
 
 
 class PopTickets:
@@ -40,16 +39,18 @@ class PopTickets:
         self._replica = replica
         self._open: tuple[BatchBuilder, _SharedTicket] | None = None
         """The ticket that further pops of this batch may join."""
+        self._reply_bytes = 0
+        """The size of the larger recent replies, or 0 before the first."""
 
     @cached_property
     def _pool(self) -> ProxyRequestIds:
         return ProxyRequestIds(self._replica.context)
 
-    def submit(self, request: ClientRequest, keys: list[bytes], batch: BatchBuilder) -> None:
-        """Submit a pop from `keys` with a ticket, while `batch` is open. Its `finish` gets `HELD` if the pop
-        was not executed and must be repeated.
+    def submit(self, request: ClientRequest, batch: BatchBuilder) -> None:
+        """Submit a pop with a ticket, while `batch` is open. If the pop was not executed, its `finish` gets
+        `FENCED` if it can be repeated at once, and otherwise `HELD`.
         """
-        shared, finish = self._ticket_for(request, keys, batch), request.finish
+        shared, finish = self._ticket_for(request, batch), request.finish
         assert finish is not None
         request.pop_ticket, request.pop_position = shared.ticket, shared.count
         shared.count += 1
@@ -64,25 +65,22 @@ class PopTickets:
         if request.pop_position:  # Adjacent pops need only one claim.
             batch.advance_last(shared.first_place + request.pop_position)
 
-    def _ticket_for(self, request: ClientRequest, keys: list[bytes], batch: BatchBuilder) -> _SharedTicket:
+    def _ticket_for(self, request: ClientRequest, batch: BatchBuilder) -> _SharedTicket:
         fits = batch.size + request.size <= self._replica.context.bounds.batch_bytes
-        if fits and self._open and self._open[0] is batch and self._add_keys(self._open[1], keys):
-            return self._open[1]
+        if (
+            fits
+            and self._open
+            and self._open[0] is batch
+            and (shared := self._open[1]).count < shared.max_count
+        ):
+            return shared
         self._replica.serves_tickets = True
-        shared = _SharedTicket(self._pool.next_ticket(), len(batch.requests))
-        self._open = (batch, shared) if fits and self._add_keys(shared, keys) else None
+        room = min(MAX_SHARED_REPLY_BYTES, self._replica.machine.context.limits.clients_answer_bytes)
+        shared = _SharedTicket(
+            self._pool.next_ticket(), len(batch.requests), room // (self._reply_bytes or room)
+        )
+        self._open = (batch, shared) if fits else None
         return shared
-
-    def _add_keys(self, shared: _SharedTicket, keys: list[bytes]) -> bool:
-        """Count keys toward a ticket, and return whether it has room for all their content."""
-        if shared.keys.issuperset(keys):
-            return True
-        if any(map(self._replica.is_cold, keys)):
-            return False
-        state = self._replica.machine.context
-        shared.keys.update(keys)
-        shared.weight += sum([weight_of(key, cell[0]) for key in keys if (cell := state.cell(key))])
-        return shared.weight < state.limits.clients_answer_bytes
 
     def _end_attempt(self, request: ClientRequest, shared: _SharedTicket, reply: bytes) -> bytes:
         """Return the reply that counts for a pop. The last pop of a ticket frees its channel."""
@@ -94,6 +92,7 @@ class PopTickets:
             if not shared.users:
                 self._pool.free_channel(shared.ticket)
         if reply not in (FENCED, REPLY_NOT_STORED):
+            self._reply_bytes = max(len(reply), self._reply_bytes * 15 // 16)
             return reply
         # The pop's batch has been applied, so the record is final without a COMITY.SETTLE.
         attempt = known_attempt(self._replica.machine.context.clients, *shared.ticket)
@@ -102,6 +101,8 @@ class PopTickets:
             return HELD if reply == FENCED else reply
         if request.pop_position < len(attempt.replies):
             return attempt.replies[request.pop_position] or REPLY_NOT_STORED
+        if attempt.is_fenced and attempt.replies:  # Earlier pops have filled the ticket.
+            return FENCED
         if attempt.is_fenced:  # There was no room for the reply.
             self._pool.release_tickets(self._replica, self._replica.context.bounds.batch_commands)
         return HELD

@@ -525,9 +525,9 @@ class LogReplica(LogReplicaBase):
     def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entry_tracer.on_wal_write(records)
 
-    def submit_pop(self, request: ClientRequest, keys: list[bytes]) -> None:
+    def submit_pop(self, request: ClientRequest) -> None:
         if self.context.format >= WITH_TICKETS and isinstance(self.core, LoggedCore):  # Not Byzantine.
-            self._pop_tickets.submit(request, keys, self.writes.queue.builders[request.protocol])
+            self._pop_tickets.submit(request, self.writes.queue.builders[request.protocol])
         else:
             self.submit(request)
 

@@ -1,0 +1,66 @@
+"""A worker that blocks on a busy queue without an attempt gets the same replies as any other."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+
+def busy_queue(nodes=1):
+    """Return a cluster, the node of two workers, the one that has just been served, and the idle one."""
+    cluster = started(nodes)
+    node = cluster.elect() % nodes + 1
+    served, idle = Client(cluster, node), Client(cluster, node)
+    for worker in (served, idle):
+        worker.send("BLPOP other jobs 0")
+        assert worker.receive(within_ms=20) == []
+    Client(cluster, node).send("RPUSH jobs first")
+    assert served.receive() == [[b"jobs", b"first"]]
+    return cluster, node, served, idle
+
+
+def rejoin(cluster, node, worker, seconds=0):
+    worker.send(f"BLPOP other jobs {seconds}")
+    assert cluster.hosts[node].blocked_clients.waiters[worker.connection].is_unchecked
+
+
+@pytest.mark.parametrize("pause_ms", [0, 30])
+def test_returning_worker_is_served_after_the_idle_one(pause_ms):
+    cluster, node, worker, idle = busy_queue()
+    rejoin(cluster, node, worker)
+    cluster.run(pause_ms)
+    assert Client(cluster)("RPUSH jobs a b") == 2
+    assert idle.receive() + worker.receive() == [[b"jobs", b"a"], [b"jobs", b"b"]]
+
+
+@pytest.mark.parametrize("seconds", [0, 0.001, 0.05])
+def test_timeout_or_unblock_gives_a_null_reply(seconds):
+    cluster, node, worker, _ = busy_queue()
+    rejoin(cluster, node, worker, seconds)
+    if not seconds:
+        assert cluster.hosts[node].blocked_clients.unblock(worker.connection, b"")
+    assert worker.receive(within_ms=70) == [None]
+    assert worker("PING") == "PONG"
+
+
+def test_worker_stays_blocked_beside_a_later_string():
+    cluster, node, worker, idle = busy_queue()
+    rejoin(cluster, node, worker)
+    cluster.hosts[node].client_input.on_disconnect(idle.connection)
+    cluster.run(20)
+    assert Client(cluster)("SET jobs text") == OK
+    assert worker.receive(within_ms=200) == []
+
+
+@pytest.mark.parametrize("seconds", [0, 0.001, 0.05])
+def test_stale_replica_gives_no_null_reply(seconds):
+    cluster, node, worker, _ = busy_queue(3)
+    producer = Client(cluster, cluster.elect())
+    cluster.cut |= {(peer, node) for peer in cluster.hosts}
+    producer.send("RPUSH jobs a b")
+    rejoin(cluster, node, worker, seconds)
+    if not seconds:
+        assert cluster.hosts[node].blocked_clients.unblock(worker.connection, b"")
+    assert worker.receive(within_ms=150) == []
+    cluster.cut = set()
+    assert worker.receive()[0][0] == b"jobs"
