@@ -269,7 +269,7 @@ class BlockedClients(Commands):
     def _on_pop_ended(
         self, waiter: Waiter, group_id: int, finish: Finish, replies: list[bytes]
     ) -> list[bytes] | None:
-        """Pass a pop's reply to `finish`, unless the pop is repeated or its unknown reply can be recovered."""
+        """Pass a pop's reply to `finish`, unless the pop is repeated or a lost reply can be recovered."""
         request = waiter.request
         if replies[0] == FENCED:
             return self._continue_with(self._attempt, waiter)

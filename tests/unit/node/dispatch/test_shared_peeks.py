@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.replies import parse_replies
 
 
 def busy_queue(nodes=1):
@@ -40,7 +43,7 @@ def test_timeout_or_unblock_gives_a_null_reply(seconds):
     if not seconds:
         assert cluster.hosts[node].blocked_clients.unblock(worker.connection, b"")
     assert worker.receive(within_ms=70) == [None]
-    assert worker("PING") == "PONG"
+    assert worker("PING") == b"PONG"
 
 
 def test_worker_stays_blocked_beside_a_later_string():
@@ -55,7 +58,7 @@ def test_worker_stays_blocked_beside_a_later_string():
 @pytest.mark.parametrize("seconds", [0, 0.001, 0.05])
 def test_stale_replica_gives_no_null_reply(seconds):
     cluster, node, worker, _ = busy_queue(3)
-    producer = Client(cluster, cluster.elect())
+    producer = Client(cluster, node % 3 + 1)
     cluster.cut |= {(peer, node) for peer in cluster.hosts}
     producer.send("RPUSH jobs a b")
     rejoin(cluster, node, worker, seconds)
@@ -64,3 +67,27 @@ def test_stale_replica_gives_no_null_reply(seconds):
     assert worker.receive(within_ms=150) == []
     cluster.cut = set()
     assert worker.receive()[0][0] == b"jobs"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["SHARDS 4", "REPLICATION chain", "REPLICATION primary-backup"])
+def test_busy_workers_get_each_job_once_while_their_keyspace_changes(change):
+    cluster, rng = started(), random.Random(change)
+    assert Client(cluster)("KEYSPACE CREATE q") == OK
+    workers, producer, taken = [Client(cluster, 1 + at % 2) for at in range(12)], Client(cluster, 3), []
+    jobs = [b"%*d" % (rng.choice([3] * 30 + [40_000]), number) for number in range(300)]
+    for worker in workers:
+        worker.send("BLPOP q:a q:b 0")
+    for step in range(10_000):
+        if step == 150:
+            Client(cluster).send(f"KEYSPACE ALTER q {change}")
+        if step < len(jobs) and step % 3 == 0:
+            producer.send(["RPUSH", rng.choice(["q:a", "q:b"]), *jobs[step : step + 3]])
+        cluster.run(1)
+        for worker in workers:
+            for reply in parse_replies(cluster.received(worker.node, worker.connection), error=str):
+                taken += reply[1:] if reply else []
+                worker.send(f"BLPOP q:a q:b {rng.choice([0, 0, 0.005])}")
+        if len(taken) >= len(jobs):
+            break
+    assert sorted(taken) == sorted(jobs)

@@ -1,8 +1,8 @@
 """Gives tickets to the blocking pops of this node's own clients; see `store.sessions.tickets`.
 
 A snapshot can take the place of a pop's log entry. The ticket puts the popped element into that snapshot.
-Recording a ticket costs each replica more than a pop does, so the pops of one batch share one. The log fences it
-once the replies are large, so that it keeps the reply of every pop that it executes.
+Recording a ticket costs each replica more than a pop does, so the pops of one batch share one.
+The log fences it once the replies are large, so that it keeps the reply of every pop that it executes.
 """
 
 from __future__ import annotations
