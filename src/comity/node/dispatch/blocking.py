@@ -287,10 +287,10 @@ class BlockedClients(Commands):
     def _spans_groups(self, group: GroupHandle) -> bool:
         return group is self.router.multi_group_placeholder
 
-    def _rejection(self, waiter: Waiter) -> bytes | None:
+    def _rejection(self, waiter: Waiter, route: GroupHandle) -> bytes | None:
         """Return the error if the groups of a waiter's command do not accept it now."""
-        info, groups = waiter.request.info, [self._route(waiter)]
-        if self._spans_groups(groups[0]) and self.context.format >= WITH_TRANSACTIONS:
+        info, groups = waiter.request.info, [route]
+        if self._spans_groups(route) and self.context.format >= WITH_TRANSACTIONS:
             owners = [self._group_of(waiter, key) for key in keys_of(info.command, waiter.args)]
             groups = owners if all(map(self.joins_transactions, owners)) else groups
         removes = only_removes(waiter.args)
@@ -315,7 +315,7 @@ class BlockedClients(Commands):
         request = ClientRequest(
             connection, group, info, info.kind, level, [args], now_ns, size, finish=finish
         )
-        error = self._rejection(waiter)
+        error = self._rejection(waiter, group if args is waiter.args else self._route(waiter))
         access = self.admission.access
         if (
             connection.login.needs_acl_check

@@ -20,6 +20,11 @@ def bulk(data: bytes) -> bytes:
     return b"".join((_HEADERS[size] if size <= 4096 else b"$%d\r\n" % size, data, b"\r\n"))
 
 
+def bulk_pair(first: bytes, second: bytes) -> bytes:
+    """Encode an array of two bulk strings."""
+    return b"*2\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(first), first, len(second), second)
+
+
 def joined_bulks(strings: Sequence[bytes]) -> bytes:
     """Encode consecutive bulk strings."""
     if len(strings) < _MIN_INTERLEAVED_STRINGS:

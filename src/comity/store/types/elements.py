@@ -177,7 +177,7 @@ def charge_returned_elements(
     size = sum(map(len, found)) + overhead_bytes * len(found)
     if size > ctx.limits.answer_bytes:
         raise LimitError(TOO_LONG % ctx.limits.answer_bytes)
-    charge_removal(ctx, len(found))
+    ctx.charge_visits(removal_visits(ctx, len(found)))
     ctx.charge_bytes(size)
 
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from comity.formats.resp import array
 from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import command, move_events, mpop_events
-from comity.store.compat.replies import bulk
+from comity.store.compat.replies import bulk_pair
 from comity.store.state.context import CommandContext
 from comity.store.types.blocking import blocking, parse_timeout_seconds
 from comity.store.types.lists import commands as lists
@@ -20,7 +19,7 @@ def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     parse_timeout_seconds(args[-1], ctx.format)
     for key in args[1:-1]:
         if (value := ctx.value(key, LIST)) is not None:
-            return array([bulk(key), bulk(lists.pop_one(ctx, key, value, left))])
+            return bulk_pair(key, lists.pop_one(ctx, key, value, left))
     return ctx.null_array
 
 
