@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
 from itertools import takewhile
 
 import msgspec
@@ -58,8 +59,8 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         """Return `group_of` each key, faster for many keys."""
         if self.partition != HASH or len(keys) < len(self.groups):
             return list(map(self.group_of, keys))
-        firsts, groups = [first for first, _, _ in self.slots()], self.groups
-        return [groups[bisect_right(firsts, slot) - 1] for slot in slots_of(keys)]
+        owners = _group_by_slot(tuple(self.slots()))
+        return [owners[slot] for slot in slots_of(keys)]
 
     def split_key_range(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes]]:
         """Split the key range [start, end) into (group, start, end) per shard. Only for range partitioning.
@@ -120,3 +121,11 @@ def initial_shards(partition: str, groups: Sequence[int], starts: Sequence[bytes
     if len(groups) != len(starts) + 1:
         raise ValueError(f"{len(groups)} {partition} shards need as many ranges, not {len(starts) + 1}")
     return Shards(partition, (b"", *starts), tuple(groups))
+
+
+@lru_cache(maxsize=8)
+def _group_by_slot(ranges: tuple[tuple[int, int, int], ...]) -> list[int]:
+    owners: list[int] = []
+    for first, last, group in ranges:
+        owners += [group] * (last + 1 - first)
+    return owners

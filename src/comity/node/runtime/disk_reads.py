@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from comity.node.runtime.turn import ReadTask
-from comity.store.engines import Engine
+from comity.store.engines import EngineReader
 from comity.store.engines.reader import Hold
 from comity.store.state.write_back_cache import WriteBackCache
 
@@ -98,6 +98,6 @@ class DiskReads:
             then()
 
 
-def _read(engine: Engine, keys: list[bytes], records: list[bytes | None]) -> None:
+def _read(engine: EngineReader, keys: list[bytes], records: list[bytes | None]) -> None:
     with suppress(Exception):
         records += engine.get_many(keys)

@@ -20,6 +20,7 @@ from comity.simulator.faults.injector import random_fault
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import FaultSeries, often, world
 from comity.simulator.settings import Fault, Settings
+from comity.store.engines.staged import StagedEngine
 from comity.store.machine.migration_cursor import MigrationCursor
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import Answer, Batch, decode_batch, encode_batch
@@ -216,6 +217,14 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="a block has the records of the applied state",
         replacements=((WriteBackCache, "_with_unflushed", stored_records_only),),
         plan=world(Settings(), often("reshape", 500, 0)),
+        per_second=60,
+    ),
+    mutant(
+        name="staged-records-hidden",
+        wrong="a lookup misses the loaded records that have not been flushed",
+        rule="readers see staged records as if the engine had them",
+        replacements=((StagedEngine, "_find", always(None)),),
+        plan=world(Settings(thresholds={"StoreLimits.cache_bytes": 1000}), often("reshape", 500, 0)),
         per_second=60,
     ),
     mutant(

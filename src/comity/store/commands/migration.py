@@ -12,8 +12,8 @@ import msgspec
 
 from comity.formats.resp import OK
 from comity.formats.versions import FIRST, WITH_RECORD_BLOCKS
-from comity.store.bulk.blocks import decode_records, records_in
-from comity.store.bulk.loading import load_cells
+from comity.store.bulk.blocks import records_in
+from comity.store.bulk.loading import load_records
 from comity.store.command import Apply, command
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
@@ -203,7 +203,7 @@ def load_block(ctx: CommandContext, args: list[bytes]) -> bytes:
     keys = args[2:]
     if ctx.txns.votes and ctx.txns.blocks(keys, writes=True):
         raise CommandError(b"TRYAGAIN a transaction has locked a key of this block; nothing was stored")
-    load_cells(ctx, keys, decode_records(ctx, records_in(args)))
+    load_records(ctx, keys, records_in(args))
     ctx.scanned_count += len(keys)  # The node ends its turn by this. A copy never ends the log entry.
     return OK
 

@@ -24,11 +24,8 @@ class EngineView(Protocol):
         """Release the view. Closing twice is harmless."""
 
 
-class Engine(Protocol):
-    """The storage interface of a state machine. All failures are raised as `EngineError`.
-
-    One thread may write or sync while another reads. Only one thread may write at a time.
-    """
+class EngineReader(Protocol):
+    """The reads of an `Engine`."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
@@ -36,17 +33,6 @@ class Engine(Protocol):
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each key in order, with None for missing keys. Calls from several threads
         overlap, and may fail during `recover`.
-        """
-
-    def write(
-        self, puts: Iterable[tuple[bytes, bytes | None]], clear: Sequence[tuple[bytes, bytes]] = ()
-    ) -> None:
-        """Delete the ranges [start, end) in `clear`, then write each pair in `puts` (a None value deletes).
-
-        The write is atomic across crashes, but a concurrent reader may see it half done, and it is not
-        durable before `sync`. `puts` may be a generator, which is consumed in slices so that other threads
-        can run. After a recoverable error, part of the write may be visible until `recover` succeeds and the
-        write is repeated.
         """
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -58,6 +44,24 @@ class Engine(Protocol):
     def view(self) -> EngineView:
         """Return a view of the current content that later writes do not affect. It may include a part of
         a write in progress.
+        """
+
+
+class Engine(EngineReader, Protocol):
+    """The storage interface of a state machine. All failures are raised as `EngineError`.
+
+    One thread may write or sync while another reads. Only one thread may write at a time.
+    """
+
+    def write(
+        self, puts: Iterable[tuple[bytes, bytes | None]], clear: Sequence[tuple[bytes, bytes]] = ()
+    ) -> None:
+        """Delete the ranges [start, end) in `clear`, then write each pair in `puts` (a None value deletes).
+
+        The write is atomic across crashes, but a concurrent reader may see it half done, and it is not
+        durable before `sync`. `puts` may be a generator, which is consumed in slices so that other threads
+        can run. After a recoverable error, part of the write may be visible until `recover` succeeds and the
+        write is repeated.
         """
 
     def sync(self) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice
 
-from comity.store.engines import Engine
+from comity.store.engines import EngineReader
 from comity.store.engines.disk_speed import SLOW_READ_NS, DiskSpeed
 from comity.store.errors import Uncached
 from comity.units import MILLISECOND_NS
@@ -71,7 +71,7 @@ class RecordReader:
         self.missed += keys
         return Uncached(self.missed)
 
-    def get(self, engine: Engine, key: bytes) -> bytes | None:
+    def get(self, engine: EngineReader, key: bytes) -> bytes | None:
         """Return a record, or None if there is none."""
         if key in self.fetched:
             return self.fetched[key]
@@ -85,7 +85,7 @@ class RecordReader:
             self._report_wait(took_ns)
         return record
 
-    def get_many(self, engine: Engine, keys: list[bytes]) -> list[bytes | None]:
+    def get_many(self, engine: EngineReader, keys: list[bytes]) -> list[bytes | None]:
         """Return several records. They are read in slices, which grow for as long as the disk is fast."""
         fetched, speed = self.fetched, self.speed
         wanted = list(filterfalse(fetched.__contains__, keys)) if fetched else keys
@@ -109,7 +109,7 @@ class RecordReader:
         read = iter(found)
         return [fetched[key] if key in fetched else next(read) for key in keys]
 
-    def scan(self, engine: Engine, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan(self, engine: EngineReader, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield a range of records. A range cannot be fetched, but its waits make a read count as long."""
         speed, clock_ns = self.speed, self.speed.clock_ns
         began_ns, fast_records = clock_ns(), 0
@@ -122,7 +122,9 @@ class RecordReader:
             yield record
             began_ns, fast_records = clock_ns(), fast_records + 1
 
-    def scan_slices(self, engine: Engine, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
+    def scan_slices(
+        self, engine: EngineReader, start: bytes, end: bytes
+    ) -> Iterator[list[tuple[bytes, bytes]]]:
         """Like `scan`, for a long range that is read once. It reads some records ahead."""
         speed, records, count = self.speed, engine.scan_once(start, end), 1
         began_ns = speed.clock_ns()

@@ -55,6 +55,7 @@ class MigrationCursor:
 
     def __init__(self, context: CommandContext, prefix: bytes) -> None:
         self.context = context
+        context.may_stage = False
         self.prefix = prefix
         self._lost_reason = ""
         self.session_tombstones: list[bytes] = []

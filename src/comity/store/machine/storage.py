@@ -124,6 +124,7 @@ class StateStorage:
                 (rows, layout.prefix_end(layout.family_prefix(prefix, layout.FAMILY_ORDER))),
             ]
         self._must_clear_stored_keys = self._emptied_since_flush_began = False
+        staged = context.begin_staged_flush()
         cells = context.begin_flush()
         forgotten = context.rows.flushing_deleted_collections
         clears += [layout.collection_rows_range(rows, value) for value in forgotten]
@@ -132,6 +133,7 @@ class StateStorage:
             index=position.applied,
             prefix=prefix,
             cells=cells,
+            staged=staged,
             rows=(context.rows.flushing, forgotten),
             fields=context.field_expiry.begin_flush(),
             order=None if context.ordered_index is None else context.ordered_index.record(),

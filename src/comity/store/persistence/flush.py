@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
 
 from comity.store.engines import Engine, layout
@@ -41,6 +41,7 @@ class FlushJob:
         "search_records",
         "sender",
         "session_tombstone_keys",
+        "staged",
         "stamp_ms",
         "version",
         "written",
@@ -70,10 +71,13 @@ class FlushJob:
         deletions: Iterable[tuple[bytes, bytes]] = (),
         feed_writes: Iterable[tuple[bytes, bytes | None]] = (),
         search_records: Iterable[tuple[bytes, bytes | None]] = (),
+        staged: tuple[Sequence[bytes], Sequence[bytes]] = ((), ()),
     ) -> None:
         self._engine = engine
         self.index = index
         self.prefix = prefix
+        self.staged = staged
+        """The engine keys and the records of loaded keys, which `cells` may replace."""
         self.cells = cells
         """The changed keys, each with its (value, log index, expiry time). The value of a deleted key is
         None.
@@ -117,6 +121,7 @@ class FlushJob:
 
     def _puts_by_family(self) -> Iterator[Iterable[tuple[bytes, bytes | None]]]:
         """Yield the engine writes of each kind of record. They are encoded only as they are consumed."""
+        yield zip(*self.staged, strict=True)
         keys = layout.cell_keys(layout.family_prefix(self.prefix, layout.FAMILY_CELLS), self.cells)
         if self.version > 1:
             records = encode_cells(self.cells.values())

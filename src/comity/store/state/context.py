@@ -21,6 +21,7 @@ from comity.formats.versions import (
 from comity.store.compat import replies
 from comity.store.engines import Engine
 from comity.store.engines.layout import ABSENT, FAMILY_FIELDS, HASH_BYTES, Cell
+from comity.store.engines.staged import StagedEngine
 from comity.store.errors import CommandError, LimitError
 from comity.store.feed.log import FeedLog
 from comity.store.feed.records import FeedSettings
@@ -666,7 +667,8 @@ class CommandContext(WriteBackCache):
 
     def complete_flush(self, engine: Engine) -> None:
         """Finish a flush, and read from `engine` from now on. It must hold exactly the flushed state."""
-        self.engine = self.expiry.engine = self.field_expiry.engine = self.rows.engine = engine
+        self.engine = self.engine.after_flush(engine) if isinstance(self.engine, StagedEngine) else engine
+        self.expiry.engine = self.field_expiry.engine = self.rows.engine = engine
         self.end_flush()
         self.expiry.end_flush()
         self.field_expiry.end_flush()

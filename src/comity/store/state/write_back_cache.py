@@ -13,14 +13,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, filterfalse, groupby, islice
-from operator import add, itemgetter
+from operator import add, itemgetter, lt
 from typing import Any
 
 from xxhash import xxh3_64_digest
 
 from comity.store.cache_pool import CachePool
-from comity.store.engines import Engine, layout
+from comity.store.engines import Engine, EngineReader, layout
 from comity.store.engines.layout import ABSENT, Cell
+from comity.store.engines.staged import StagedEngine
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.state.change_feed import UNWATCHED
 from comity.store.state.key_filter import KeyFilter
@@ -120,6 +121,7 @@ class WriteBackCache:
         "highest_stored_hash",
         "hot",
         "hot_bytes",
+        "may_stage",
         "misses",
         "pinned",
         "rotated_at",
@@ -129,7 +131,9 @@ class WriteBackCache:
     )
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
-        self.engine = engine
+        self.engine: EngineReader = engine
+        self.may_stage = True
+        """False once something relies on finding every change in `dirty`; see `stage_new`."""
         self.family = layout.family_prefix(prefix, layout.FAMILY_CELLS)
         """The prefix of the engine keys of this group's key records."""
         self.cache_bytes = cache_bytes
@@ -291,8 +295,34 @@ class WriteBackCache:
         self.created_keys.add_hashed(map(add, hashes, keys))
         return True
 
+    def stage_new(self, keys: Sequence[bytes], records: list[bytes], value_bytes: int) -> bool:
+        """Like `store_new`, for the encoded records of strings, which bypass the cache and count as stored.
+        Also return False unless the keys continue the order of those that are staged.
+        """
+        family, hashes = self.family, list(map(xxh3_64_digest, keys))
+        places = [family + digest + key for digest, key in zip(hashes, keys, strict=True)]
+        staged = self.engine if isinstance(self.engine, StagedEngine) else StagedEngine(self.engine, [], [])
+        if not (self.may_stage and staged.keys[-1:] < places[:1] and all(map(lt, places, places[1:]))):
+            return False
+        if (self.flushing and self.flushing.keys() & keys) or not self._are_new(keys, hashes[0]):
+            return False
+        self._forget_absence(keys, places)
+        self.engine = staged
+        self.dirty_bytes += staged.append(places, records)
+        self.weight += sum(map(len, keys)) + value_bytes + KEY_OVERHEAD_BYTES * len(keys)
+        self.highest_evicted_hash = max(self.highest_evicted_hash, hashes[-1])
+        self._note_stored(hashes, hashes[-1])
+        return True
+
+    def _forget_absence(self, keys: Sequence[bytes], engine_keys: list[bytes]) -> None:
+        for cache in filter(None, (self.hot, self.cold, self.pinned)):
+            for key in cache.keys() & keys:
+                del cache[key]
+        if self.rows.reader.hold_counts:
+            self.rows.reader.forget(engine_keys)
+
     def _are_new(self, keys: Sequence[bytes], lowest_hash: bytes) -> bool:
-        if not self.dirty.keys().isdisjoint(keys):
+        if self.dirty and not self.dirty.keys().isdisjoint(keys):
             return False
         caches = filter(None, (self.flushing, self.hot, self.cold, self.pinned))
         if lowest_hash > self.highest_evicted_hash and all(each.keys().isdisjoint(keys) for each in caches):
@@ -420,6 +450,13 @@ class WriteBackCache:
 
     # -- flushing
 
+    def begin_staged_flush(self) -> tuple[list[bytes], list[bytes]]:
+        """Return the engine keys and records that are staged. Call this just before `begin_flush`."""
+        if not isinstance(self.engine, StagedEngine):
+            return [], []
+        self.dirty_bytes -= self.engine.dirty_bytes
+        return self.engine.begin_flush()
+
     def begin_flush(self) -> dict[bytes, Cell]:
         """Return the key records changed since the last flush, for a new one. The returned dict is not
         modified again.
@@ -428,14 +465,17 @@ class WriteBackCache:
         self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
         self.dirty_bytes = 0
         self.rows.begin_flush()
-        self.highest_stored_hash = max(self.highest_stored_hash, self.created_keys.highest_hash())
-        if self.stored_keys is not None:
-            share_bytes = self.cache_bytes if self.rows.pool is None else self.rows.pool.equal_share_bytes
-            self.stored_keys.add_all(self.created_keys.hashed_keys(), min(self.cache_bytes, share_bytes))
-            if self.stored_keys.is_full:
-                self.stored_keys = None
+        self._note_stored(self.created_keys.hashed_keys(), self.created_keys.highest_hash())
         self.flushing_created, self.created_keys = self.created_keys, CreatedKeys()
         return self.flushing
+
+    def _note_stored(self, hashed_keys: Iterable[bytes], highest_hash: bytes) -> None:
+        self.highest_stored_hash = max(self.highest_stored_hash, highest_hash)
+        if self.stored_keys is not None:
+            share_bytes = self.cache_bytes if self.rows.pool is None else self.rows.pool.equal_share_bytes
+            self.stored_keys.add_all(hashed_keys, min(self.cache_bytes, share_bytes))
+            if self.stored_keys.is_full:
+                self.stored_keys = None
 
     def end_flush(self) -> None:
         """Move the key records that a flush has written into the read cache. If they are too large for it,

@@ -74,6 +74,29 @@ def plain_cells(records: Iterable[bytes], version: int) -> list[Cell]:
     ]
 
 
+def string_expiries(records: Iterable[bytes], max_bytes: int) -> list[int]:
+    """Return the expiry time of each string whose record has at most `max_bytes`, and -1 for the others."""
+    return [
+        0
+        if _SHORT_BYTES <= len(each) <= max_bytes and each[0] == STRING
+        else _unpack_long(each)[2] or -1
+        if _LONG_BYTES <= len(each) <= max_bytes and each[0] == STRING + EXPIRES
+        else -1
+        for each in records
+    ]
+
+
+def header_bytes(expiries: list[int]) -> int:
+    """Return the total size of the headers of records with these expiry times."""
+    return _LONG_BYTES * len(expiries) - (_LONG_BYTES - _SHORT_BYTES) * expiries.count(0)
+
+
+def with_version(records: Iterable[bytes], version: int) -> list[bytes]:
+    """Return the records of strings with a new version."""
+    heads = {kind: _pack_short(kind, version) for kind in (STRING, STRING + EXPIRES)}
+    return [heads[each[0]] + each[_SHORT_BYTES:] for each in records]
+
+
 def decode_cell(record: bytes, rows: Rows) -> Cell:
     """Decode the record of a key in any format."""
     kind = record[0]

@@ -6,11 +6,18 @@ import msgspec
 import pytest
 from tests.support.state_machines import SMALL, START_MS, Log, Replica, words
 from tests.support.type_commands import GRAMMAR, fill_template, templates
+from xxhash import xxh3_64_digest
 
 from comity.store.bulk.blocks import LOAD, MALFORMED, is_portable, load_command
 from comity.store.commands.migration import copy_commands
+from comity.store.engines.layout import cell_keys
+from comity.store.engines.reader import Hold
+from comity.store.engines.rocksdb import RocksEngine
+from comity.store.engines.staged import StagedEngine
 from comity.store.limits import StoreLimits
+from comity.store.machine.migration_cursor import MigrationCursor
 from comity.store.state.txn_table import PreparedTxn
+from comity.store.state.view import KeysView
 from comity.store.values.records import encode_cell
 
 OK = b"+OK\r\n"
@@ -49,6 +56,7 @@ def test_a_block_equals_the_commands_for_its_keys(seed):
             assert loaded.run(*[[b"DUMP", key] for key in keys]) == copied.run(*[[b"DUMP", k] for k in keys])
         else:
             assert state(loaded) == state(copied)
+        if seed % 3 == 0:  # Nothing is staged, which would take less memory.
             assert loaded.machine.context.dirty_bytes == copied.machine.context.dirty_bytes
         draw = chooser.randrange(200)
         for each in both:
@@ -60,6 +68,54 @@ def test_a_block_equals_the_commands_for_its_keys(seed):
             if draw < 6:
                 each.sync()
                 each.crash()
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_staged_records_equal_written_ones_at_every_step_of_a_flush(seed, tmp_path):
+    chooser, limits = random.Random(seed), StoreLimits(cache_bytes=[3000, 30_000][seed % 2])
+    loaded = Replica(Log(), None if seed else RocksEngine(str(tmp_path)), limits)
+    copied, job, staged = Replica(Log(), limits=limits), None, 0
+    names, context = sorted((b"%d" % n for n in range(420)), key=xxh3_64_digest), loaded.machine.context
+    for at in range(8, 400, 4):
+        keys = names[at : at + 4] if chooser.random() < 0.8 else chooser.choices(names[at - 8 : at + 4], k=2)
+        cells = [(b"%d" % at, 1, chooser.choice([0, 0, 0, START_MS + 70, START_MS + 999])) for _ in keys]
+        hold = Hold(context.rows.reader)
+        fetched = hold.expect(cell_keys(context.family, keys))
+        hold.fill(fetched, context.engine.get_many(fetched))
+        assert loaded.run(load_command(keys, list(map(encode_cell, cells)))) == [OK]
+        copied.run(*[args for copy in zip(keys, cells, strict=True) for args in copy_commands(*copy)])
+        staged += isinstance(context.engine, StagedEngine)
+        view, seen = KeysView(context, None), list(context.walk())
+        for text in chooser.choices(["GET %s", "DEL %s", "APPEND %s x", "GETEX %s PX 3", "MGET %s 1"], k=3):
+            key = chooser.choice(names[at - 4 : at + 6]).decode()
+            command = words("FLUSHALL" if chooser.random() < 0.01 else text % key)
+            assert loaded.run(command) == copied.run(command)
+        hold.release()
+        if job is None:
+            job = loaded.machine.begin_flush()
+            assert context.dirty_bytes == 0
+        elif not job.written or chooser.random() < 0.3:
+            job.run()
+        else:
+            job = loaded.machine.end_flush(job)
+        assert state(loaded) == state(copied)
+        assert [(place[7:], record) for place, record in context.walk_records(bytes(8))] == state(copied)[0]
+        assert list(view.walk()) == seen
+        view.close()
+        loaded.log.now_ms = copied.log.now_ms = loaded.log.now_ms + 1
+    reopened = Replica(loaded.log, loaded.engine, limits)
+    reopened.catch_up()
+    assert state(reopened) == state(copied)
+    assert staged > 20
+    loaded.engine.close()
+
+
+def test_a_migration_sees_the_blocks_that_its_source_loads():
+    source = Replica(Log(), limits=SMALL)
+    source.run(words("SET a 1"))
+    cursor = MigrationCursor(source.machine.context, b"")
+    source.run(load_command([b"b"], [encode_cell((b"x", 1, 0))]))
+    assert cursor.collect_changes() == 1
 
 
 def test_only_values_that_are_whole_in_their_record_are_portable():
