@@ -19,8 +19,8 @@ from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
 
-GATHER_NS = 10 * MILLISECOND_NS
-MAX_UNCHECKED_NS = 100 * MILLISECOND_NS
+GATHER_NS = 50 * MILLISECOND_NS
+MAX_UNCHECKED_NS = 250 * MILLISECOND_NS
 """If the peeks keep finding data for this long, a worker makes its own attempt."""
 
 

@@ -27,7 +27,7 @@ def rejoin(cluster, node, worker, seconds=0):
     assert cluster.hosts[node].blocked_clients.waiters[worker.connection].is_unchecked
 
 
-@pytest.mark.parametrize("pause_ms", [0, 30])
+@pytest.mark.parametrize("pause_ms", [0, 70])
 def test_returning_worker_is_served_after_the_idle_one(pause_ms):
     cluster, node, worker, idle = busy_queue()
     rejoin(cluster, node, worker)
@@ -36,13 +36,13 @@ def test_returning_worker_is_served_after_the_idle_one(pause_ms):
     assert idle.receive() + worker.receive() == [[b"jobs", b"a"], [b"jobs", b"b"]]
 
 
-@pytest.mark.parametrize("seconds", [0, 0.001, 0.05])
+@pytest.mark.parametrize("seconds", [0, 0.001, 0.1])
 def test_timeout_or_unblock_gives_a_null_reply(seconds):
     cluster, node, worker, _ = busy_queue()
     rejoin(cluster, node, worker, seconds)
     if not seconds:
         assert cluster.hosts[node].blocked_clients.unblock(worker.connection, b"")
-    assert worker.receive(within_ms=70) == [None]
+    assert worker.receive(within_ms=120) == [None]
     assert worker("PING") == b"PONG"
 
 
@@ -50,12 +50,12 @@ def test_worker_stays_blocked_beside_a_later_string():
     cluster, node, worker, idle = busy_queue()
     rejoin(cluster, node, worker)
     cluster.hosts[node].client_input.on_disconnect(idle.connection)
-    cluster.run(20)
+    cluster.run(70)
     assert Client(cluster)("SET jobs text") == OK
     assert worker.receive(within_ms=200) == []
 
 
-@pytest.mark.parametrize("seconds", [0, 0.001, 0.05])
+@pytest.mark.parametrize("seconds", [0, 0.001, 0.1])
 def test_stale_replica_gives_no_null_reply(seconds):
     cluster, node, worker, _ = busy_queue(3)
     producer = Client(cluster, node % 3 + 1)
