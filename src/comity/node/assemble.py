@@ -70,6 +70,7 @@ from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.bundle_server import BundleServer
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
@@ -96,6 +97,7 @@ from comity.node.groups.space_reclaimer import SpaceReclaimer
 from comity.node.repair.coordinator import Repairs
 from comity.node.repair.hooks import RepairHooks
 from comity.node.runtime import messages
+from comity.node.runtime.bundle_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.context import NodeContext
@@ -585,6 +587,8 @@ class Components:
                 messages.KnownScripts, self.scripts.cache.on_known_scripts
             ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.cache.on_script),
+            KIND_READ_BUNDLE: BundleServer(self.client_input.direct).on_bundle,
+            KIND_BUNDLE_REPLIES: self.factory.relay_queues.on_replies,
             KIND_TERM_QUERY: self.confirmations.on_query,
             KIND_TERM_REPORT: self.confirmations.on_report,
             messages.KIND_KEY_CLAIMS: decoding_handler(messages.KeyClaims, self.coordinator.on_claims),

@@ -16,6 +16,7 @@ from comity.node.assemble import Components, DriverHooks
 from comity.node.fast_path import FastPath
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.log.confirmations import CONFIRMATIONS_KEY
+from comity.node.groups.relay_queues import RELAYS_KEY
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import KIND_CORE, REPLICATION_KINDS
@@ -346,6 +347,8 @@ class Host(Components):
                     self.scheduler.schedule(proxy)
                 elif key == CONFIRMATIONS_KEY:
                     self.confirmations.run()
+                elif key == RELAYS_KEY:
+                    self.factory.relay_queues.run()
                 continue
             if not only_applies:
                 group.send_pending(now)

@@ -82,6 +82,11 @@ class EventRateLimiter:
         self._window_by_event: dict[str, tuple[int, int]] = {}
         """For each event, the start time of its current window and its count in that window."""
 
+    def is_exhausted(self, event: str, now_ns: int) -> bool:
+        """Return whether `admit` would suppress an event now."""
+        began_ns, count = self._window_by_event.get(event, (now_ns, 0))
+        return count >= _MAX_EVENTS_PER_WINDOW and now_ns - began_ns <= _WINDOW_NS
+
     def admit(self, event: str, now_ns: int) -> tuple[bool, int]:
         """Count an event at the monotonic time `now_ns`, and return (whether to log it, number suppressed).
 

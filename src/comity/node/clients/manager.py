@@ -24,7 +24,7 @@ from comity.node.clients.output_room import LARGE_REPLY_BYTES, OutputRoom
 from comity.node.clients.pacing import Pacing
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
-from comity.node.clients.plain_replies import deliver_one, deliver_plain
+from comity.node.clients.plain_replies import deliver_one, deliver_plain, single_commands
 from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
@@ -431,13 +431,20 @@ class ClientManager:
             group_histogram = metrics.group_histogram(requests[0].connection.group_id)
             group_histogram.observe(now - requests[0].arrived_ns, len(replies))
             group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
-        if (
-            not failed
-            and len(requests) == len(replies)
-            and any(map(_is_plain, requests))
-            and deliver_plain(requests, replies, self.plain_replies, self.stats, now, slow_ns)
-        ):
-            return
+        if not failed and any(map(_is_plain, requests)):
+            if len(requests) != len(replies):
+                deliver_plain(
+                    *single_commands(requests, replies),
+                    self.plain_replies,
+                    self.stats,
+                    now,
+                    self.monitor,
+                    self.sampler,
+                )
+            elif deliver_plain(
+                requests, replies, self.plain_replies, self.stats, now, self.monitor, self.sampler
+            ):
+                return
         info, histogram = None, _NO_HISTOGRAM
         plain_get = inspects = False
         several = len(requests) > 1
@@ -504,7 +511,7 @@ class ClientManager:
                     elif inspects:
                         self._count_replies(request, own_replies, failed)
                 if took_ns >= slow_ns and not connection.is_subrequest:
-                    self.monitor.record_latency(request, took_ns)
+                    self.monitor.record_latency([request], took_ns)
                     self.sampler.on_slow(request)
             if not connection.closed:
                 if connection.subscriber.tracking is not None:

@@ -106,32 +106,33 @@ class Monitor:
                 lines[is_whole] = prefix + b" ".join(map(_quoted, shown)) + b"\r\n"
             self.push(connection, lines[is_whole])
 
-    def record_latency(self, request: ClientRequest, took_ns: int) -> None:
-        """Record a request's time from arrival to reply in the latency monitor and the slow log."""
-        if request.info.may_block or request.connection.is_uncounted:
+    def record_latency(self, requests: list[ClientRequest], took_ns: int) -> None:
+        """Record the time from arrival to reply in the latency monitor and the slow log. Several requests
+        must be from plain connections, and have the same command.
+        """
+        if requests[0].info.may_block or requests[0].connection.is_uncounted:
             return  # A blocking command is slow by design.
         self.context.latency.record(COMMAND_EVENT, took_ns, self.context.wall_ms)
-        if took_ns >= self._slow_ns and self.slow_log.maxlen and request.commands:
-            words, more = _redacted(_as_client_sent(request, request.commands[0])), request.count - 1
-            shown = [_shortened(word) for word in words[: MAX_ARGUMENTS - 1]]
+        if not (took_ns >= self._slow_ns and self.slow_log.maxlen and requests[0].commands):
+            return
+        wall_s, took_us = self.context.wall_ms // 1000, took_ns // 1000
+        for number, request in enumerate(requests, self._next_slowlog_id):
+            connection, words = request.connection, _redacted(_as_client_sent(request, request.commands[0]))
+            shown = words[: MAX_ARGUMENTS - 1]
+            if max(map(len, shown)) > MAX_ARGUMENT_BYTES:
+                shown = list(map(_shortened, shown))
             if len(words) >= MAX_ARGUMENTS:
                 shown.append(b"... (%d more arguments)" % (len(words) - MAX_ARGUMENTS + 1))
-            if more:
-                shown.append(b"... (%d more commands)" % more)
-            connection, wall_s = request.connection, self.context.wall_ms // 1000
+            if request.count > 1:
+                shown.append(b"... (%d more commands)" % (request.count - 1))
             # Only the client's node knows who sent a proxied command, and it has its own entry for it.
             sender = TOOL if connection.number < 0 else sender_of(connection, words)
-            slow = SlowLogEntry(
-                self._next_slowlog_id,
-                wall_s,
-                took_ns // 1000,
-                shown,
-                connection.address,
-                connection.options.name,
-                sender,
+            self.slow_log.appendleft(
+                SlowLogEntry(
+                    number, wall_s, took_us, shown, connection.address, connection.options.name, sender
+                )
             )
-            self.slow_log.appendleft(slow)
-            self._next_slowlog_id += 1
+        self._next_slowlog_id += len(requests)
 
 
 def _as_client_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:

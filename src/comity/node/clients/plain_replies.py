@@ -7,16 +7,18 @@ the turn's output. Statistics are counted once for commands that have the same n
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, compress, groupby, repeat
-from operator import attrgetter
+from itertools import accumulate, chain, compress, groupby, repeat
+from operator import attrgetter, eq
 
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats
 from comity.node.clients.connection import answer_plain
+from comity.node.clients.monitor import Monitor
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.runtime.context import NodeContext
 
 _name_and_arrival = attrgetter("info", "arrived_ns")
-_commands = attrgetter("commands")
+_commands, _count = attrgetter("commands"), attrgetter("count")
 
 
 def deliver_one(
@@ -39,18 +41,29 @@ def deliver_one(
     return True
 
 
+def single_commands(
+    requests: Sequence[ClientRequest], replies: list[bytes]
+) -> tuple[list[ClientRequest], list[bytes]]:
+    """Return the requests that have one command, and their replies."""
+    counts = list(map(_count, requests))
+    is_single = list(map(eq, counts, repeat(1)))
+    positions = compress(accumulate(counts, initial=0), is_single)
+    return list(compress(requests, is_single)), list(map(replies.__getitem__, positions))
+
+
 def deliver_plain(
     requests: Sequence[ClientRequest],
     replies: list[bytes],
     output: list[tuple[int, bytes]],
     stats: CommandStats,
     now_ns: int,
-    slow_ns: int,
+    monitor: Monitor,
+    sampler: TraceSampler,
 ) -> bool:
     """Append to `output` the replies to plain connections, and mark their requests as done. Return whether
     all requests were answered.
 
-    A request is left to the caller if it took `slow_ns` or longer, or if its connection is not plain or has
+    A request is left to the caller if it may be traced as slow, or if its connection is not plain or has
     other output pending. Each request must have one reply, and no reply may be an error.
     """
     start, metrics, complete = 0, stats.metrics, True
@@ -58,7 +71,7 @@ def deliver_plain(
         alike = list(group)
         sent = replies[start : start + len(alike)]
         start += len(alike)
-        if now_ns - arrived_ns >= slow_ns:
+        if (is_slow := now_ns - arrived_ns >= monitor.threshold_ns) and sampler.wants_slow():
             complete = False
             continue
         answered = list(map(answer_plain, alike, sent, repeat(output)))
@@ -67,6 +80,8 @@ def deliver_plain(
             if not any(answered):
                 continue
             alike, sent = list(compress(alike, answered)), list(compress(sent, answered))
+        if is_slow:
+            monitor.record_latency(alike, now_ns - arrived_ns)
         metrics.histogram(info.label).observe(now_ns - arrived_ns, len(sent))
         if info.name == "get":
             misses = sum(map(sent.count, NULL_REPLIES))

@@ -126,6 +126,10 @@ class TraceSampler:
         connection.end_plain()
         return span
 
+    def wants_slow(self) -> bool:
+        """Return whether `on_slow` may trace a request now."""
+        return not self._rate_limiter.is_exhausted("slow", self.context.now_ns)
+
     def on_slow(self, request: ClientRequest) -> None:
         """Trace a slow request retroactively, just before its reply, subject to a rate limit."""
         connection, info = request.connection, request.info

@@ -96,41 +96,59 @@ class DirectDispatch:
 
     def submit_proxied(self, connection: Connection, group: GroupHandle) -> bool:
         """Submit the commands that another node has proxied to a log, and return True, if they are small and
-        alike, and no feature of this node has to see them.
+        pass `admit_proxied`.
         """
-        clients, commands = self.clients, list(connection.queue)
-        index, count, level = clients.command_index, len(commands), connection.session.level
+        commands, count, level = list(connection.queue), len(connection.queue), connection.session.level
         if (
-            clients.pause.until_ns
-            or clients.monitor.monitors
-            or connection.is_uncounted
-            or index.format != self.context.format
+            connection.is_uncounted
             or connection.queue_bytes > count * SINGLE_BYTES
-            or len(shapes := set(zip(map(_name, commands), map(len, commands), strict=True))) != 1
-        ):
-            return False
-        ((name, length),) = shapes
-        info, table = index.by_spelling.get(name) or index.find(name), self.router.tables[connection.database]
-        if not (
-            info is not None
-            and length > 1
-            and group.takes_direct_commands
-            and self._admits(group, info, length, level, [(connection, commands[0], 0)] * count)
-            and (table.sole_owner is group or set(table.route_keys(list(map(_key, commands)))) == {group})
+            or (info := self.admit_proxied(connection, group, commands)) is None
         ):
             return False
         request = ClientRequest(
             connection, group, info, info.kind, level, commands, self.context.now_ns, 0, count
         )
-        request.is_uniform = count > 1
         connection.queue.clear()
         connection.on_dequeued(request, count)
-        info.calls += count
-        clients.sampler.countdown -= count
-        if clients.sampler.countdown <= 0:
-            clients.sampler.sample(request)
-        group.submit(request)
+        self.submit_admitted(request)
         return True
+
+    def admit_proxied(
+        self, connection: Connection, group: GroupHandle, commands: list[list[bytes]]
+    ) -> CommandInfo | None:
+        """Return the metadata of another node's commands if they are alike, `group` accepts them now, and no
+        feature of this node has to see them.
+        """
+        clients = self.clients
+        index, level = clients.command_index, connection.session.level
+        if (
+            clients.pause.until_ns
+            or clients.monitor.monitors
+            or index.format != self.context.format
+            or len(shapes := set(zip(map(_name, commands), map(len, commands), strict=True))) != 1
+        ):
+            return None
+        ((name, length),) = shapes
+        info, table = index.by_spelling.get(name) or index.find(name), self.router.tables[connection.database]
+        if (
+            info is not None
+            and length > 1
+            and group.takes_direct_commands
+            and self._admits(group, info, length, level, [(connection, commands[0], 0)] * len(commands))
+            and (table.sole_owner is group or set(table.route_keys(list(map(_key, commands)))) == {group})
+        ):
+            return info
+        return None
+
+    def submit_admitted(self, request: ClientRequest) -> None:
+        """Count and submit commands that have passed `admit_proxied`."""
+        count, sampler = request.count, self.clients.sampler
+        request.is_uniform = count > 1
+        request.info.calls += count
+        sampler.countdown -= count
+        if sampler.countdown <= 0:
+            sampler.sample(request)
+        request.executor.submit(request)
 
     def _submit_once(
         self, info: CommandInfo, length: int, requested: str, arrivals: list[_Arrival], declined: Declined

@@ -108,7 +108,7 @@ class LocalCommands:
             self.clients.answer(request.connection, reply, None, request.commands[0])
             # A local command takes no measurable time, so only a threshold of 0 logs it.
             if self.clients.monitor.threshold_ns <= 0:
-                self.clients.monitor.record_latency(request, 0)
+                self.clients.monitor.record_latency([request], 0)
 
     def reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Run a command's handler and return its result, as described for `Handler`. An exception becomes an

@@ -23,6 +23,8 @@ from comity.node.fast_path.output import StepOutput
 from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.confirmations import CONFIRMATIONS_KEY
 from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.relay_queues import RELAYS_KEY
+from comity.node.runtime.bundle_messages import BUNDLE_KINDS
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_RECEIPT
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
@@ -36,6 +38,8 @@ MAX_APPENDS_PER_STEP = 16
 
 _FLOW_SIGNALS = (KIND_MARK, KIND_RECEIPT)
 _decode = CODEC.decode
+_READ_KINDS = CONFIRMATION_KINDS | BUNDLE_KINDS
+_READ_KEYS = frozenset({CONFIRMATIONS_KEY, RELAYS_KEY})
 
 
 class FastPath:
@@ -79,7 +83,7 @@ class FastPath:
                 replica = (context.on_fast_path and self.replicas.get(number)) or self._find(number)
                 is_handled = replica is not None and replica.on_forward(peer, body)
             else:
-                is_handled = kind in CONFIRMATION_KINDS and self._on_confirmation(peer, kind, body)
+                is_handled = kind in _READ_KINDS and self._on_confirmation(peer, kind, body)
         elif context.dirty_groups or not (
             replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number)
         ):
@@ -116,7 +120,7 @@ class FastPath:
         self._decline(peer, envelopes)
 
     def _on_confirmation(self, peer: NodeId, kind: int, body: bytes | memoryview) -> bool:
-        """Handle a `TermQuery` or a `TermReport`. Return False if it must take the general path."""
+        """Handle a message about the shards' reads. Return False if it must take the general path."""
         context, node, output = self.context, self.node, self._output
         if context.dirty_groups or peer in self._rejected or node.config.charters_only or output is None:
             return False
@@ -126,7 +130,7 @@ class FastPath:
             if kind == KIND_TERM_QUERY:
                 output.broadcast((peer,), (0, KIND_TERM_REPORT, node.confirmations.report(body)))
                 return True
-            node.confirmations.on_report(peer, 0, body)
+            node.peer_input.handlers[kind](peer, 0, body)
         except msgspec.DecodeError:
             return False
         self._run_confirmations(output)
@@ -135,8 +139,11 @@ class FastPath:
     def _run_confirmations(self, output: StepOutput) -> None:
         """Send the queries and replies of the shards' reads, unless they have caused work for a turn."""
         context, node, clients = self.context, self.node, self.node.clients
-        context.dirty_groups.clear()
-        node.confirmations.run()
+        if RELAYS_KEY in context.dirty_groups:
+            del context.dirty_groups[RELAYS_KEY]
+            node.factory.relay_queues.run()
+        if CONFIRMATIONS_KEY in context.dirty_groups:
+            node.confirmations.run()
         if (
             context.dirty_groups
             or context.background_due
@@ -186,7 +193,7 @@ class FastPath:
                 if not (replica.clients.plain_replies or replica.has_other_work()):
                     replica.send_pending()
                     return
-            elif number == CONFIRMATIONS_KEY:
+            elif number in _READ_KEYS:
                 if self._output is not None and (context.on_fast_path or self._enter()):
                     self._run_confirmations(self._output)
                     return
@@ -198,6 +205,9 @@ class FastPath:
                 return
         elif not (dirty or context.frames or context.background_due or self.node.clients.has_work):
             return  # The commands wait for a batch in flight.
+        elif dirty.keys() == _READ_KEYS and self._output and (context.on_fast_path or self._enter()):
+            self._run_confirmations(self._output)
+            return
         context.on_fast_path = False
 
     def _find_after_dispatch(self, number: int) -> StableReplica | None:

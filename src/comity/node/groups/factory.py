@@ -76,7 +76,7 @@ class ReplicaFactory:
     """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
 
     def __post_init__(self) -> None:
-        self._relay_queues = RelayQueues(self.context)
+        self.relay_queues = RelayQueues(self.context)
 
     # -- static keyspaces
 
@@ -175,7 +175,7 @@ class ReplicaFactory:
         if remote is None:
             protocol = self.protocols[keyspace.replication]
             remote = directory.retired_proxies.pop(number, None) or GroupProxy(
-                self.context, self.clients, self.peers, number, keyspace.name, protocol, self._relay_queues
+                self.context, self.clients, self.peers, number, keyspace.name, protocol, self.relay_queues
             )
             directory.proxies[number] = remote
             if replica is not None and replica.has_log:
@@ -193,7 +193,7 @@ class ReplicaFactory:
         number, directory = keyspace.number, self.router
         if number not in directory.unsupported:
             lacking = directory.proxies[number] = UnsupportedProtocolGroup(
-                self.context, self.clients, self.peers, keyspace, self._relay_queues
+                self.context, self.clients, self.peers, keyspace, self.relay_queues
             )
             directory.unsupported[number] = lacking.reason
             self.context.log_event("keyspace failed to start", reason=lacking.reason)

@@ -52,6 +52,7 @@ def new_session(
     trace: ActiveSpan | None = None,
     session: Session | None = None,
     is_subrequest: bool = False,
+    database: int = 0,
 ) -> Connection:
     """Return an internal connection for commands that may be proxied. The receiving node also treats them as
     internal.
@@ -66,6 +67,7 @@ def new_session(
         now_ns,
         is_internal=True,
         is_subrequest=is_subrequest,
+        database=database,
         session=session or Session(),
         protocol=protocol,
         tracing=Tracing(trace),

@@ -10,6 +10,7 @@ Single commands of many connections share a request; see `relay_pool`.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -90,7 +91,7 @@ class GroupProxy(RemoteGroup):
         self.requests: dict[int, InflightRequest] = {}
         """The requests in flight, by request ID, oldest first."""
         self.request_ids = ProxyRequestIds(context)
-        self.pool = RelayPool(self, clients, self._start)
+        self.pool = RelayPool(self, clients, self._start, self._bundle_target)
         self._queues = queues
         self._queue_by_mode: dict[int, RelayQueue] = {}
         self.waiting_bytes = 0
@@ -385,6 +386,12 @@ class GroupProxy(RemoteGroup):
         near = self.peers.nearest(able)
         return near[request.sender % len(near)]
 
+    def _bundle_target(self) -> int:
+        """Choose the replica for a bundle. Nodes without a replica spread evenly over the nearest ones."""
+        near = self.peers.nearest(sorted(self._candidate_replicas()))
+        rank = bisect_left(sorted(self.peers.members.difference(self.replica_nodes)), self.context.node)
+        return near[rank % len(near)]
+
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a replica's replies to proxied commands. Replies to requests from before this node restarted
         are ignored, because request IDs repeat.
@@ -505,7 +512,7 @@ class GroupProxy(RemoteGroup):
 
     def oldest_ns(self) -> int:
         runs = [inflight.client_request for inflight in self.requests.values()]
-        runs += [waiting[0] for waiting in self.pool.waiting.values()]
+        runs += [waiting[0] for waiting in (*self.pool.waiting.values(), *self.pool.bundled.values())]
         return min((run.arrived_ns for run in runs), default=NEVER)
 
     def deadline_ns(self) -> int:
@@ -577,7 +584,7 @@ class GroupProxy(RemoteGroup):
 
     @property
     def idle(self) -> bool:
-        return not (self.requests or self.pool.waiting)
+        return not (self.requests or self.pool.waiting or self.pool.bundled)
 
     def status(self) -> dict[str, Any]:
         return {

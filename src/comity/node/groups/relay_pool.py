@@ -8,18 +8,26 @@ to its client's queue, and from there travels alone.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import chain
+from operator import attrgetter
 
 import msgspec
 
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest, begin_writes, session_of, shared_request
+from comity.node.clients.session import Session
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.read_bundles import Bundle
 from comity.node.groups.relay_queues import RelayQueue
+from comity.node.runtime.bundle_messages import GroupReads
 from comity.node.runtime.errors import MOVED
 
 MAX_SHARED_COMMANDS = 128
+
+Sort = tuple[RelayQueue, int, int, str]
+_commands = attrgetter("commands")
 
 
 class Pooled(msgspec.Struct, eq=False):
@@ -27,18 +35,30 @@ class Pooled(msgspec.Struct, eq=False):
 
     members: list[ClientRequest]
     queue: RelayQueue
+    sent_ns: int
 
 
 class RelayPool:
     """The commands that wait for a proxy's next shared request."""
 
     def __init__(
-        self, proxy: GroupHandle, clients: ClientManager, start: Callable[[ClientRequest, int, Pooled], None]
+        self,
+        proxy: GroupHandle,
+        clients: ClientManager,
+        start: Callable[[ClientRequest, int, Pooled], None],
+        bundle_target: Callable[[], int],
     ) -> None:
-        """`start` sends a request, given the swap epoch under which its commands were routed."""
+        """`start` sends a request, given the swap epoch under which its commands were routed.
+        `bundle_target` chooses the node for a bundle.
+        """
         self._proxy, self._clients, self._start = proxy, clients, start
-        self.waiting: dict[tuple[RelayQueue, int, int, str], list[ClientRequest]] = {}
+        self.waiting: dict[Sort, list[ClientRequest]] = {}
         """The requests by queue, swap epoch, RESP version and consistency level."""
+        self.bundled: dict[Sort, list[ClientRequest]] = {}
+        """The reads that are in a bundle. They can be taken back at any time."""
+        self._inflight: dict[Pooled, None] = {}
+        """The proxied requests, oldest first."""
+        self._bundle_target = bundle_target
         self.unanswered = 0
         """The number of commands that wait here or are in flight."""
         bounds = proxy.context.bounds
@@ -58,26 +78,55 @@ class RelayPool:
         for sort in list(self.waiting):
             sort[0].flush()
 
-    def _send(self, queue: RelayQueue) -> None:
-        limit = self._max_commands
+    def _send(self, queue: RelayQueue) -> bool:
+        limit, has_started, now_ns = self._max_commands, False, self._proxy.context.now_ns
+        # The other shards must not wait for one that has stalled.
+        is_stalled = bool(self._inflight) and now_ns - next(iter(self._inflight)).sent_ns >= queue.limit_ns
         for sort in list(self.waiting):
             requests = self.waiting.pop(sort) if sort[0] is queue else []
+            if queue.bundle and not is_stalled and 0 < len(requests) <= min(limit, queue.bundle.room):
+                self._join(queue.bundle, sort, requests)
+                continue
             while requests:
+                has_started = True
                 members, requests = requests[:limit], requests[limit:]
-                pooled = Pooled(members, queue)
-                queue.on_sent(pooled, len(members))
+                pooled = Pooled(members, queue, now_ns)
+                self._inflight[pooled] = None
+                if not is_stalled:
+                    queue.on_sent(pooled, len(members))
                 self._start(shared_request(members) if len(members) > 1 else members[0], sort[1], pooled)
+        return has_started
+
+    def _join(self, bundle: Bundle, sort: Sort, requests: list[ClientRequest]) -> None:
+        self.bundled[sort] = requests
+        bundle.target = bundle.target or self._bundle_target()
+        commands = list(chain.from_iterable(map(_commands, requests)))
+        bundle.add(GroupReads(self._proxy.number, sort[1], sort[2], commands), partial(self._on_part, sort))
+
+    def _on_part(self, sort: Sort, replies: list[bytes], token: bytes) -> bool:
+        if (requests := self.bundled.pop(sort, None)) is None:
+            return True
+        if len(replies) != len(requests):
+            self.waiting[sort] = requests + self.waiting.get(sort, [])
+            sort[0].add(self._proxy.key, len(requests), self._send)
+            return False
+        self.unanswered -= len(requests)
+        Session(tokens={self._proxy.number: token}).pass_on(list(map(session_of, requests)))
+        self._clients.deliver(requests, replies)
+        return True
 
     def requeue(self) -> None:
-        """Return the waiting commands to their clients' queues."""
-        requests, self.waiting = list(chain.from_iterable(self.waiting.values())), {}
+        """Return the waiting and the bundled commands to their clients' queues."""
+        requests = list(chain(*self.bundled.values(), *self.waiting.values()))
+        self.bundled, self.waiting = {}, {}
         self.unanswered -= len(requests)
         self._clients.requeue(requests)
 
     def on_finished(self, pooled: Pooled) -> None:
         """Stop counting commands that were in flight."""
         self.unanswered -= len(pooled.members)
-        pooled.queue.on_answered(pooled)
+        self._inflight.pop(pooled, None)
+        pooled.queue.on_answered(pooled, pooled.sent_ns)
 
     def deliver(self, shared: ClientRequest, members: list[ClientRequest], replies: list[bytes]) -> None:
         """Give each member its reply, and the positions that their shared request has reached."""

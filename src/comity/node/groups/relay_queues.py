@@ -8,7 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from comity.formats.requests import SINGLE_BYTES
+from comity.node.clients.command_info import READ
+from comity.node.groups.answer_time import SLOW_FACTOR, AnswerTime
 from comity.node.groups.log.linger import Backoff, BatchLinger
+from comity.node.groups.read_bundles import Bundle
+from comity.node.runtime import messages
+from comity.node.runtime.bundle_messages import BundleReplies
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import Timer, TimerId
 from comity.replica import NEVER
@@ -16,24 +22,42 @@ from comity.units import MILLISECOND_NS
 
 MIN_BUSY_COMMANDS = 4
 """Fewer commands in flight hold back no others, because the node then has time to spare."""
-MAX_HOLD_NS = 50 * MILLISECOND_NS
-"""A batch that takes longer is waiting for a distant or stalled shard, and stops holding back others."""
+MAX_HOLD_NS, MAX_SLOW_HOLD_NS = 50 * MILLISECOND_NS, 400 * MILLISECOND_NS
+"""A batch that takes longer is waiting for a distant or stalled shard, and stops holding back others.
+The second limit applies if most answers are late; see `AnswerTime`.
+"""
+MIN_BUNDLE_GROUPS = 2
+MAX_BUNDLE_COMMANDS = 512
+BUNDLE_PAUSE_NS = 1000 * MILLISECOND_NS
+"""How long a queue sends no bundle after one has failed."""
+RELAYS_KEY = -2
+"""The key in `NodeContext.dirty_groups` that asks for a call of `RelayQueues.run`."""
 
 
-Sender = Callable[["RelayQueue"], None]
+Sender = Callable[["RelayQueue"], bool]
+"""Sends a proxy's waiting commands, and returns whether some have left outside a bundle."""
 
 
 class RelayQueue:
     """The proxies that have reads, or writes, for one set of replicas."""
 
-    def __init__(self, context: NodeContext, timer: Timer) -> None:
+    def __init__(self, context: NodeContext, timer: Timer, has_reads: bool) -> None:
         self._context, self._timer = context, timer
         self._senders: dict[int, Sender] = {}
         """What sends the waiting commands of each proxy, by scheduling key."""
         self._waiting_commands = 0
+        self.is_due = False
+        """Whether `RelayQueues.run` makes the next call of `flush`, so that the proxies need not run."""
         self._inflight: dict[object, int] = {}
         """The number of commands in each request that later commands may have to wait for."""
         self._sent_commands = self._sent_ns = 0
+        self.bundle: Bundle | None = None
+        """The bundle that `flush` is filling, or that is in flight. It is given up at `until_ns`."""
+        self._next_bundle_ns = 0 if has_reads else NEVER
+        self._bundle_commands = min(MAX_BUNDLE_COMMANDS, context.bounds.frame_bytes // SINGLE_BYTES)
+        self._answer_time = AnswerTime(context, MAX_HOLD_NS // SLOW_FACTOR)
+        self.limit_ns = MAX_HOLD_NS
+        """How long a batch holds back the next."""
         self._linger, self._backoff = BatchLinger(), Backoff()
         self.until_ns = NEVER
         """The latest time at which the waiting commands leave, or `NEVER` if they need not wait."""
@@ -43,33 +67,63 @@ class RelayQueue:
         self._senders[key] = send
         self._waiting_commands += count
         if self.until_ns == NEVER:
-            self._context.dirty_groups[key] = None
+            self._context.dirty_groups[RELAYS_KEY if self.is_due else key] = None
         elif not (self._inflight or self._linger.is_lingering(self._waiting_commands)):
             self._open()
 
     def flush(self) -> None:
         """Send the commands of all proxies, unless they must wait."""
-        if self.until_ns != NEVER:
+        if self.until_ns != NEVER or not self._senders:
             return
-        senders, self._senders = self._senders, {}
-        self._linger.tick(self._context.now_ns, self._waiting_commands)
+        context, senders, self._senders = self._context, self._senders, {}
+        if (
+            len(senders) >= MIN_BUNDLE_GROUPS
+            and self._waiting_commands >= MIN_BUSY_COMMANDS
+            and self._may_bundle()
+        ):
+            self.bundle = Bundle(self._bundle_commands)
+        self._linger.tick(context.now_ns, self._waiting_commands)
         self._linger.until_ns, self._waiting_commands = NEVER, 0
-        for send in senders.values():
-            send(self)
-        if (count := sum(self._inflight.values())) < MIN_BUSY_COMMANDS:
-            return
-        if self._backoff.skips():
-            self._inflight.clear()
+        for key, send in senders.items():
+            if send(self) and self.is_due:
+                context.dirty_groups[key] = None  # The proxy must set its timer.
+        self.is_due = False
+        if (bundle := self.bundle) and bundle.parts:
+            bundle.send(context)
+            self.on_sent(bundle, self._bundle_commands - bundle.room)
         else:
-            self._sent_commands, self._sent_ns = count, self._context.now_ns
-            self._hold(self._sent_ns + MAX_HOLD_NS)
+            self.bundle = None
+            if sum(self._inflight.values()) < MIN_BUSY_COMMANDS:
+                return
+            if self._backoff.skips():
+                self._inflight.clear()
+                return
+        self.limit_ns = self._answer_time.limit_ns(MAX_HOLD_NS, MAX_SLOW_HOLD_NS)
+        self._sent_commands, self._sent_ns = sum(self._inflight.values()), context.now_ns
+        self._hold(self._sent_ns + self.limit_ns)
+
+    def _may_bundle(self) -> bool:
+        """Return whether a bundle is likely to be answered in time."""
+        return (
+            self._context.now_ns >= self._next_bundle_ns and 2 * self._answer_time.median_ns < self.limit_ns
+        )
+
+    def end_bundle(self, answer: BundleReplies | None) -> None:
+        """Deliver the replies to the bundle in flight, and return its other reads to their pools."""
+        bundle, self.bundle = self.bundle, None
+        assert bundle is not None
+        if not bundle.finish(answer):
+            self._next_bundle_ns = self._context.now_ns + BUNDLE_PAUSE_NS
+        if answer is not None:
+            self.on_answered(bundle, self._sent_ns)
 
     def on_sent(self, request: object, count: int) -> None:
         """Record that a request with `count` commands is in flight."""
         self._inflight[request] = count
 
-    def on_answered(self, request: object) -> None:
+    def on_answered(self, request: object, sent_ns: int) -> None:
         """Record the end of a request. After the last one, wait briefly for the answered clients."""
+        self._answer_time.on_answered(sent_ns)
         if self._inflight.pop(request, 0) and not self._inflight and self.until_ns != NEVER:
             self._backoff.on_success()
             now_ns, waiting = self._context.now_ns, self._waiting_commands
@@ -81,6 +135,8 @@ class RelayQueue:
 
     def on_timeout(self) -> None:
         """End the wait at `until_ns`."""
+        if self.bundle is not None:
+            self.end_bundle(None)
         if self._inflight:
             self._inflight.clear()
             self._backoff.on_timeout()
@@ -92,7 +148,8 @@ class RelayQueue:
 
     def _open(self) -> None:
         self.until_ns = NEVER
-        self._context.dirty_groups.update(dict.fromkeys(self._senders))
+        self.is_due = len(self._senders) >= MIN_BUNDLE_GROUPS and self._context.now_ns >= self._next_bundle_ns
+        self._context.dirty_groups.update(dict.fromkeys([RELAYS_KEY] if self.is_due else self._senders))
 
 
 class RelayQueues:
@@ -107,8 +164,22 @@ class RelayQueues:
         """Return the queue for the reads (`READ`) or writes (`LOG`) of the shards on these nodes."""
         name = mode, frozenset(nodes)
         if name not in self._queues:
-            self._queues[name] = RelayQueue(self._context, self._timer)
+            self._queues[name] = RelayQueue(self._context, self._timer, mode == READ)
         return self._queues[name]
+
+    def run(self) -> None:
+        """Send the reads that have waited for a bundle."""
+        for queue in self._queues.values():
+            if queue.is_due:
+                queue.flush()
+
+    def on_replies(self, peer: int, _: int, body: bytes | memoryview) -> None:
+        """Handle a `BundleReplies`, unless its bundle was given up or is from before a restart."""
+        answer = messages.decode(BundleReplies, body)
+        for queue in self._queues.values():
+            if queue.bundle is not None and queue.bundle.name == answer.name and queue.bundle.target == peer:
+                queue.end_bundle(answer)
+                return
 
     def _on_timer(self) -> None:
         self._timer.set(NEVER)

@@ -8,6 +8,7 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 
 from comity.node.runtime.backup_messages import BarrierPlan, Progress
+from comity.node.runtime.bundle_messages import BundleReplies, ReadBundle
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, TermQuery, TermReport
 from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
@@ -850,7 +851,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
         *(KeyClaims, OutcomeQuery, OutcomeReport),
-        *(TermQuery, TermReport),
+        *(TermQuery, TermReport, ReadBundle, BundleReplies),
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),

@@ -181,3 +181,13 @@ def test_client_that_leaves_does_not_affect_the_retry_of_the_others() -> None:
     cluster.kill(LEADER)
     cluster.run(3000)
     assert cluster.outputs() == [b":1\r\n"] * (CLIENTS - 1)
+
+
+def test_stalled_group_holds_back_its_neighbour_only_once() -> None:
+    cluster = Crowd()
+    assert cluster.ask("KEYSPACE", "CREATE", "p", "NODES", "3,4,5") == b"+OK\r\n"
+    cluster.run(1200)
+    for count in range(1, 5):
+        cluster.crowd = [cluster.connect(PROXY) for _ in KEYS]
+        cluster.send_together("INCR", held_kind=messages.KIND_RELAY)
+        assert cluster.call(PROXY, ("INCR", "p:a"), within_ms=100 if count == 1 else 15) == b":%d\r\n" % count

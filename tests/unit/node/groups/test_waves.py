@@ -16,7 +16,11 @@ from comity.node.runtime.timers import TimerQueue
 
 def wave_in_flight(commands):
     context = SimpleNamespace(
-        now_ns=0, timers=TimerQueue(), dirty_groups={}, flow=SimpleNamespace(distance_ns=lambda: 0)
+        now_ns=0,
+        timers=TimerQueue(),
+        dirty_groups={},
+        round_trip_ns={},
+        flow=SimpleNamespace(distance_ns=lambda: 0),
     )
     wave = Waves(context, None).writes
     wave.on_sent(1, commands - 1)

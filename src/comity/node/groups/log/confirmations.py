@@ -16,6 +16,7 @@ from typing import cast
 import msgspec
 
 from comity.formats.versions import WITH_SHARED_READS
+from comity.node.groups.answer_time import AnswerTime
 from comity.node.groups.local import Replica
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.nearest_quorums import OWN_CORE, NearestQuorums, Nodes
@@ -33,6 +34,8 @@ CONFIRMATIONS_KEY = -1
 """The key in `NodeContext.dirty_groups` that asks for a call of `Confirmations.run`."""
 MIN_HOLDING_READS = 4
 """A confirmation with fewer reads holds back no others, because the node then has time to spare."""
+MAX_FALLBACK_NS = 8 * FALLBACK_NS
+"""How long reads wait before other nodes are asked, if most answers are late; see `AnswerTime`."""
 RANKING_INTERVAL_NS = 200 * MILLISECOND_NS
 """While there are reads, the peers are measured and ranked this often."""
 
@@ -48,7 +51,7 @@ class Confirmation(msgspec.Struct, eq=False):
     sent_ns: int
     deadline_ns: int
     is_late: bool = False
-    """Whether the reads have waited for `FALLBACK_NS`."""
+    """Whether the reads have waited so long that other nodes are asked."""
     answers: dict[NodeId, list[int]] = {}
 
 
@@ -61,6 +64,7 @@ class Confirmations:
         self._quorums = NearestQuorums(context)
         self._next_ranking_ns = 0
         self._linger = BatchLinger()
+        self._answer_time = AnswerTime(context)
         self._queues: dict[Nodes, list[ReadPipeline]] = {}
         self._submitted_reads = 0
         """The number of reads that have arrived since a confirmation last began."""
@@ -146,6 +150,7 @@ class Confirmations:
 
     def _on_answered(self, request_id: int) -> None:
         confirmation = self._inflight.pop(request_id)
+        self._answer_time.on_answered(confirmation.sent_ns)
         if self._holders.get(confirmation.nodes) == request_id:
             del self._holders[confirmation.nodes]
         self._answered.append(confirmation)
@@ -183,7 +188,8 @@ class Confirmations:
         if nodes != OWN_CORE:
             terms = [(each.replica.number, cast("RaftCore", each.replica.core).term) for each, _ in rounds]
             self._send(request_id, sorted(nodes), terms)
-        self._inflight[request_id] = Confirmation(nodes, rounds, terms, now_ns, now_ns + FALLBACK_NS)
+        wait_ns = self._answer_time.limit_ns(FALLBACK_NS, MAX_FALLBACK_NS)
+        self._inflight[request_id] = Confirmation(nodes, rounds, terms, now_ns, now_ns + wait_ns)
         return request_id
 
     def _send(self, request_id: int, nodes: list[NodeId], terms: list[tuple[int, int]]) -> None:

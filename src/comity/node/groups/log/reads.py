@@ -372,6 +372,9 @@ class ReadPipeline:
             read = replies[position : position + run.count]
             is_long, needs_all = 0 <= long_position - position < run.count, _needs_all_replies(run)
             position += run.count
+            if is_long and needs_all and run.session.is_shared:
+                self.clients.requeue([run])  # The other parts of its bundle must not wait.
+                continue
             if is_long and self.context.has_slow_disk:
                 if read and not needs_all:
                     deliver_first(self.clients, run, read)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from comity.node.groups.answer_time import AnswerTime
 from comity.node.groups.log.linger import MAX_LINGER_NS, Backoff
 from comity.node.groups.log.reads import Confirmer
 from comity.node.runtime.context import NodeContext
@@ -23,14 +24,8 @@ WAVE_NS_PER_COMMAND, MAX_WAVE_NS = MILLISECOND_NS // 2, 25 * MILLISECOND_NS
 """How long commands wait for other shards. A wave that takes longer is waiting for a distant or stalled node
 and not for a processor, so it suspends the waves.
 """
-SLOW_WAVE_FACTOR, MAX_SLOW_WAVE_NS = 4, 100 * MILLISECOND_NS
-"""If most answers are late, the nodes are slow or busy, and smaller batches would make that worse. A wave may
-therefore take this many times as long as they need for the median batch, within this limit.
-"""
-MAX_ROUND_TRIPS = 4
-"""This many round trips of a batch's time are put down to distance."""
-MEDIAN_STEP_RATIO = 16
-"""Each answer moves the estimate of that median by one part in this many."""
+MAX_SLOW_WAVE_NS = 100 * MILLISECOND_NS
+"""The limit on that wait if most answers are late; see `AnswerTime`."""
 LINGER_NS_PER_MERGED_COMMAND = MILLISECOND_NS // 10
 """Merged transactions make a wave short, but each takes time to answer and to route."""
 STRAGGLER_RATIO = 16
@@ -53,7 +48,7 @@ class Wave:
         """The number of commands in each group's latest unanswered batch, by scheduling key."""
         self._sent_ns: dict[int, int] = {}
         """When each group sent that batch. It is kept while the waves are suspended."""
-        self._median_ns = MILLISECOND_NS
+        self._answer_time = AnswerTime(context)
         self._held_groups: dict[int, None] = {}
         self._deferred_calls: list[Callable[[], None]] = []
         self._merged_commands: dict[int, int] = {}
@@ -112,26 +107,17 @@ class Wave:
 
     def _limit_ns(self) -> int:
         commands = sum(self._inflight.values()) + self._answered_commands + self._arrived_commands
-        slow_ns = min(SLOW_WAVE_FACTOR * self._processing_ns(), MAX_SLOW_WAVE_NS)
-        return self.closed_ns + max(min(commands * WAVE_NS_PER_COMMAND, MAX_WAVE_NS), slow_ns)
-
-    def _processing_ns(self) -> int:
-        """Return how long the median batch takes beyond what distance may explain."""
-        return max(0, self._median_ns - MAX_ROUND_TRIPS * self.context.flow.distance_ns())
+        usual_ns = min(commands * WAVE_NS_PER_COMMAND, MAX_WAVE_NS)
+        return self.closed_ns + self._answer_time.limit_ns(usual_ns, MAX_SLOW_WAVE_NS)
 
     def max_linger_ns(self) -> int:
         """Return how long a batch may wait for clients. Slow nodes need longer to answer and read them."""
-        if self._median_ns <= MAX_LINGER_NS:
-            return MAX_LINGER_NS
-        return min(max(self._processing_ns(), MAX_LINGER_NS), MAX_WAVE_NS)
+        return self._answer_time.limit_ns(MAX_LINGER_NS, MAX_WAVE_NS, 1)
 
     def on_answered(self, key: int) -> bool:
         """Count a group's answer. Return whether the wave decides when the group sends its next batch."""
         count = self._inflight.pop(key, 0)
-        if self.context.now_ns - self._sent_ns.pop(key, NEVER) > self._median_ns:
-            self._median_ns += self._median_ns // MEDIAN_STEP_RATIO
-        elif self._median_ns > MILLISECOND_NS:
-            self._median_ns -= self._median_ns // MEDIAN_STEP_RATIO
+        self._answer_time.on_answered(self._sent_ns.pop(key, NEVER))
         if self.closed_ns == NEVER:
             self._extra_linger_ns = 0
             return False

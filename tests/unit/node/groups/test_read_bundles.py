@@ -1,0 +1,142 @@
+"""Reads for several groups on the same nodes share one message, and survive whatever happens to it."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_cluster import Cluster, encode
+
+from comity.formats.resp import bulk
+from comity.node.groups.log.reads import ReadPipeline
+from comity.node.runtime.bundle_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
+from comity.node.runtime.messages import KIND_CORE, KIND_RELAY
+from comity.node.runtime.turn import Envelope, Turn
+
+pytestmark = pytest.mark.slow
+
+PROXY, TARGET = 1, 2
+KEYS = [f"{keyspace}:{number}" for keyspace in "op" for number in range(4)]
+VALUES = [bulk(key.encode()) for key in KEYS]
+
+
+class Readers(Cluster):
+    """Four nodes, of which the last three replicate two keyspaces. The first has a client for each key."""
+
+    def __init__(self) -> None:
+        self.holds = lambda peer, group, kind: False
+        self.held: list[Envelope] = []
+        self.requests: list[tuple[int, int]] = []
+        super().__init__(4)
+        self.elect()
+        for name in "op":
+            assert self.ask("KEYSPACE", "CREATE", name, "NODES", "2,3,4", "SHARDS", 2) == b"+OK\r\n"
+        self.run(1200)
+        for key in KEYS:
+            assert self.ask("SET", key, key) == b"+OK\r\n"
+        self.readers = [self.connect(PROXY) for _ in KEYS]
+
+    def ask(self, *command: str | int) -> bytes:
+        return self.call(PROXY, command, within_ms=4000)
+
+    def turned(self, node: int, turn: Turn) -> None:
+        for peer, envelopes in turn.frames:
+            self.requests += [
+                (peer, kind) for _, kind, _ in envelopes if kind in (KIND_RELAY, KIND_READ_BUNDLE)
+            ]
+            self.held += [each for each in envelopes if self.holds(peer, *each[:2])]
+            envelopes[:] = [each for each in envelopes if not self.holds(peer, *each[:2])]
+
+    def read(self, ms: int = 20) -> list[bytes]:
+        self.requests.clear()
+        commands = [encode(("GET", key)) for key in KEYS]
+        self.hosts[PROXY].client_input.on_chunks(dict(zip(self.readers, commands, strict=True)))
+        self.turn(PROXY)
+        return self.outputs(ms)
+
+    def outputs(self, ms: int) -> list[bytes]:
+        self.run(ms)
+        return [self.received(PROXY, client) for client in self.readers]
+
+
+def test_one_message_brings_replies_and_tokens() -> None:
+    cluster = Readers()
+    assert cluster.read() == VALUES
+    assert cluster.requests == [(TARGET, KIND_READ_BUNDLE)]
+    connections = cluster.hosts[PROXY].clients.connections
+    assert all(any(connections[client].session.tokens.values()) for client in cluster.readers)
+
+
+@pytest.mark.parametrize("fault", ["none", "kill", "requeue"])
+def test_lost_bundle_is_replaced_and_keeps_the_order(fault: str) -> None:
+    cluster = Readers()
+    cluster.holds = lambda peer, group, kind: kind == KIND_BUNDLE_REPLIES
+    assert not any(cluster.read())
+    cluster.send(PROXY, cluster.readers[0], ("SET", KEYS[0], "new"))
+    if fault == "kill":
+        cluster.kill(TARGET)
+    elif fault == "requeue":
+        for proxy in cluster.hosts[PROXY].router.proxies.values():
+            proxy.requeue_unsent()
+        cluster.hosts[PROXY].peer_input.on_frame(TARGET, cluster.held)
+        cluster.turn(PROXY)
+    assert cluster.outputs(3000 if fault == "kill" else 100) == [VALUES[0] + b"+OK\r\n", *VALUES[1:]]
+    assert all(
+        each.idle and not each.pool.unanswered for each in cluster.hosts[PROXY].router.proxies.values()
+    )
+
+
+def test_late_replies_do_not_answer_the_next_bundle() -> None:
+    cluster = Readers()
+    cluster.holds = lambda peer, group, kind: kind == KIND_BUNDLE_REPLIES
+    assert cluster.read(1200) == VALUES
+    cluster.ask("SET", KEYS[0], "new")
+    assert not any(cluster.read())
+    cluster.hosts[PROXY].peer_input.on_frame(TARGET, cluster.held)
+    cluster.turn(PROXY)
+    assert cluster.outputs(1) == [bulk(b"new"), *VALUES[1:]]
+
+
+def test_replica_that_has_missed_writes_returns_nothing_stale() -> None:
+    cluster = Readers()
+    cluster.holds = lambda peer, group, kind: (peer, kind) == (TARGET, KIND_CORE)
+    cluster.run(3000)
+    for key in KEYS:
+        assert cluster.call(3, ("SET", key, "new"), within_ms=4000) == b"+OK\r\n"
+    early = cluster.read()
+    assert cluster.requests[0] == (TARGET, KIND_READ_BUNDLE)
+    cluster.holds = lambda peer, group, kind: False
+    assert list(map(bytes.__add__, early, cluster.outputs(1500))) == [bulk(b"new")] * len(KEYS)
+
+
+@pytest.mark.parametrize("size", [300_000, 5_000_000])
+def test_errors_and_large_replies_travel_outside_the_bundle(size: int) -> None:
+    cluster = Readers()
+    cluster.ask("SET", KEYS[0], "x" * size)
+    cluster.ask("DEL", KEYS[-1])
+    cluster.ask("LPUSH", KEYS[-1], "x")
+    *values, error = cluster.read(200)
+    assert values == [bulk(b"x" * size), *VALUES[1:-1]]
+    assert error.startswith(b"-WRONGTYPE")
+    assert {kind for _, kind in cluster.requests} == {KIND_READ_BUNDLE, KIND_RELAY}
+
+
+def test_slow_log_has_each_command_also_after_the_traces_have_run_out() -> None:
+    cluster = Readers()
+    cluster.ask("CONFIG", "SET", "slowlog-log-slower-than", 0)
+    for _ in range(6):
+        assert cluster.read() == VALUES
+    entries = [each for each in cluster.hosts[PROXY].clients.monitor.slow_log if each.words[0] == b"GET"]
+    assert sorted(each.words[1].decode() for each in entries) == sorted(KEYS * 6)
+    assert len({each.number for each in entries}) == len(entries)
+
+
+def test_stalled_group_stays_out_of_later_bundles(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, submit = Readers(), ReadPipeline.submit
+    monkeypatch.setattr(
+        ReadPipeline, "submit", lambda reads, run: run.commands[0][-1][:2] == b"o:" or submit(reads, run)
+    )
+    healthy = [b""] * 4 + VALUES[4:]
+    assert cluster.read(100) == healthy
+    cluster.run(1000)
+    cluster.readers = [cluster.connect(PROXY) for _ in KEYS]
+    assert cluster.read() == healthy
+    assert (TARGET, KIND_READ_BUNDLE) in cluster.requests
