@@ -1,4 +1,4 @@
-"""A worker that blocks on a busy queue without an attempt gets the same replies as any other."""
+"""The replies to a worker that blocks on a busy queue without an attempt."""
 
 from __future__ import annotations
 
@@ -44,6 +44,14 @@ def test_timeout_or_unblock_gives_a_null_reply(seconds):
         assert cluster.hosts[node].blocked_clients.unblock(worker.connection, b"")
     assert worker.receive(within_ms=120) == [None]
     assert worker("PING") == b"PONG"
+
+
+def test_worker_reports_a_string_that_precedes_its_peek():
+    cluster, node, worker, idle = busy_queue()
+    rejoin(cluster, node, worker)
+    assert Client(cluster)("SET jobs text") == OK
+    assert "WRONGTYPE" in str(worker.receive(within_ms=400))
+    assert idle.receive(within_ms=1) == []
 
 
 def test_worker_stays_blocked_beside_a_later_string():

@@ -6,6 +6,7 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.formats.resp import bulk
+from comity.node.groups import relay_queues
 from comity.node.groups.log.reads import ReadPipeline
 from comity.node.runtime.bundle_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
 from comity.node.runtime.messages import KIND_CORE, KIND_RELAY
@@ -140,3 +141,52 @@ def test_stalled_group_stays_out_of_later_bundles(monkeypatch: pytest.MonkeyPatc
     cluster.readers = [cluster.connect(PROXY) for _ in KEYS]
     assert cluster.read() == healthy
     assert (TARGET, KIND_READ_BUNDLE) in cluster.requests
+
+
+@pytest.mark.parametrize("change", ["SHARDS 3", "REPLICATION chain", "NODES 1,2,3"])
+def test_reads_are_fresh_after_transactions_expiry_and_migration(
+    change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay_queues, "BUNDLE_PAUSE_NS", 0)
+    cluster, bundles = Readers(), 0
+    writer = cluster.connect(3)
+    for step in range(30):
+        if step == 5:
+            cluster.send(4, cluster.connect(4), ("KEYSPACE", "ALTER", "o", *change.split()))
+        cluster.send(3, writer, ("MSET", *[word for key in KEYS for word in (key, step)]))
+        if expires := step % 3 == 0:
+            cluster.send(3, writer, ("PEXPIRE", KEYS[-1], 1))
+        acknowledged = b""
+        for _ in range(4000):
+            cluster.run(1)
+            if (acknowledged := acknowledged + cluster.received(3, writer)).count(b"\n") > expires:
+                break
+        cluster.run(15 * expires)
+        replies = cluster.read()
+        bundles += any(kind == KIND_READ_BUNDLE for _, kind in cluster.requests)
+        for _ in range(200):
+            if not all(replies):
+                replies = list(map(bytes.__add__, replies, cluster.outputs(20)))
+        value = bulk(b"%d" % step)
+        assert replies == [value] * 7 + [b"$-1\r\n" if expires else value]
+    assert bundles > 5
+
+
+def test_each_client_keeps_its_command_protocol_permissions_and_tracking() -> None:
+    cluster = Readers()
+    cluster.ask("ACL", "SETUSER", "narrow", "on", "nopass", "+@all", "~p:*")
+    cluster.ask("DEL", *KEYS[2:4])
+    setup = [(0, "AUTH narrow x"), (1, "HELLO 3"), (1, "CLIENT TRACKING ON"), (2, "HELLO 3")]
+    for at, text in setup:
+        cluster.send(PROXY, cluster.readers[at], tuple(text.split()))
+    cluster.outputs(100)
+    denied, tracked, *values = cluster.read()
+    assert (TARGET, KIND_READ_BUNDLE) in cluster.requests
+    assert denied.startswith(b"-NOPERM")
+    assert values == [b"_\r\n", b"$-1\r\n", *VALUES[4:]]
+    assert tracked.startswith(VALUES[1] + b">2\r\n" + bulk(b"invalidate"))  # The node sees no changes.
+    cluster.readers[1] = cluster.connect(PROXY)
+    mixed = [encode((name, key)) for name in ("GET", "STRLEN") for key in KEYS[4:]]
+    cluster.hosts[PROXY].client_input.on_chunks(dict(zip(cluster.readers, mixed, strict=True)))
+    cluster.turn(PROXY)
+    assert cluster.outputs(20) == VALUES[4:] + [b":3\r\n"] * 4

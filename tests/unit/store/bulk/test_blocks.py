@@ -8,12 +8,16 @@ from tests.support.state_machines import SMALL, START_MS, Log, Replica, words
 from tests.support.type_commands import GRAMMAR, fill_template, templates
 from xxhash import xxh3_64_digest
 
+from comity.backup.archive import ephemeral_cipher
 from comity.store.bulk.blocks import LOAD, MALFORMED, is_portable, load_command
 from comity.store.commands.migration import copy_commands
+from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.layout import cell_keys
+from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.reader import Hold
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.engines.staged import StagedEngine
+from comity.store.errors import EngineError
 from comity.store.limits import StoreLimits
 from comity.store.machine.migration_cursor import MigrationCursor
 from comity.store.state.txn_table import PreparedTxn
@@ -73,7 +77,8 @@ def test_a_block_equals_the_commands_for_its_keys(seed):
 @pytest.mark.parametrize("seed", range(8))
 def test_staged_records_equal_written_ones_at_every_step_of_a_flush(seed, tmp_path):
     chooser, limits = random.Random(seed), StoreLimits(cache_bytes=[3000, 30_000][seed % 2])
-    loaded = Replica(Log(), None if seed else RocksEngine(str(tmp_path)), limits)
+    disk = MemoryEngine() if seed else RocksEngine(str(tmp_path))
+    loaded = Replica(Log(), EncryptedEngine(disk, ephemeral_cipher()) if seed > 5 else disk, limits)
     copied, job, staged = Replica(Log(), limits=limits), None, 0
     names, context = sorted((b"%d" % n for n in range(420)), key=xxh3_64_digest), loaded.machine.context
     for at in range(8, 400, 4):
@@ -94,6 +99,13 @@ def test_staged_records_equal_written_ones_at_every_step_of_a_flush(seed, tmp_pa
         if job is None:
             job = loaded.machine.begin_flush()
             assert context.dirty_bytes == 0
+        elif seed and at % 5 == 0:
+            disk.full = True
+            for step in (disk.sync, job.run):
+                with pytest.raises(EngineError):
+                    step()
+            disk.full = False
+            loaded.engine.recover()
         elif not job.written or chooser.random() < 0.3:
             job.run()
         else:
