@@ -5,7 +5,7 @@ A client blocks on the node that it is connected to. If an attempt finds nothing
 clients in arrival order, and disconnected clients are never retried.
 
 An attempt to pop begins with a `Peek`, unless a key is known to have data. The command itself then runs in
-its group, or as a transaction if it needs several. Workers that return to a busy queue use `SharedPeeks`.
+its group, or as a transaction if it needs several.
 
 A change wakes clients for each data type and consumer group that they wait for: one for each element if a
 local replica can count those, and otherwise one. Each client that succeeds wakes up to two more. This serves
@@ -37,7 +37,6 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.lost_pops import LostPop
 from comity.node.dispatch.peeks import Peek
 from comity.node.dispatch.removals import only_removes
-from comity.node.dispatch.shared_peeks import GATHER_NS, SharedPeeks
 from comity.node.dispatch.waiters import (
     NULL_REPLIES,
     POLL_MAX_NS,
@@ -111,8 +110,6 @@ class BlockedClients(Commands):
     _consumer_counts: Counter[WaitKey] = field(default_factory=Counter)
     """For each key that has any, the number of its waiters that run XREADGROUP."""
     _arrivals: int = 0
-    _busy_until_ns: int = 0
-    """The time until which the last write to an awaited key counts as recent."""
     _timeouts: RankedSet[Waiter] = field(default_factory=RankedSet)
     _polls: RankedSet[Waiter] = field(default_factory=RankedSet)
     _awaited_pops: RankedSet[Waiter] = field(default_factory=RankedSet)
@@ -127,7 +124,6 @@ class BlockedClients(Commands):
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.on_timer)
         self.subscriptions = KeySubscriptions(self.context, self.router, self.peers, self)
-        self._shared_peeks = SharedPeeks(self.context, self.router, self._retry, self.timer.advance)
 
     # -- attempts
 
@@ -138,43 +134,13 @@ class BlockedClients(Commands):
         waiter = Waiter(request, args, arrival=self._arrivals, wait_class=wait_class_of(request.info, args))
         if request.info.kind == READ and (ends := last_ids_command(args)):
             self._submit(waiter, self._route(waiter), ends, partial(self._on_last_ids, waiter))
-        elif not (self._idle and self._joins_busy_queue(waiter)):
+        else:
             self._attempt(waiter)
-
-    def _joins_busy_queue(self, waiter: Waiter) -> bool:
-        """Block a new client without an attempt if others are ahead of it. Return whether they are."""
-        connection = waiter.request.connection
-        if self.context.now_ns >= self._busy_until_ns or connection.closed or connection.input.half_closed:
-            return False
-        group = self._route(waiter)
-        if not (
-            isinstance(group, LogReplicaBase)
-            and self.joins_transactions(group)
-            and self._is_valid_pop(waiter)
-        ):
-            return False
-        self._register(waiter)
-        if self._written.isdisjoint(waiter.keys):
-            return False
-        for wait_key in waiter.keys:
-            ahead, key = self._idle.get(wait_key, {}).get(waiter.wait_class), wait_key[1]
-            if ahead is None or group.is_cold(key):
-                return False
-            if group.has_key(key) and not 0 < poppable_elements(group, key, waiter.wait_class) <= len(ahead):
-                return False
-        if request := self._admit(waiter, group, waiter.args, partial(self._on_reply, waiter)):
-            request.begin(request.mode, group.number)
-            request.done, request.finish, waiter.in_flight = True, None, False
-            self._begin_blocking(waiter)
-            self._begin_idling(waiter)
-            self._shared_peeks.add(waiter)
-        return True
 
     def _attempt(self, waiter: Waiter, filled: bytes | None = None) -> None:
         """Try a waiter's command once. `filled` is a key that has just been reported to exist."""
         self._register(waiter)  # Register first, so that a write later in the same log entry is not missed.
         waiter.owes_wake, waiter.changes_seen, waiter.has_missed_changes = True, self._changes, False
-        waiter.is_unchecked = False
         for number, key in waiter.keys:
             group = self.router.serving_handle(number)
             if key == filled or (group.has_log and not group.is_cold(key) and group.has_key(key)):
@@ -563,7 +529,7 @@ class BlockedClients(Commands):
 
     def _finish(self, waiter: Waiter) -> None:
         """Mark a waiter as finished, remove it from all tables, and pass on a wake-up that it holds."""
-        waiter.finished, waiter.is_unchecked = True, False
+        waiter.finished = True
         number = waiter.request.connection.number
         if self.waiters.get(number) is waiter:
             del self.waiters[number]
@@ -572,9 +538,7 @@ class BlockedClients(Commands):
             self._timeouts.discard(waiter)
             self._polls.discard(waiter)
         if not self.waiters:
-            self.timer.set(
-                min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank, self._shared_peeks.due_ns)
-            )
+            self.timer.set(min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank))
         elif waiter.owes_wake and not waiter.in_flight:
             waiter.owes_wake = False
             for wait_key in waiter.keys:
@@ -645,9 +609,6 @@ class BlockedClients(Commands):
         """Send the timeout or unblock reply. If an attempt is in flight, its result decides instead."""
         if waiter.in_flight:
             return
-        if waiter.is_unchecked and not waiter.unblock_reply:
-            self._attempt(waiter)
-            return
         request = waiter.request
         request.done, request.finish, request.arrived_ns = False, None, self.context.now_ns
         self._finish(waiter)
@@ -679,7 +640,6 @@ class BlockedClients(Commands):
             self._last_changes[wait_key] = self._changes = self._changes + 1
             if is_recent:
                 self._written.add(wait_key)
-                self._busy_until_ns = self.context.now_ns + GATHER_NS
             queues = self._idle.get(wait_key, {}).items()
             for _, wait_class in sorted([(queue.lowest_rank, name) for name, queue in queues]):
                 self._wake(wait_key, wait_class, is_passed_on=False)
@@ -774,7 +734,5 @@ class BlockedClients(Commands):
         for pop in self._lost_pops.up_to(now_ns):
             self._lost_pops.discard(pop)
             pop.settle()
-        if self._shared_peeks.due_ns <= now_ns:
-            self._shared_peeks.start()
         schedules = self._timeouts, self._polls, self._awaited_pops, self._lost_pops
-        self.timer.set(min(self._shared_peeks.due_ns, *[each.lowest_rank for each in schedules]))
+        self.timer.set(min([each.lowest_rank for each in schedules]))

@@ -71,8 +71,6 @@ class Waiter(msgspec.Struct, eq=False):
     """The time at which the command's own timeout ends."""
     found_nothing: bool = False
     """Whether an attempt has been executed and found nothing, which justifies a null reply."""
-    is_unchecked: bool = False
-    """Whether the client has blocked without an attempt, and waits for `SharedPeeks`."""
     owes_wake: bool = False
     """Whether the keys may have data that the latest attempt was meant to take, and has not found missing."""
     has_seen_data: bool = False

@@ -1,4 +1,4 @@
-"""The replies to a worker that blocks on a busy queue without an attempt."""
+"""The replies to a worker that returns to a busy queue."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def busy_queue(nodes=1):
 
 def rejoin(cluster, node, worker, seconds=0):
     worker.send(f"BLPOP other jobs {seconds}")
-    assert cluster.hosts[node].blocked_clients.waiters[worker.connection].is_unchecked
+    assert worker.connection in cluster.hosts[node].blocked_clients.waiters
 
 
 @pytest.mark.parametrize("pause_ms", [0, 70])
@@ -46,32 +46,21 @@ def test_timeout_or_unblock_gives_a_null_reply(seconds):
     assert worker("PING") == b"PONG"
 
 
-def test_worker_reports_a_string_that_precedes_its_peek():
-    cluster, node, worker, idle = busy_queue()
-    rejoin(cluster, node, worker)
-    assert Client(cluster)("SET jobs text") == OK
-    assert "WRONGTYPE" in str(worker.receive(within_ms=400))
-    assert idle.receive(within_ms=1) == []
-
-
 def test_worker_stays_blocked_beside_a_later_string():
     cluster, node, worker, idle = busy_queue()
     rejoin(cluster, node, worker)
     cluster.hosts[node].client_input.on_disconnect(idle.connection)
-    cluster.run(70)
     assert Client(cluster)("SET jobs text") == OK
     assert worker.receive(within_ms=200) == []
 
 
-@pytest.mark.parametrize("seconds", [0, 0.001, 0.1])
+@pytest.mark.parametrize("seconds", [0.001, 0.1])
 def test_stale_replica_gives_no_null_reply(seconds):
     cluster, node, worker, _ = busy_queue(3)
     producer = Client(cluster, node % 3 + 1)
     cluster.cut |= {(peer, node) for peer in cluster.hosts}
     producer.send("RPUSH jobs a b")
-    rejoin(cluster, node, worker, seconds)
-    if not seconds:
-        assert cluster.hosts[node].blocked_clients.unblock(worker.connection, b"")
+    worker.send(f"BLPOP other jobs {seconds}")
     assert worker.receive(within_ms=150) == []
     cluster.cut = set()
     assert worker.receive()[0][0] == b"jobs"
