@@ -116,8 +116,8 @@ class DirectDispatch:
     def admit_proxied(
         self, connection: Connection, group: GroupHandle, commands: list[list[bytes]]
     ) -> CommandInfo | None:
-        """Return the metadata of another node's commands if they are alike, `group` accepts them now, and no
-        feature of this node has to see them.
+        """Return the metadata of the first of another node's commands if all read or all write, `group`
+        accepts them now, and no feature of this node has to see them.
         """
         clients = self.clients
         index, level = clients.command_index, connection.session.level
@@ -125,26 +125,30 @@ class DirectDispatch:
             clients.pause.until_ns
             or clients.monitor.monitors
             or index.format != self.context.format
-            or len(shapes := set(zip(map(_name, commands), map(len, commands), strict=True))) != 1
+            or not group.takes_direct_commands
+            or group.validates_commands
         ):
             return None
-        ((name, length),) = shapes
-        info, table = index.by_spelling.get(name) or index.find(name), self.router.tables[connection.database]
-        if (
-            info is not None
-            and length > 1
-            and group.takes_direct_commands
-            and self._admits(group, info, length, level, [(connection, commands[0], 0)] * len(commands))
-            and (table.sole_owner is group or set(table.route_keys(list(map(_key, commands)))) == {group})
-        ):
-            return info
-        return None
+        first: CommandInfo | None = None
+        shapes = zip(map(_name, commands), map(len, commands), strict=True)
+        for (name, length), args in dict(zip(shapes, commands, strict=True)).items():
+            info = index.by_spelling.get(name) or index.find(name)
+            if info is None or length < 2 or info.kind != (first := first or info).kind:
+                return None
+            if not self._admits(group, info, length, level, [(connection, args, 0)] * len(commands)):
+                return None
+        table = self.router.tables[connection.database]
+        owns_all = table.sole_owner is group or set(table.route_keys(list(map(_key, commands)))) == {group}
+        return first if owns_all else None
 
     def submit_admitted(self, request: ClientRequest) -> None:
         """Count and submit commands that have passed `admit_proxied`."""
         count, sampler = request.count, self.clients.sampler
-        request.is_uniform = count > 1
-        request.info.calls += count
+        if len(set(map(_name, request.commands))) == 1:
+            request.is_uniform = count > 1
+            request.info.calls += count
+        else:
+            self.clients.stats.add_calls(request.commands, 1)
         sampler.countdown -= count
         if sampler.countdown <= 0:
             sampler.sample(request)

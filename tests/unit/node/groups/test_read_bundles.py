@@ -190,3 +190,14 @@ def test_each_client_keeps_its_command_protocol_permissions_and_tracking() -> No
     cluster.hosts[PROXY].client_input.on_chunks(dict(zip(cluster.readers, mixed, strict=True)))
     cluster.turn(PROXY)
     assert cluster.outputs(20) == VALUES[4:] + [b":3\r\n"] * 4
+
+
+def test_different_commands_share_one_message() -> None:
+    cluster = Readers()
+    mixed = [encode((name, key)) for name in ("GET", "STRLEN") for key in KEYS[2:6]]
+    cluster.requests.clear()
+    cluster.hosts[PROXY].client_input.on_chunks(dict(zip(cluster.readers, mixed, strict=True)))
+    cluster.turn(PROXY)
+    assert cluster.outputs(20) == VALUES[2:6] + [b":3\r\n"] * 4
+    assert cluster.requests == [(TARGET, KIND_READ_BUNDLE)]
+    assert b"cmdstat_strlen:calls=4," in cluster.call(TARGET, ("INFO", "commandstats"))
