@@ -87,6 +87,7 @@ class Run:
             node.command[:0] = WITH_BUDGET
         self._cluster.start()
         self._call("KEYSPACE", "CREATE", KEYSPACE, "REPLICAS", 3)
+        self._call("CONFIG", "SET", "comity-scrub-period", 0)  # A scrub would count as work of a step.
         self._wait("the keyspace", lambda: self._is_settled(shards=1))
         self._watch_nodes()
 
