@@ -276,6 +276,9 @@ class KeyedSource(MigrationSource):
             response.more,
             response.over,
         )
+        if response.number == 1:
+            # This replica has tracked no write until now, so an earlier read may have missed one.
+            self._recently_scanned_keys.clear()
         unseen = [key for key in response.keys[response.changed :] if key not in self._recently_scanned_keys]
         self._recently_scanned_keys.update(dict.fromkeys(unseen))
         while len(self._recently_scanned_keys) > MAX_SEEN_KEYS:

@@ -113,3 +113,20 @@ def test_writes_keep_their_order_at_a_node_that_missed_a_cancelled_freeze(
     cluster.run(2000)
     assert cluster.received(late, connection) == b":1\r\n:2\r\n"
     assert cluster.call(late, ("LINDEX", "list", 0)) == b"$5\r\nfirst\r\n"
+
+
+@pytest.mark.parametrize("mode", ["paxos", "quorum"])
+def test_key_is_read_again_for_a_replica_that_began_to_track_writes_after_the_read(mode: str) -> None:
+    cluster = Cluster(3)
+    cluster.elect()
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", mode), within_ms=2000) == OK
+    host = cluster.hosts[1]
+    group = host.router.tables[0].route_key(b"k:1")
+    source = KeyedSource(group, b"k:", 7, host.reconciler.migration_workers.feeds, lambda _: None)
+    for node, value in ((2, b"old"), (3, b"new")):
+        assert cluster.call(1, ("SET", "k:1", value), within_ms=2000) == OK
+        source.on_page(node, DirtyKeysResponse(7, 1, [b"k:1"], more=False))
+        assert source.next_batch(10) == []
+        cluster.turn(1)
+        cluster.run(20)
+        assert source.next_batch(10) == [(b"k:1", [[b"SET", b"k:1", value]])]
