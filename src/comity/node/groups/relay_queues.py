@@ -54,6 +54,8 @@ class RelayQueue:
         self.bundle: Bundle | None = None
         """The bundle that `flush` is filling, or that is in flight. It is given up at `until_ns`."""
         self._next_bundle_ns = 0 if has_reads else NEVER
+        self._has_declined_reads = False
+        """Whether the next batch has reads that a bundle has returned. They must not join another."""
         self._bundle_commands = min(MAX_BUNDLE_COMMANDS, context.bounds.frame_bytes // SINGLE_BYTES)
         self._answer_time = AnswerTime(context, MAX_HOLD_NS // SLOW_FACTOR)
         self.limit_ns = MAX_HOLD_NS
@@ -79,6 +81,7 @@ class RelayQueue:
         if (
             len(senders) >= MIN_BUNDLE_GROUPS
             and self._waiting_commands >= MIN_BUSY_COMMANDS
+            and not self._has_declined_reads
             and self._may_bundle()
         ):
             self.bundle = Bundle(self._bundle_commands)
@@ -87,7 +90,7 @@ class RelayQueue:
         for key, send in senders.items():
             if send(self) and self.is_due:
                 context.dirty_groups[key] = None  # The proxy must set its timer.
-        self.is_due = False
+        self.is_due = self._has_declined_reads = False
         if (bundle := self.bundle) and bundle.parts:
             bundle.send(context)
             self.on_sent(bundle, self._bundle_commands - bundle.room)
@@ -113,6 +116,7 @@ class RelayQueue:
         bundle, self.bundle = self.bundle, None
         assert bundle is not None
         if not bundle.finish(answer):
+            self._has_declined_reads = True
             self._next_bundle_ns = self._context.now_ns + BUNDLE_PAUSE_NS
         if answer is not None:
             self.on_answered(bundle, self._sent_ns)

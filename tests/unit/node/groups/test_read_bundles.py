@@ -109,7 +109,9 @@ def test_replica_that_has_missed_writes_returns_nothing_stale() -> None:
 
 
 @pytest.mark.parametrize("size", [300_000, 5_000_000])
-def test_errors_and_large_replies_travel_outside_the_bundle(size: int) -> None:
+def test_errors_and_large_replies_travel_outside_the_bundle(size: int, monkeypatch) -> None:
+    monkeypatch.setattr(relay_queues, "BUNDLE_PAUSE_NS", 0)
+    monkeypatch.setattr(relay_queues, "MIN_BUSY_COMMANDS", 1)
     cluster = Readers()
     cluster.ask("SET", KEYS[0], "x" * size)
     cluster.ask("DEL", KEYS[-1])
