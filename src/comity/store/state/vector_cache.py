@@ -69,12 +69,13 @@ class CacheEntry:
 class VectorJournal:
     """The changes to one tree of vectors. A tree that is replaced or emptied needs a new journal."""
 
-    __slots__ = ("_position", "current")
+    __slots__ = ("_is_view", "_position", "current")
 
     def __init__(self, current: tuple[CacheEntry, Version] | None = None) -> None:
         self.current = current
         """None until the first view is taken, and after more changes than are worth catching up with."""
         self._position = 0
+        self._is_view = current is not None
 
     def record(self, key: bytes) -> None:
         """Note that the vector of a key was added, changed or removed."""
@@ -89,6 +90,8 @@ class VectorJournal:
 
     def view(self) -> VectorJournal:
         """Return the journal for a view of the tree as it is now."""
+        if self._is_view:  # The changes in its version were made to the live tree.
+            return self
         entry, version = self.current or (CacheEntry(), Version(0))
         if version.changed:
             version.next = Version(self._position)
