@@ -36,6 +36,7 @@ __all__ = [
     "Executor",
     "begin_reads",
     "begin_writes",
+    "finish_in_order",
     "protocol_and_kind",
     "seal_reads",
     "session_of",
@@ -260,6 +261,28 @@ def shared_request(members: list[ClientRequest]) -> ClientRequest:
         size,
         len(commands),
     )
+
+
+def finish_in_order(parts: list[ClientRequest]) -> None:
+    """Make the parts of a split request call their common `finish` in order, because it matches replies to
+    commands by position. A later part may be rejected while an earlier one is in flight.
+
+    The callback must consume the replies: what it returns is ignored.
+    """
+    if len(parts) < 2 or (finish := parts[0].finish) is None:
+        return
+    waiting: dict[int, list[bytes]] = {}
+    finished = 0
+
+    def on_replies(position: int, replies: list[bytes]) -> None:
+        nonlocal finished
+        waiting[position] = replies
+        while finished in waiting:
+            finished += 1
+            finish(waiting.pop(finished - 1))
+
+    for position, part in enumerate(parts):
+        part.finish = partial(on_replies, position)
 
 
 class _NoExecutor:

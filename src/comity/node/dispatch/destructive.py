@@ -39,7 +39,7 @@ from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import UNKNOWN_CLIENT_REPLY
-from comity.node.groups.internal_requests import submit_or_fail
+from comity.node.groups.internal_requests import new_session, submit_and_gather, submit_or_fail
 from comity.node.runtime.errors import HELD, NOT_RECORDED
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -346,7 +346,8 @@ class _Recording:
         commands = [
             remember_command([kind, self._once[:2], flushed], numbers) for kind, numbers in seen.items()
         ]
-        submit_or_fail(self.recorder.router.default, commands, on_replies)
+        group = self.recorder.router.default
+        submit_and_gather(group, commands, on_replies, new_session(group.context))
 
     def _completed_attempt(
         self, event: DestructiveEvent, groups: list[GroupHandle]

@@ -15,7 +15,7 @@ from comity.formats.versions import WITH_TICKETS
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.internal_requests import new_session, submit_and_gather
 from comity.node.groups.relay_pool import Pooled
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
@@ -134,7 +134,7 @@ class ProxyRequestIds:
         if not self._is_releasing and (tickets := list(self._unreleased.items())[:max_count]):
             self._is_releasing = True
             commands = [[SETTLE, channel, b"%d" % sequence, RELEASE] for channel, sequence in tickets]
-            submit(group, commands, partial(self._on_released, tickets), new_session(self.context))
+            submit_and_gather(group, commands, partial(self._on_released, tickets), new_session(self.context))
 
     def _on_released(self, tickets: list[tuple[bytes, int]], results: list[bytes]) -> None:
         self._is_releasing = False

@@ -13,7 +13,7 @@ from itertools import chain
 from comity.node.clients.client_state import Input, Tracing
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import UNUSED_PARSER, Connection
-from comity.node.clients.request import ClientRequest
+from comity.node.clients.request import ClientRequest, finish_in_order
 from comity.node.clients.session import Session
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
@@ -89,8 +89,8 @@ def submit(
 ) -> bytes:
     """Execute commands in a group. Return b"", or the error reply for the first command that it rejects.
 
-    The commands must be all reads or all writes. For a leaderless replica or a proxy, a large list is split
-    into batches, and `done` is called with the replies of each batch. If `done` is None or returns them, the
+    The commands must be all reads or all writes. Any group may split them into batches, and `done` is called
+    with the replies of each batch, in order. If `done` is None, or returns the reply to a sole command, the
     replies go to the output of `session`. After a rejection, nothing is executed.
     """
     batches, error = _batches(group, commands, done, session or anonymous_session())
@@ -105,20 +105,19 @@ def submit_and_gather(
     """Like `submit`, but call `done` once, with one reply for each command and in their order. If a command
     is rejected, the others get `OVERLOADED`, which says that nothing was done.
     """
-    batches, error = _batches(group, commands, None, session)
+    gathered: list[bytes] = []
+
+    def gather(replies: list[bytes]) -> None:
+        gathered.extend(replies)
+        if len(gathered) == len(commands):
+            done(gathered)
+
+    batches, error = _batches(group, commands, gather, session)
     if error:
         accepted = sum(len(batch.commands) for batch in batches)
         done([error if at == accepted else OVERLOADED for at in range(len(commands))])
         return
-    finished: dict[int, list[bytes]] = {}
-
-    def finish(position: int, replies: list[bytes]) -> None:
-        finished[position] = replies
-        if len(finished) == len(batches):
-            done([reply for at in sorted(finished) for reply in finished[at]])
-
-    for position, batch in enumerate(batches):
-        batch.finish = partial(finish, position)
+    for batch in batches:
         group.submit(batch)
 
 
@@ -148,6 +147,7 @@ def _batches(
                 return batches, error
             run.commands.append(args)
             run.count = len(run.commands)
+        finish_in_order(batches)
     return batches, b""
 
 

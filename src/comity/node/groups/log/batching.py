@@ -10,7 +10,7 @@ from operator import attrgetter
 import msgspec
 
 from comity.node.clients.command_info import LOG
-from comity.node.clients.request import ClientRequest, begin_writes
+from comity.node.clients.request import ClientRequest, begin_writes, finish_in_order
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.spans import ActiveSpan
@@ -164,6 +164,7 @@ class BatchQueue:
     def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
         """Split a large client request over as many batches as it needs, and return the last, open one."""
         part: ClientRequest | None = None
+        parts = []
         for command in request.commands:
             size = sum(map(len, command))
             if builder.commands and builder.size + size > self.bounds.batch_bytes:
@@ -172,10 +173,12 @@ class BatchQueue:
             if part is None:
                 part = msgspec.structs.replace(request, commands=[], count=0)
                 builder.requests.append(part)
+                parts.append(part)
             part.count += 1
             part.commands.append(command)
             builder.commands.append(command)
             builder.size += size
+        finish_in_order(parts)
         return builder
 
     def close_batch(self, builder: BatchBuilder) -> None:
