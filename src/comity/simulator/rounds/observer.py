@@ -57,7 +57,7 @@ class Observer:
         for host in hosts:
             if not host.router.ready or host.context.stopping or host.access.lease_expired:
                 return f"node {host.context.node} does not serve clients"
-            if host.disk.problems:
+            if host.disk.problems or host.jobs.disk_full:
                 return f"node {host.context.node} cannot write to its disk"
             if host.long_scripts.running or host.context.script_rejections:
                 return f"node {host.context.node} runs a script or holds writes"
