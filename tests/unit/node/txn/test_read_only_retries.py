@@ -6,6 +6,7 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
+from comity.node.groups.log import batching
 from comity.node.txn.validate import read_only
 from comity.units import MILLISECOND_NS
 
@@ -22,6 +23,7 @@ def cluster():
 def validation(request, monkeypatch):
     if request.param == "log entry":
         monkeypatch.setattr(read_only, "can_validate", lambda *_: False)
+        monkeypatch.setattr(batching, "MAX_OVERTAKEN_AGE_NS", 0)  # The commit stays behind the write.
 
 
 def run_behind_a_write(cluster, node, *scripts):

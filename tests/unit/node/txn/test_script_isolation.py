@@ -7,6 +7,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.scripts import call, clients, evaluate, send_together
 
 from comity.node.dispatch.destructive import DestructiveRecorder
+from comity.node.groups.log import batching
 
 NOTHING = ("EVAL", "return 1", 0)
 
@@ -51,7 +52,8 @@ def test_watch_sees_a_flush_of_the_same_batch(cluster, client, monkeypatch):
     assert Client(cluster)("EXISTS won") == 0
 
 
-def test_failed_watch_stays_failed_when_its_batch_runs_again(cluster, client):
+def test_failed_watch_stays_failed_when_its_batch_runs_again(cluster, client, monkeypatch):
+    monkeypatch.setattr(batching, "MAX_OVERTAKEN_AGE_NS", 0)  # The commit stays behind the write.
     watcher, writer = clients(cluster, 2, 2)
     watcher.pipeline("WATCH k", "MULTI", "SET won 1")
     assert client("SET k 1") == OK
