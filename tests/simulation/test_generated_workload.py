@@ -46,7 +46,7 @@ def test_events_of_change_feeds_fit_the_model() -> None:
     assert result.feeds["migrations"] > 0
 
 
-@pytest.mark.parametrize(("protocol", "seed"), [("chain", 24), ("primary-backup", 27)])
+@pytest.mark.parametrize(("protocol", "seed"), [("chain", 26), ("primary-backup", 27)])
 def test_searches_fit_a_full_scan(protocol: str, seed: int) -> None:
     """The tests of the search mutants run seeds of Raft, also without their bugs."""
     result = run_case(generated_case(seed, protocol, searches=True))

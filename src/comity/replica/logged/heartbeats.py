@@ -132,9 +132,11 @@ class HeartbeatRounds:
 
         Call on each heartbeat. The timeout is extended after a pause of this process.
         """
-        if now_ns - self.last_quorum_check_ns > timeout_ns // 2:
-            # This process was paused, and acknowledgements may be waiting in its sockets.
-            self.quorum_timeout_start_ns = max(self.quorum_timeout_start_ns, now_ns - timeout_ns // 2)
+        if (pause_ns := now_ns - self.last_quorum_check_ns) > timeout_ns // 2:
+            # Acknowledgements may be waiting in this process's sockets, and the work that paused it may keep
+            # the followers busy too. They get as long as the pause took, but at most a whole timeout.
+            start_ns = now_ns - max(0, timeout_ns - pause_ns)
+            self.quorum_timeout_start_ns = max(self.quorum_timeout_start_ns, start_ns)
         self.last_quorum_check_ns = now_ns
         if now_ns >= self.quorum_timeout_start_ns + timeout_ns:
             self.quorum_timeout_start_ns = self.confirmed_ns
