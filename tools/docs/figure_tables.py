@@ -92,14 +92,14 @@ def _sustained(output: Any) -> Rows:
 
 
 def _sizing(output: Any) -> Rows:
-    yield ["Step", "Time (s)", "CPU (s)", "Busy afterwards (s)", "Node (MiB)", "Tool (MiB)", "Disk (MiB)"]
+    yield ["Step", "Time (s)", "CPU (s)", "Node (MiB)", "Tool (MiB)", "Disk (MiB)"]
     for step in output["results"]:
         if step["error"]:
             raise SystemExit(f"{step['step']} failed: {step['error']}")
         peaks = {name: each["peak_bytes"] // MIB for name, each in step["memory"].items()}
         yield [
             step["step"].capitalize(),
-            *(step["seconds"], step["cpu_seconds"], step["background_seconds"] or ""),
+            *(step["seconds"], step["cpu_seconds"]),
             max(peak for name, peak in peaks.items() if name.startswith("node")),
             max((peak for name, peak in peaks.items() if not name.startswith("node")), default=""),
             step["disk_bytes"] // MIB,
