@@ -22,11 +22,15 @@ from comity.store.scripts.fetched_keys import FetchedKeys
 from comity.store.types.blocking import parse_timeout_ms, parse_timeout_seconds
 from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.streams.read_options import option_value, streams_position
-from comity.store.values.value import LIST, SORTED_SET, Value
+from comity.store.values.value import Value
 from comity.units import MILLISECOND_NS
 
 MAX_REMEMBERED_POP_BYTES = 1024
-_POPPED_KINDS = {b"list ": LIST, b"sorted-set ": SORTED_SET}
+_POPPED_KINDS = {
+    f"{name} ".encode(): each.kind
+    for name, each in TYPE_BY_GROUP.items()
+    if each.kind and each.kind.is_popped
+}
 NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The null replies with which a blocking command reports that it found nothing."""
 

@@ -22,7 +22,7 @@ from comity.store.values.balance import build
 from comity.store.values.records import EXPIRES, STRING, plain_cells, split_record
 from comity.store.values.rows import Rows, ValueRows
 from comity.store.values.tree import Tree
-from comity.store.values.value import HASH, KINDS, LIST, SET, SORTED_SET, Kind, Value
+from comity.store.values.value import KINDS, Kind, Value
 
 LOAD = b"COMITY.LOAD"
 MALFORMED = b"ERR malformed block of records"
@@ -62,9 +62,17 @@ class _SortedSet(_Inline):
     roots: tuple[tuple[_Items, _Scores, None], tuple[_Items, _Nothing, None]]
 
 
+_FORMS: dict[tuple[tuple[bool, ...], bool], type[_Inline]] = {
+    ((True,), False): _Hash,
+    ((True,), True): _List,
+    ((False,), False): _Set,
+    ((True, False), False): _SortedSet,
+}
+"""The form of a record, by which of its trees have values, and whether it is a sequence."""
 _DECODERS = {
-    kind.number: msgspec.msgpack.Decoder(form)
-    for kind, form in ((HASH, _Hash), (LIST, _List), (SET, _Set), (SORTED_SET, _SortedSet))
+    kind.number: msgspec.msgpack.Decoder(_FORMS[kind.valued[: kind.first], kind.is_sequence])
+    for kind in KINDS.values()
+    if kind.is_portable
 }
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes]).decode

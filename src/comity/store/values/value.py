@@ -46,12 +46,16 @@ class Kind(NamedTuple):
     """Whether a small value that has only integers is listed in ascending order; see `types.small_order`."""
     has_idle_times: bool = False
     """Whether reads report how long ago something happened, so that they depend on the time."""
+    is_portable: bool = False
+    """Whether a small value's record can move between groups as it is; see `store.bulk.blocks`."""
+    is_popped: bool = False
+    """Whether each entry of its first tree can serve one blocked client."""
 
 
-HASH = Kind(2, b"hash", (True, True, False), 1, WITH_COLLECTIONS, has_field_ttls=True)
-LIST = Kind(3, b"list", (True,), 1, WITH_COLLECTIONS, is_sequence=True)
-SET = Kind(4, b"set", (False,), 1, WITH_COLLECTIONS, sorts_integers=True)
-SORTED_SET = Kind(5, b"zset", (True, False), 2, WITH_COLLECTIONS)
+HASH = Kind(2, b"hash", (True, True, False), 1, WITH_COLLECTIONS, has_field_ttls=True, is_portable=True)
+LIST = Kind(3, b"list", (True,), 1, WITH_COLLECTIONS, is_sequence=True, is_portable=True, is_popped=True)
+SET = Kind(4, b"set", (False,), 1, WITH_COLLECTIONS, sorts_integers=True, is_portable=True)
+SORTED_SET = Kind(5, b"zset", (True, False), 2, WITH_COLLECTIONS, is_portable=True, is_popped=True)
 STREAM = Kind(6, b"stream", (True, True), 2, WITH_COLLECTIONS, may_be_empty=True, has_idle_times=True)
 BLOOM_FILTER = Kind(7, b"MBbloom--", (True,), 1, WITH_BLOOM_FILTERS, may_be_empty=True)
 PAGED_STRING = Kind(8, b"string", (True,), 1, WITH_PAGED_STRINGS, may_be_empty=True, is_string=True)
