@@ -32,6 +32,7 @@ def _clusters(system: System, port: int, *shapes: tuple[int, int]) -> Iterator[l
             port += nodes
         for server in servers:
             server.wait_for_even_leaders()
+            server.admin("CONFIG", "SET", "comity-balance", "no")  # These clients follow no redirections.
         yield servers
 
 
