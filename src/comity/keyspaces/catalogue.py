@@ -226,7 +226,7 @@ class WriteState(msgspec.Struct, frozen=True, kw_only=True):
     follower: str = ""
     """On a standby, the token of the only client that may write. Otherwise empty."""
     source: str = ""
-    """The URL of the cluster or backup that this cluster is or was a standby of."""
+    """The URL of the cluster or backup that this cluster is, was or is about to become a standby of."""
     source_id: str = ""
     """One of that cluster's `Catalogue.directories`, which identifies its data under any URL, or empty."""
     claimed_ms: int = 0

@@ -29,9 +29,22 @@ def with_state(catalogue: Catalogue, state: WriteState) -> Catalogue:
     return replace(catalogue, writes=state)
 
 
-def blocked(state: WriteState) -> WriteState:
-    """Return the state with a write block. While it lasts, a promoted cluster may become a standby again."""
-    return replace(state, is_blocked=True)
+def blocked(state: WriteState, source: str = "") -> WriteState:
+    """Return the state with a write block. While it lasts, a promoted cluster may become a standby again.
+
+    A follower names its `source`, so that after a crash it can tell its own block from an operator's.
+    """
+    return replace(state, is_blocked=True, source=state.source if was_claimed(state) else source)
+
+
+def lifted(state: WriteState) -> WriteState:
+    """Return the state without a write block."""
+    return replace(state, is_blocked=False, source=state.source if was_claimed(state) else "")
+
+
+def was_claimed(state: WriteState) -> bool:
+    """Return whether a cluster is or was a standby."""
+    return bool(state.follower or state.promoted_ms)
 
 
 def has_source(state: WriteState, url: str, ids: Collection[str]) -> bool:

@@ -481,6 +481,7 @@ ERROR_TEXTS = (
     "ERR wrong number of arguments for 'comity.pin' command",
     "ERR wrong number of arguments for 'comity.quorum' command",
     "ERR wrong number of arguments for 'comity.session' command",
+    "ERR wrong number of arguments for 'comity.writes|block' command",
     "ERR wrong number of arguments for 'comity.writes|claim' command",
     "ERR wrong number of arguments for 'comity.writes|promote' command",
     "ERR wrong number of arguments for 'config|set' command",

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from comity.formats import resp
-from comity.formats.versions import WITH_WRITE_STATE
+from comity.formats.versions import WITH_NAMED_BLOCKS, WITH_WRITE_STATE
 from comity.keyspaces import write_state
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, WriteState
 from comity.keyspaces.write_state import state_of, with_state
@@ -60,7 +60,7 @@ class WriteCommands(Commands):
                 min_format=WITH_WRITE_STATE),
             subcommand("COMITY.WRITES STATUS", 2, _FOLLOWER_FLAGS, self._status, "7.0.0",
                 "Return who may write, and a standby's progress, as JSON"),
-            subcommand("COMITY.WRITES BLOCK", 2, ADMIN_FLAGS, self._block, "7.0.0",
+            subcommand("COMITY.WRITES BLOCK [source-name]", -2, ADMIN_FLAGS, self._block, "7.0.0",
                 "Reject writes on all nodes, and wait until earlier writes have ended"),
             subcommand("COMITY.WRITES LIFT", 2, ADMIN_FLAGS, self._lift, "7.0.0", "End a write block"),
             subcommand("COMITY.WRITES CLAIM token source-name [source-id]", -4, ADMIN_FLAGS, self._claim,
@@ -78,10 +78,13 @@ class WriteCommands(Commands):
         state = self.gate.latest
         return resp.bulk(msgspec.json.encode(replace(state, follower="***" if state.follower else "")))
 
-    def _block(self, connection: Connection, _args: list[bytes]) -> bytes | None:
+    def _block(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Block writes in two steps. The first changes only `since`, which makes every node sync its storage
         engine while clients still write. So the sync of the block is brief, and a dead node stops no writer.
         """
+        if len(args) > (3 if self.context.format >= WITH_NAMED_BLOCKS else 2):
+            return resp.error("ERR wrong number of arguments for 'comity.writes|block' command")
+        blocked = partial(write_state.blocked, source=_text(args[2]) if args[2:] else "")
         if nodes := self.drain.disconnected():
             return _unreachable_error(nodes)
         since, timeout_ns = self.updates.control.catalogue.version + 1, self.context.request_timeout_ns
@@ -98,16 +101,14 @@ class WriteCommands(Commands):
                     done(_unreachable_error(behind))
                 else:
                     facts = QUIET | SETTLED | DURABLE
-                    self._store(
-                        write_state.blocked, done, partial(self.drain.wait, facts, timeout_ns, on_blocked)
-                    )
+                    self._store(blocked, done, partial(self.drain.wait, facts, timeout_ns, on_blocked))
 
             self._store(prepare, done, partial(self.drain.wait, DURABLE, SYNC_WAIT_NS, on_prepared))
 
         return self.updates.answer_later(connection, begin, removes=True)
 
     def _lift(self, connection: Connection, _args: list[bytes]) -> bytes | None:
-        return self._change(connection, partial(replace, is_blocked=False))
+        return self._change(connection, write_state.lifted)
 
     def _claim(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if len(args) > 5:
@@ -132,7 +133,7 @@ class WriteCommands(Commands):
         progress, wall_ms = self.gate.progress, self.context.wall_ms
 
         def promote(state: WriteState) -> WriteState:
-            if not (state.follower or state.promoted_ms):
+            if not write_state.was_claimed(state):
                 raise KeyspaceError("this cluster is not a standby")
             if follower and state.follower not in ("", follower):
                 raise KeyspaceError("another follower has claimed this standby")

@@ -30,13 +30,17 @@ def is_blocked(call: Call) -> bool:
     return not is_error(reply) and msgspec.json.decode(reply, type=WriteState).is_blocked
 
 
-def block(call: Call) -> None:
+def block(call: Call, source_name: str = "") -> None:
     """Block writes. Once this returns, a new recovery point has every write that will ever take effect.
 
+    A follower that is about to claim the cluster gives its `source_name`.
     Raises `WritesNotBlockedError`, after lifting the block unless it was there before.
     """
     was_blocked = is_blocked(call)
-    if not is_error(reply := call(WRITES, b"BLOCK")):
+    reply = call(WRITES, b"BLOCK", *([source_name.encode()] if source_name else []))
+    if is_error(reply) and "wrong number of arguments" in str(reply):  # Format 10 stores no name.
+        reply = call(WRITES, b"BLOCK")
+    if not is_error(reply):
         return
     reason = str(reply)
     if reason.startswith("INDETERMINATE") and not was_blocked and is_error(call(WRITES, b"LIFT")):

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from comity.keyspaces.catalogue import Catalogue
-from comity.keyspaces.write_state import has_source, state_of
+from comity.keyspaces.write_state import has_source, state_of, was_claimed
 from comity.ops.follow.comity_block import WRITES, Call, block, write_state
 from comity.ops.follow.keyspaces import STILL_CHANGING, KeyspaceMirror
 from comity.ops.follow.mirror import LIMITING_SETTINGS, mirror_settings, mirror_users
@@ -71,13 +71,14 @@ class Standby:
                 "if you want that, send the destination COMITY.WRITES BLOCK, then "
                 f"COMITY.WRITES CLAIM operator {shlex.quote(self._source_name)}, and repeat this command"
             )
-        if state.is_blocked and not self._replace:
+        is_own_block = is_same and not was_claimed(state)
+        if state.is_blocked and not (is_own_block or self._replace):
             raise StandbyError(
                 "the destination's writes are blocked; --replace-all makes it a standby anyway"
             )
-        if not (state.follower or state.promoted_ms):
+        if not was_claimed(state):
             try:  # Every member confirms a block. One that missed only the claim would still accept writes.
-                block(self._call)
+                block(self._call, self._source_name)
             except WritesNotBlockedError as error:
                 raise StandbyError(f"the destination cannot become a standby: {error}") from None
         elif source is None:

@@ -271,3 +271,21 @@ def test_keyspace_that_only_the_standby_has_created_leaves_its_keys_behind():
     admin.cluster.run(500)
     standby.compare_again()
     assert (standby.mirror(Catalogue()), len(admin("KEYSPACE LIST")), admin("GET own:k")) == ([], 1, b"1")
+
+
+@pytest.mark.parametrize("meanwhile", [(), ("BLOCK",), ("LIFT", "BLOCK")])
+def test_follower_that_died_before_its_claim_ends_only_its_own_block(meanwhile):
+    admin = admin_of()
+
+    def dying(*words):
+        if words[1] == b"CLAIM":
+            raise SystemExit
+        return caller(admin)(*words)
+
+    with pytest.raises(SystemExit):
+        Standby(dying, "east", False).claim()
+    run(admin, *(f"COMITY.WRITES {each}" for each in meanwhile))
+    with pytest.raises(StandbyError, match="writes are blocked"):
+        claimed(admin, "east" if meanwhile else "west")
+    claimed(admin, "east", replace=bool(meanwhile))
+    assert admin("SET k 1") == STANDBY
