@@ -124,6 +124,7 @@ WITH_PACED_CLEANUP = 11
 WITH_STAGED_RESYNC = 11
 WITH_PAXOS_CATCH_UP = 11
 WITH_NAMED_BLOCKS = 11
+WITH_FULL_TEXT = 11
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

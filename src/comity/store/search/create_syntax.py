@@ -25,7 +25,7 @@ from comity.store.search.options import (
     unsupported,
 )
 from comity.store.search.sources import SOURCES
-from comity.store.state.index_definition import Definition, Field, VectorSpace
+from comity.store.state.index_definition import ELEMENT_BYTES, Definition, Field, VectorSpace
 
 _UNSUPPORTED = {
     b"FILTER": b"select keys with PREFIX, and filter in the query",
@@ -46,6 +46,7 @@ _FIELD_OPTIONS = {
     b"TEXT": (b"WEIGHT", b"NOSTEM", b"PHONETIC", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
     b"TAG": (b"SEPARATOR", b"CASESENSITIVE", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
     b"NUMERIC": (b"INDEXMISSING",),
+    b"GEO": (b"INDEXMISSING",),
     b"VECTOR": (b"INDEXMISSING",),
 }
 """The options that precede SORTABLE and NOINDEX. Anywhere else, such a word is the name of the next field."""
@@ -108,11 +109,11 @@ def _field(options: Options, on: str) -> Field:
         name = options.value(b"AS")
     if not name:
         raise CommandError(b"ERR Bad arguments for SCHEMA: a field has an empty name")
-    if kind := options.accept(b"GEO", b"GEOSHAPE"):
+    if kind := options.accept(b"GEOSHAPE"):
         raise unsupported(kind, NO_GEO)
     if not (kind := options.accept(*_FIELD_OPTIONS)):
         raise CommandError(
-            b"ERR Invalid field type for field `%b`: use TAG, NUMERIC, TEXT or VECTOR" % shown(name)
+            b"ERR Invalid field type for field `%b`: use TAG, NUMERIC, TEXT, GEO or VECTOR" % shown(name)
         )
     is_single = SOURCES[on].is_single(identifier)
     if kind == b"VECTOR" and not is_single:
@@ -166,7 +167,7 @@ def _vector_space(options: Options) -> VectorSpace:
     while attributes:
         name = attributes.value(b"VECTOR").upper()
         if name == b"TYPE":
-            element = _choice(attributes, name, b"FLOAT32", b"FLOAT64")
+            element = _choice(attributes, name, *map(str.encode, ELEMENT_BYTES))
         elif name == b"DISTANCE_METRIC":
             metric = _choice(attributes, name, b"L2", b"IP", b"COSINE")
         elif name == b"DIM":

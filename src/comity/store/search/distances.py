@@ -35,13 +35,26 @@ def ignoring_float_errors() -> AbstractContextManager[object]:
 
 
 def element_type(space: VectorSpace) -> np.dtype[Any]:
-    """Return the type of the elements as they are stored."""
-    return np.dtype("<f4" if space.element == "FLOAT32" else "<f8")
+    """Return the type of the elements in memory. Those of 16 bits are widened, which is exact."""
+    return np.dtype("<f8" if space.element == "FLOAT64" else "<f4")
+
+
+def vector_bytes(space: VectorSpace) -> int:
+    """Return the size of one vector in memory."""
+    return space.dimensions * element_type(space).itemsize
+
+
+def _elements(space: VectorSpace, stored: bytes) -> Array:
+    if space.element == "FLOAT16":
+        return np.frombuffer(stored, "<f2").astype(np.float32)
+    if space.element == "BFLOAT16":
+        return (np.frombuffer(stored, "<u2").astype(np.uint32) << 16).view(np.float32)
+    return np.frombuffer(stored, element_type(space))
 
 
 def block_rows(space: VectorSpace) -> int:
     """Return the number of vectors in a block."""
-    return max(1, min(MAX_BLOCK_ROWS, MAX_BLOCK_BYTES // space.size_bytes))
+    return max(1, min(MAX_BLOCK_ROWS, MAX_BLOCK_BYTES // vector_bytes(space)))
 
 
 class Block(NamedTuple):
@@ -55,7 +68,7 @@ class Block(NamedTuple):
 
 def decode_block(space: VectorSpace, keys: list[bytes], stored: list[bytes]) -> Block:
     """Return the block of these stored vectors."""
-    vectors = np.frombuffer(b"".join(stored), element_type(space)).reshape(len(keys), space.dimensions)
+    vectors = _elements(space, b"".join(stored)).reshape(len(keys), space.dimensions)
     norms = np.sqrt(np.einsum("ij,ij->i", vectors, vectors, dtype=np.float64))
     return Block(keys, vectors, np.where((norms >= MIN_NORM) & (norms <= MAX_NORM), norms, np.nan))
 

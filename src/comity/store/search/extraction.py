@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from comity.store.errors import CommandError
 from comity.store.search.case_folding import fold
+from comity.store.search.geo.points import geohash_of
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
 from comity.store.search.sources import SOURCES, Source, source_of
 from comity.store.search.tokens import number_of, tags_of, words_of
@@ -18,7 +19,7 @@ from comity.store.state.index_definition import Definition, Field
 from comity.store.values.value import Value
 
 FieldValue = list[bytes] | list[float] | list[list[bytes]] | bytes
-"""The distinct tags or numbers in ascending order, the words of each text, or a little-endian vector.
+"""The distinct tags, numbers or geohashes in order, the words of each text, or a little-endian vector.
 
 A field that exists but has nothing to find is an empty list, as for JSON's null or with NOINDEX.
 """
@@ -27,6 +28,7 @@ Values = list[FieldValue | None]
 SortValue = float | bytes | None
 
 _NUMBER_TYPES = frozenset({int, float})
+_STRUCT_CODES = {"FLOAT16": "e", "FLOAT32": "f", "FLOAT64": "d"}
 
 
 class Extracted(NamedTuple):
@@ -89,6 +91,24 @@ def _encoded(found: list[Any], max_bytes: int) -> list[bytes]:
     return list(map(str.encode, found))
 
 
+def _geohashes(texts: list[bytes]) -> list[float]:
+    found = set()
+    for text in set(texts):
+        if (point := geohash_of(text)) is None:
+            raise _UnsuitableError
+        found.add(point)
+    return sorted(found)
+
+
+def _packed(element: str, numbers: list[float]) -> bytes:
+    """Round numbers to a type of vector element, with ties to even. Raise `OverflowError`."""
+    count = len(numbers)
+    if element != "BFLOAT16":
+        return struct.pack(f"<{count}{_STRUCT_CODES[element]}", *numbers)
+    singles = struct.unpack(f"<{count}I", _packed("FLOAT32", numbers))  # It is the upper half of one.
+    return struct.pack(f"<{count}H", *[(bits + 0x7FFF + (bits >> 16 & 1)) >> 16 for bits in singles])
+
+
 def _vector(field: Field, selected: list[Any]) -> FieldValue:
     space, found = field.vectors, selected[0]
     assert space is not None
@@ -101,7 +121,7 @@ def _vector(field: Field, selected: list[Any]) -> FieldValue:
     if not _NUMBER_TYPES.issuperset(map(type, found)):
         raise _UnsuitableError
     try:
-        return struct.pack(f"<{len(found)}{'f' if space.element == 'FLOAT32' else 'd'}", *found)
+        return _packed(space.element, found)
     except OverflowError:
         raise _UnsuitableError from None
 
@@ -129,6 +149,8 @@ def _extract(definition: Definition, source: Source) -> Extracted:
             remaining_bytes -= sum(map(len, texts)) + len(texts)
             if not field.is_searchable:
                 found = []
+            elif field.kind == "GEO":
+                found = _geohashes(texts)
             elif field.kind == "TAG":
                 if field.separator and sum(text.count(field.separator) for text in texts) >= MAX_FIELD_VALUES:
                     raise _UnsuitableError

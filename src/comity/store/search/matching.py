@@ -5,7 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from comity.store.search.query import And, Condition, Missing, Near, Not, Or, Pattern, Phrase, Range, Term
+from comity.store.search.geo import circles
+from comity.store.search.query import (
+    And,
+    Condition,
+    Missing,
+    Near,
+    Not,
+    Or,
+    Pattern,
+    Phrase,
+    Range,
+    Term,
+    Within,
+)
 
 
 def fits(pattern: Pattern, term: bytes) -> bool:
@@ -53,6 +66,8 @@ def matches(condition: Condition, values: Sequence[Any], is_near: Callable[[Near
             return not matches(condition.part, values, is_near)
         case Phrase():
             return _has_phrase(values[condition.field] or [], condition.words)
+        case Within():
+            return any(circles.contains(condition, point) for point in values[condition.field] or ())
         case Missing():
             return values[condition.field] is None
         case Near():

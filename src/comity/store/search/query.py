@@ -62,6 +62,15 @@ class Range:
 
 
 @dataclass(frozen=True, slots=True)
+class Within:
+    """Matches if a GEO field has a point in a circle, whose center is a (longitude, latitude)."""
+
+    field: int
+    center: tuple[float, float]
+    radius_m: float
+
+
+@dataclass(frozen=True, slots=True)
 class Missing:
     """Matches if a document lacks a field."""
 
@@ -78,7 +87,7 @@ class Near:
     distance_name: bytes = b""
 
 
-Condition = And | Or | Not | Term | Phrase | Range | Missing | Near
+Condition = And | Or | Not | Term | Phrase | Range | Within | Missing | Near
 
 EVERYTHING = And(())
 NOTHING = Or(())

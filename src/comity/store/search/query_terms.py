@@ -8,6 +8,7 @@ from itertools import islice
 from math import inf, nextafter
 
 from comity.store.search.case_folding import fold
+from comity.store.search.geo.syntax import Circle
 from comity.store.search.limits import MAX_QUERY_TERMS
 from comity.store.search.options import NO_GEO, over_limit, unsupported
 from comity.store.search.query import NOTHING, Condition, Missing, Not, Or, Part, Pattern, Phrase, Range, Term
@@ -17,6 +18,8 @@ from comity.store.search.tokens import SEPARATORS
 
 MIN_AFFIX_BYTES = 2
 """As in Redis, a shorter prefix, suffix or infix matches nothing."""
+TERMS_PER_CIRCLE = 16
+"""A circle becomes up to this many ranges of geohashes."""
 
 _PLAIN = ("word", "number", "quoted", "parameter")
 _phrase_words = re.compile(
@@ -151,7 +154,7 @@ class TermClauses:
         return between(field, low, is_low_open, high, is_high_open) if is_searchable else NOTHING
 
     def numbers(self, name: Token) -> Condition:
-        """Read `low high]` or `number]`, which follows `@name:[`."""
+        """Read `low high]`, `number]` or `longitude latitude radius unit]`, which follows `@name:[`."""
         reader = self._reader
         if reader.is_at("word") and reader.is_at("parameter", ahead=1):
             raise unsupported(b"a GEOSHAPE query", NO_GEO)
@@ -160,7 +163,10 @@ class TermClauses:
         if is_low_open or not reader.is_at("]"):
             is_high_open, high = reader.accept("("), reader.number()
         if reader.is_at("number", "parameter") and reader.is_at("word", "parameter", ahead=1):
-            raise unsupported(b"a GEO query", NO_GEO)
+            circle = Circle(low, high, reader.number(), reader.value())
+            reader.expect("]")
+            self._charge(TERMS_PER_CIRCLE)
+            return circle.condition(reader.fields, reader.field(name, "GEO"))
         reader.expect("]")
         return self._range(reader.field(name, "NUMERIC"), low, is_low_open, high, is_high_open)
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from comity.store.compat.arguments import arity_error
 from comity.store.errors import CommandError
+from comity.store.search.geo.syntax import Circle, read_geofilter
 from comity.store.search.limits import (
     MAX_FIELDS,
     MAX_OFFSET,
@@ -19,7 +20,6 @@ from comity.store.search.limits import (
     MAX_RETURNED_PATH_BYTES,
 )
 from comity.store.search.options import (
-    NO_GEO,
     NO_RANKING,
     NO_STEMMING,
     Options,
@@ -43,7 +43,6 @@ _UNSUPPORTED = {
     **dict.fromkeys((b"LANGUAGE", b"EXPANDER"), NO_STEMMING),
     **dict.fromkeys((b"SLOP", b"INORDER"), NO_PROXIMITY),
     **dict.fromkeys((b"HIGHLIGHT", b"SUMMARIZE", b"WITHPAYLOADS", b"WITHSORTKEYS"), b"use RETURN"),
-    b"GEOFILTER": NO_GEO,
     b"WITHCURSOR": b"page with LIMIT",
 }
 _WITHOUT_EFFECT = frozenset({b"VERBATIM", b"WITHCOUNT", b"WITHOUTCOUNT"})
@@ -82,6 +81,7 @@ class _Request:
     ignores_stop_words: bool = True
     parameters: dict[bytes, bytes] = field(default_factory=dict)
     filters: list[_Filter] = field(default_factory=list)
+    circles: list[tuple[bytes, Circle]] = field(default_factory=list)
 
     def read(self, options: Options) -> None:
         match name := options.value(b"FT.SEARCH").upper():
@@ -113,6 +113,8 @@ class _Request:
                 self.ignores_stop_words = False
             case b"FILTER":
                 self._read_filter(options)
+            case b"GEOFILTER":
+                self.circles.append(read_geofilter(options))
             case b"TIMEOUT":
                 self.timeout_ms = options.count(name)
             case b"FORMAT":
@@ -194,6 +196,8 @@ def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
     for path in paths:
         SOURCES[definition.on].is_single(path)  # Rejects a malformed path.
     filters = [each.condition(definition) for each in request.filters]
+    for name, circle in request.circles:
+        filters.append(circle.condition(definition.fields, _position(definition, name, "GEO")))
     only_fields = {_position(definition, name, "TEXT") for name in dict.fromkeys(request.only_fields)}
     scope = [
         position

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from comity.store.search import terms, vectors
 from comity.store.search.effort import LOOKUP, Effort
+from comity.store.search.geo import circles
 from comity.store.search.key_sets import (
     KeySet,
     Listed,
@@ -35,6 +36,7 @@ from comity.store.search.query import (
     Phrase,
     Range,
     Term,
+    Within,
 )
 from comity.store.state.context import CommandContext
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
@@ -86,6 +88,9 @@ class Selector:
                 return count if run is None else min(count, (count - len(run)) * EXCEPTION_EFFORT)
             case Phrase():
                 return LOOKUP * self._cost(_words_of(condition))
+            case Within():
+                cells = map(self.positions, circles.spans_around(condition))
+                return circles.POINT_EFFORT * sum(stop - start for start, stop in cells)
             case Near(field):
                 return len(self.index.vectors[field]) // VECTORS_PER_CANDIDATE
             case _:
@@ -132,6 +137,12 @@ class Selector:
                 return without(self.documents, self.select(part), self.effort)
             case Phrase():
                 return self._tested(self.select(_words_of(condition)), condition)
+            case Within():
+                self.effort.expect(self._cost(condition))
+                cells = map(self.positions, circles.spans_around(condition))
+                return collected(
+                    circles.keys_within(condition, self.index.terms, cells, self.effort), self.effort
+                )
             case Near():
                 return collected(in_chunks(self.distances(condition, self.documents)), self.effort)
             case _:
@@ -171,7 +182,10 @@ class Selector:
         """Return the documents whose values match a condition without `Near`."""
         found, size = Listed(), size_of(condition)
         self.effort.expect(size * len(keys))
+        measured = [leaf.field for leaf in leaves_of(condition) if isinstance(leaf, Within)]
         for key, indexed in self.records(keys, size):
+            for field in measured:
+                self.effort.spend(circles.POINT_EFFORT * len(indexed.values[field] or ()))
             if matches(condition, indexed.values, _unreachable):
                 self.effort.hold(1)
                 found.update((key,))

@@ -1,7 +1,7 @@
 """The entries of `ShardIndex.terms`. Each is a prefix followed by the key of a document:
 
 field u16 | escaped tag or word | 00 00 | key      once for each distinct tag or word of the field
-field u16 | number, 8 bytes | key                  once for each distinct number
+field u16 | number, 8 bytes | key                  once for each distinct number or geohash
 8000 + field u16 | key                             if the document lacks a field that has INDEXMISSING
 FFFD, FFFE or FFFF | time u64 | key                if something in it expires; see the constants
 
@@ -69,7 +69,7 @@ def prefixes_of(definition: Definition, indexed: Indexed) -> set[bytes]:
         elif field.kind == "TAG":
             for tag in value:
                 found.add(text_prefix(at, tag))
-        elif field.kind == "NUMERIC":
+        elif field.kind in {"NUMERIC", "GEO"}:
             for number in value:
                 found.add(number_prefix(at, number))
         elif field.kind == "TEXT":

@@ -7,7 +7,7 @@ from math import nan
 
 import numpy as np
 
-from comity.store.search.distances import Array, Block, Selection, element_type
+from comity.store.search.distances import Array, Block, Selection, element_type, vector_bytes
 from comity.store.state.index_definition import VectorSpace
 from comity.store.state.vector_cache import CHANGE_OVERHEAD_BYTES, MIN_JOURNAL_BYTES, Version
 
@@ -44,7 +44,7 @@ class Matrix:
         """The first row of each segment, and finally the number of allocated rows."""
         self._norms, self._is_used = np.empty(0), np.empty(0, bool)
         self._key_bytes = 0
-        self._row_bytes = space.size_bytes + ROW_OVERHEAD_BYTES + CHANGE_OVERHEAD_BYTES
+        self._row_bytes = vector_bytes(space) + ROW_OVERHEAD_BYTES + CHANGE_OVERHEAD_BYTES
         self.size_bytes = 0
         """The memory of the matrix, and of a journal in which each of its keys has changed."""
 

@@ -2,7 +2,7 @@
 
 The distances are those of Redis: the squared Euclidean distance for L2, one minus the inner product for IP,
 and one minus the cosine for COSINE. A zero vector has the cosine 0 with every vector. A distance that is not
-a number counts as infinite. Distances are rounded to the field's element type, and so is a radius.
+a number counts as infinite. Distances and radii are rounded to 32 bits, except in a FLOAT64 field.
 """
 
 from __future__ import annotations

@@ -6,14 +6,16 @@ from typing import Literal
 
 import msgspec
 
-FieldKind = Literal["TAG", "NUMERIC", "TEXT", "VECTOR"]
+FieldKind = Literal["TAG", "NUMERIC", "TEXT", "VECTOR", "GEO"]
+ELEMENT_BYTES = {"FLOAT32": 4, "FLOAT64": 8, "FLOAT16": 2, "BFLOAT16": 2}
+"""The size of each type of vector element."""
 
 
 class VectorSpace(msgspec.Struct, frozen=True, array_like=True):
     """The vectors of a field. Search is exact, so `algorithm` and its `options` are only reported."""
 
     algorithm: Literal["FLAT", "HNSW"]
-    element: Literal["FLOAT32", "FLOAT64"]
+    element: Literal["FLOAT32", "FLOAT64", "FLOAT16", "BFLOAT16"]
     dimensions: int
     metric: Literal["L2", "IP", "COSINE"]
     options: tuple[bytes, ...] = ()
@@ -22,7 +24,7 @@ class VectorSpace(msgspec.Struct, frozen=True, array_like=True):
     @property
     def size_bytes(self) -> int:
         """The length of one vector."""
-        return self.dimensions * (4 if self.element == "FLOAT32" else 8)
+        return self.dimensions * ELEMENT_BYTES[self.element]
 
 
 class Field(msgspec.Struct, frozen=True, array_like=True):

@@ -17,6 +17,7 @@ from functools import reduce
 from operator import add, mul
 
 import pytest
+from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import Log, Replica
 
 from comity.store.execution import ReadAbandoned
@@ -393,3 +394,14 @@ def test_first_and_large_searches_leave_the_event_loop() -> None:
 def test_node_does_not_import_numpy_at_startup() -> None:
     code = "import sys, comity.server.node, comity.store.search.vectors; sys.exit('numpy' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize(
+    ("element", "one", "nearest_to_a_third"),
+    [("FLOAT16", b"\0\x3c", 1365 / 4096), ("BFLOAT16", b"\x80\x3f", 171 / 512)],
+)
+def test_elements_of_16_bits_are_rounded_but_their_distances_are_not(element, one, nearest_to_a_third):
+    shards = Shards(f"ON JSON SCHEMA $ AS v VECTOR FLAT 6 TYPE {element} DIM 1 DISTANCE_METRIC L2")
+    shards.write([[b"JSON.SET", b"k%r" % each, b"$", b"[%r]" % each] for each in (1 / 3, 1024, 1e39)])
+    reply = shards.search(search_words("*=>[KNN 3 @v $q AS d]", "SORTBY d RETURN 1 d PARAMS 2 q", one))
+    assert [float(each[1]) for each in reply[2::2]] == pytest.approx([(1 - nearest_to_a_third) ** 2, 1023**2])

@@ -23,91 +23,31 @@ from comity.store.types.elements import check_count, parse_double
 from comity.store.types.elements import member_key as member_place
 from comity.store.types.large_sort import first_sorted
 from comity.store.types.sorted_sets.changes import zadd
+from comity.store.types.sorted_sets.geohash import (
+    BITS_PER_COORDINATE,
+    EARTH_RADIUS_M,
+    UNITS,
+    covering_ranges,
+    decode_position,
+    distance,
+    encode_position,
+    is_valid,
+    latitudes_around,
+)
 from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable_score, sorted_set
 from comity.store.types.sorted_sets.polygons import Polygon
 from comity.store.types.sorted_sets.reads import store
 from comity.store.values.tree import Tree
 
-BITS_PER_COORDINATE = 26
-LONGITUDE_RANGE = (-180.0, 180.0)
-"""The range of valid longitudes, in degrees."""
-LATITUDE_RANGE = (-85.05112878, 85.05112878)
-"""The latitude range of the Web Mercator projection."""
-EARTH_RADIUS_M = 6372797.560856
-"""The Earth's radius in metres, as Redis defines it."""
-UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
-"""The metres in each unit of distance."""
 EDGES_PER_VISIT = 100
 """Testing a member against this many edges of a polygon counts as scanning one more member."""
 ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"
 """The base-32 digits of a geohash."""
 
 
-def _spread_bits(number: int) -> int:
-    """Spread the bits of a number to the even bit positions."""
-    for shift, mask in (
-        (16, 0x0000FFFF0000FFFF), (8, 0x00FF00FF00FF00FF), (4, 0x0F0F0F0F0F0F0F0F),
-        (2, 0x3333333333333333), (1, 0x5555555555555555),
-    ):  # fmt: skip
-        number = (number | number << shift) & mask
-    return number
-
-
-def _compact_bits(number: int) -> int:
-    """Collect the even bits of a number, reversing `_spread_bits`."""
-    number &= 0x5555555555555555
-    for shift, mask in (
-        (1, 0x3333333333333333), (2, 0x0F0F0F0F0F0F0F0F), (4, 0x00FF00FF00FF00FF),
-        (8, 0x0000FFFF0000FFFF), (16, 0x00000000FFFFFFFF),
-    ):  # fmt: skip
-        number = (number | number >> shift) & mask
-    return number
-
-
-def _quantize(value: float, limits: tuple[float, float], steps: int) -> int:
-    low, high = limits
-    return int((value - low) / (high - low) * (1 << steps))
-
-
-def encode_position(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE_RANGE) -> int:
-    """Return the 52-bit geohash score of a position."""
-    return (
-        _spread_bits(_quantize(latitude, limits, BITS_PER_COORDINATE))
-        | _spread_bits(_quantize(longitude, LONGITUDE_RANGE, BITS_PER_COORDINATE)) << 1
-    )
-
-
-def decode_position(score: float) -> tuple[float, float]:
-    """Return the (longitude, latitude) at the centre of a score's geohash cell."""
-    bits = int(score)
-    found = []
-    for part, (low, high) in (
-        (_compact_bits(bits >> 1), LONGITUDE_RANGE),
-        (_compact_bits(bits), LATITUDE_RANGE),
-    ):
-        size = high - low
-        lower = low + part / (1 << BITS_PER_COORDINATE) * size
-        upper = low + (part + 1) / (1 << BITS_PER_COORDINATE) * size
-        found.append(max(low, min(high, (lower + upper) / 2)))
-    return found[0], found[1]
-
-
-def distance(one: tuple[float, float], other: tuple[float, float]) -> float:
-    """Return the great-circle distance between two positions, in metres."""
-    (lon1, lat1), (lon2, lat2) = ((math.radians(lon), math.radians(lat)) for lon, lat in (one, other))
-    v = math.sin((lon2 - lon1) / 2)
-    if v == 0.0:
-        return EARTH_RADIUS_M * abs(lat2 - lat1)
-    u = math.sin((lat2 - lat1) / 2)
-    return 2 * EARTH_RADIUS_M * math.asin(math.sqrt(u * u + math.cos(lat1) * math.cos(lat2) * v * v))
-
-
 def _parse_position(longitude: bytes, latitude: bytes) -> tuple[float, float]:
     place = parse_double(longitude), parse_double(latitude)
-    if not (
-        LONGITUDE_RANGE[0] <= place[0] <= LONGITUDE_RANGE[1]
-        and LATITUDE_RANGE[0] <= place[1] <= LATITUDE_RANGE[1]
-    ):
+    if not is_valid(place):
         raise CommandError(b"ERR invalid longitude,latitude pair %.6f,%.6f" % place)
     return place
 
@@ -233,25 +173,10 @@ class _Match(NamedTuple):
 def _covering_score_ranges(area: _Area) -> list[tuple[int, int]]:
     """Return the score ranges of the geohash cells that cover an area."""
     north_south = math.degrees(area.radius / EARTH_RADIUS_M)
-    low = max(LATITUDE_RANGE[0], area.middle[1] - north_south)
-    high = min(LATITUDE_RANGE[1], area.middle[1] + north_south)
+    low, high = latitudes_around(area.middle[1], north_south)
     shrinks = math.cos(math.radians(max(abs(low), abs(high))))
     east_west = 180.0 if shrinks * 180 <= north_south else north_south / shrinks
-    steps = BITS_PER_COORDINATE
-    size = 360.0 / (1 << steps), (LATITUDE_RANGE[1] - LATITUDE_RANGE[0]) / (1 << steps)
-    while steps > 1 and (size[0] < 2 * east_west or size[1] < 2 * north_south):
-        steps -= 1
-        size = size[0] * 2, size[1] * 2
-    first = _quantize(low, LATITUDE_RANGE, steps)
-    last = min(_quantize(high, LATITUDE_RANGE, steps), (1 << steps) - 1)
-    west = math.floor((area.middle[0] - east_west + 180) / size[0])
-    east = math.floor((area.middle[0] + east_west + 180) / size[0])
-    columns = dict.fromkeys(column % (1 << steps) for column in range(west, east + 1))
-    shift = 2 * (BITS_PER_COORDINATE - steps)
-    cells = [
-        _spread_bits(row) | _spread_bits(column) << 1 for row in range(first, last + 1) for column in columns
-    ]
-    return sorted((cell << shift, cell + 1 << shift) for cell in cells)
+    return covering_ranges(area.middle, east_west, north_south)
 
 
 def _search(ctx: CommandContext, order: Tree, area: _Area, *, takes_all: bool) -> Iterator[_Match]:
