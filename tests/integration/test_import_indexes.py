@@ -16,9 +16,9 @@ from comity.ops.follow import search_indexes
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
-from comity.ops.importer.index_extras import IndexExtras
-from comity.ops.importer.index_info import create_arguments
-from comity.ops.importer.indexes import IndexCopier, _read, meaning
+from comity.ops.importer.indexes.copier import IndexCopier, _read, meaning
+from comity.ops.importer.indexes.extras import IndexExtras
+from comity.ops.importer.indexes.info import create_arguments
 from comity.ops.importer.key_copier import KeyCopier
 from comity.ops.importer.live_source import LiveImport
 from comity.ops.transfer.connection import BulkConnection

@@ -30,7 +30,7 @@ from comity.replica import NEVER, Committed, EntryKind
 from comity.store.commands.two_phase import DECIDE, committed_by
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import decode_batch, decode_proposal
-from comity.store.search import deletion
+from comity.store.search.definitions import index_emptied_by
 from comity.store.state.txn_table import TxnId
 
 
@@ -54,8 +54,8 @@ def _read(entry: Committed) -> _Entry:
             for args in (args for batch in proposal.batches for args in decode_batch(batch).commands if args):
                 if args[0] == DECIDE:
                     commits.update(committed_by(args))
-                elif args[0] == deletion.DELETE:
-                    emptied.append(deletion.index_in(args))
+                elif (search_index := index_emptied_by(args)) is not None:
+                    emptied.append(search_index)
     return _Entry(entry, stamp_ms, commits, emptied)
 
 

@@ -108,9 +108,7 @@ from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.scrub.files import StoredFiles
 from comity.node.scrub.scrubber import Scrubber
-from comity.node.search.commands import SearchCommands
-from comity.node.search.runner import Runner
-from comity.node.search.scope import Scopes
+from comity.node.search.service import Search
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.availability_alert import AvailabilityAlert
 from comity.node.status.cluster import ClusterStatus, Resources
@@ -456,7 +454,7 @@ class Components:
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
         saves = SaveCommands(*common, self.exports)
         self.write_commands = WriteCommands(*common, updates, self.reconciler.write_drain)
-        searches = Runner(*common, Scopes(self.admission, self.reconciler.indexes), self.catalogue_lease)
+        searches = Search(*common, self.reconciler.indexes, self.catalogue_lease, self.recorder)
         self.command_modules: tuple[Commands, ...] = (
             self.backup,
             saves,
@@ -478,7 +476,7 @@ class Components:
             ScrubCommands(*common, self.scrubber),
             self.write_commands,
             readers,
-            SearchCommands(*common, control, searches, self.recorder),
+            *searches.modules,
             SessionCommands(*common, control, upcalls.dispatch),
             SiblingCommands(*common),
             self.pubsub,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 from comity.store.introspection.categories import CATEGORIES
-from comity.store.search.unsupported import UNSUPPORTED_COMMANDS
+from comity.store.search.definitions import UNSUPPORTED_COMMANDS
 
 _ACL_ONLY_SUBCOMMANDS = {
     "memory": "doctor help malloc-stats purge stats usage",

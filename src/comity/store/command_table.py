@@ -37,7 +37,7 @@ from comity.store.commands import (
     two_phase,
 )
 from comity.store.scripts import effects, listings
-from comity.store.search import activation, deletion, shard_search
+from comity.store.search import replica as search
 from comity.store.types.registry import TYPES
 from comity.store.types.streams.read_options import streams_position
 
@@ -82,9 +82,8 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
     {
         entry.name: entry
         for entry in (
-            *activation.COMMANDS,
+            *search.WRITES,
             *catalogue.COMMANDS,
-            *deletion.COMMANDS,
             *effects.COMMANDS,
             *eviction.COMMANDS,
             *excerpts.COMMANDS,
@@ -95,7 +94,7 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
             *patches.COMMANDS,
             *session_export.COMMANDS,
             *settlement.COMMANDS,
-            *shard_search.COMMANDS,
+            *search.READS,
             *siblings.COMMANDS,
             *transfers.COMMANDS,
             *two_phase.COMMANDS,

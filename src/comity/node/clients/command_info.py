@@ -10,7 +10,7 @@ from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
 from comity.store.commands.objects import NODE_MEMORY_SUBCOMMANDS
-from comity.store.search.unsupported import UNSUPPORTED_COMMANDS
+from comity.store.search.definitions import UNSUPPORTED_COMMANDS
 from comity.store.types.streams.read_options import option_value
 
 Words = TypeVar("Words", bound=Sequence[bytes])

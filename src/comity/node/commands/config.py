@@ -47,7 +47,7 @@ from comity.node.runtime.dynamic_config import (
 )
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.export_messages import FILE_NAME
-from comity.node.search.settings import SEARCH_SETTINGS
+from comity.node.search.service import SEARCH_SETTINGS
 from comity.security.redaction import redact_url_list, restore_url_list
 from comity.store.compat.arguments import integer
 from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, MAX_ENCODING_LIMIT

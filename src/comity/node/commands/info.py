@@ -24,8 +24,7 @@ from comity.node.feed.readers import FeedReaders
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.process_info import ProcessInfo
-from comity.node.search.runner import Runner
-from comity.node.search.settings import search_fields
+from comity.node.search.service import Search
 from comity.node.status.key_counts import keyspace_fields
 from comity.node.storage.health import DiskHealth
 from comity.units import MILLISECOND_NS, SECOND_NS
@@ -63,7 +62,7 @@ class InfoCommand(Commands):
     memory: MemoryCommands
     process: ProcessInfo | None
     saves: SaveCommands
-    searches: Runner
+    search: Search
 
     def __post_init__(self) -> None:
         self.declare(
@@ -85,7 +84,7 @@ class InfoCommand(Commands):
             "errorstats": self.statistics.errorstats,
             "cluster": lambda: {"cluster_enabled": 0},
             "keyspace": self._keyspace,
-            "search": lambda: search_fields(self.searches),
+            "search": self.search.info_fields,
             "comity": self._comity,
         }
 

@@ -8,7 +8,6 @@ from itertools import islice
 
 from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, WITH_COLLECTIONS
-from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_join_tokens, with_tokens, with_users
 from comity.keyspaces.creation import Edit
 from comity.node.auth.acl import DEFAULT_USER_NAME
@@ -27,6 +26,7 @@ from comity.node.dispatch.local import (
     printable,
     subcommand,
 )
+from comity.node.search.service import prefixes_used_by
 from comity.security import tokens, users
 from comity.security.names import commands_in_category
 from comity.security.rights import CHANNEL, COMMAND, DATABASE, KEY, Denial
@@ -37,8 +37,6 @@ from comity.store.compat import replies
 from comity.store.compat.arguments import integer, integer_at_least
 from comity.store.errors import CommandError
 from comity.store.introspection.categories import CATEGORIES
-from comity.store.search.create_syntax import parse_definition
-from comity.store.state.index_definition import Definition
 
 MAX_USERS = 1000
 MAX_TOTAL_RULE_BYTES = 1 << 20
@@ -170,15 +168,10 @@ class UserCommands(Commands):
         if not info.min_args <= len(inner) <= info.max_args:
             return resp.error(f"ERR wrong number of arguments for '{info.name}' command")
         denied = found.denial(info.command, inner, connection.database)
-        if denied is None and info.is_search and (index := self._index_in(inner, connection.database)):
-            denied = found.index_denial(info.command, inner, connection.database, index.prefixes)
+        if denied is None and info.is_search:
+            prefixes = prefixes_used_by(self.updates.control.catalogue, connection.database, inner)
+            denied = found.index_denial(info.command, inner, connection.database, prefixes)
         return resp.OK if denied is None else resp.bulk(_denial_message(args[2], denied))
-
-    def _index_in(self, args: list[bytes], database: int) -> Definition | None:
-        """Return the search index that an FT.* command creates or names, if there is one."""
-        if args[0].upper() == b"FT.CREATE":
-            return parse_definition(0, args)
-        return indexes.find(self.updates.control.catalogue, database, args[1]) if args[1:] else None
 
     def _cat(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 3:

@@ -14,8 +14,7 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
-from comity.store.search.activation import configure_command
-from comity.store.state.index_definition import Definition
+from comity.store.search.definitions import Definition, configure_command
 
 
 class GroupIndexes(NamedTuple):

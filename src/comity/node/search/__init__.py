@@ -2,5 +2,5 @@
 
 `commands` declares them. `scope` finds the shards of an index, `steps` says what each command asks of them,
 and `runner` does the asking, waiting and retrying. `settings` has the entries of CONFIG and INFO.
-`comity.store.search` has the shards' side.
+`comity.store.search` has the shards' side. Other packages import only `service`.
 """

@@ -6,12 +6,14 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from comity.keyspaces import database_swaps, indexes
+from comity.keyspaces.catalogue import Catalogue
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.connection import Connection
 from comity.node.control.index_activation import IndexActivation
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import HELD
+from comity.store.search.create_syntax import parse_definition
 from comity.store.state.index_definition import Definition
 
 
@@ -25,6 +27,14 @@ class Rejected(Exception):
 def error_of(text: str) -> Rejected:
     """Return the exception for the error ERR with this text."""
     return Rejected(f"-ERR {text}\r\n".encode(errors="backslashreplace"))
+
+
+def prefixes_used_by(catalogue: Catalogue, database: int, args: list[bytes]) -> tuple[bytes, ...]:
+    """Return the prefixes of the index that an FT.* command creates or names, if there is one."""
+    if args[0].upper() == b"FT.CREATE":
+        return parse_definition(0, args).prefixes
+    found = indexes.find(catalogue, database, args[1]) if args[1:] else None
+    return found.prefixes if found else ()
 
 
 class Shard(NamedTuple):

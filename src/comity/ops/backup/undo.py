@@ -39,8 +39,7 @@ from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.backup.undo_claim import claim_cluster
 from comity.ops.backup.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
 from comity.ops.errors import CommandError
-from comity.ops.importer.index_info import create_arguments
-from comity.ops.importer.indexes import meaning
+from comity.ops.importer.indexes import create_arguments, meaning
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
 from comity.ops.transfer.connection import is_error
@@ -49,8 +48,7 @@ from comity.ops.transfer.evictions import CLOCK_MARGIN_MS
 from comity.ops.transfer.target import Target
 from comity.store.engines.layout import Cell
 from comity.store.errors import StoreError
-from comity.store.search.deletion import is_document
-from comity.store.state.index_definition import Definition
+from comity.store.search.definitions import Definition, is_document
 from comity.store.values.field_ttl import has_expired
 from comity.system.limits import scaled_cache_bytes
 

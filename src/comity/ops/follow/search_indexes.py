@@ -7,8 +7,7 @@ import time
 import redis
 
 from comity.ops.follow.follower import Duties
-from comity.ops.importer.index_extras import IndexExtras
-from comity.ops.importer.indexes import UNLISTED, IndexCopier, Indexes, source_indexes
+from comity.ops.importer.indexes import UNLISTED, IndexCopier, Indexes, IndexExtras, source_indexes
 from comity.ops.transfer.servers import SourceServers
 
 READ_EVERY_S = 5.0

@@ -15,8 +15,7 @@ import redis
 
 from comity.ops.importer import comity_source
 from comity.ops.importer.identity import first_selected_database, require_other_data
-from comity.ops.importer.index_extras import IndexExtras
-from comity.ops.importer.indexes import IndexCopier, source_indexes
+from comity.ops.importer.indexes import IndexCopier, IndexExtras, source_indexes
 from comity.ops.importer.scanner import SourceScanner
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.servers import Address, SourceServers

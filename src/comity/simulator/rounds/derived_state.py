@@ -13,7 +13,7 @@ from typing import NoReturn
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.feed.log import RECORD_OVERHEAD_BYTES
-from comity.store.search.upkeep import Upkeep
+from comity.store.search.replica import Upkeep
 from comity.store.state.context import CommandContext
 from comity.store.state.shard_index import ShardIndex
 from comity.store.values.field_ttl import TIME_BYTES, first_expiry_ms

@@ -15,8 +15,7 @@ from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.execution import FailureHandler
-from comity.store.search.activation import CONFIGURE
-from comity.store.search.upkeep import Upkeep
+from comity.store.search.replica import CONFIGURE, Upkeep
 from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition

@@ -15,7 +15,7 @@ from comity.store.engines import EngineView
 from comity.store.execution import ENVIRONMENT_ERRORS, ReadAbandoned, execute_guarded
 from comity.store.machine.footprint import Footprint
 from comity.store.scripts.overlay import Overlay
-from comity.store.search.upkeep import Upkeep
+from comity.store.search.replica import Upkeep
 from comity.store.state.context import CommandContext
 from comity.store.state.vector_cache import VectorJournal
 from comity.store.state.view import KeysView

@@ -30,7 +30,7 @@ from comity.store.script_forms import Draft
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.scripts.hard_limits import HardLimits
 from comity.store.scripts.listings import as_read, digest_of, listing_of
-from comity.store.search.transaction_cost import indexing_visits
+from comity.store.search.replica import indexing_visits
 from comity.store.state.context import CommandContext
 from comity.store.values.node import Node
 from comity.store.values.rows import STEPS_PER_REPORT, Rows

@@ -51,9 +51,9 @@ def delete_command(
     return [DELETE, encode(_Request(number, first_key, tuple(skipped_prefixes), version))]
 
 
-def index_in(args: list[bytes]) -> int:
-    """Return the number of the index in a `delete_command`."""
-    return _decode_request(args[1]).number
+def index_emptied_by(args: list[bytes]) -> int | None:
+    """Return the number of the index in a `delete_command`, or None for any other command."""
+    return _decode_request(args[1]).number if args[0] == DELETE else None
 
 
 def decode_step(reply: bytes) -> Step:

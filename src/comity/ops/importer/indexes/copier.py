@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.importer.comity_source import existing_databases
-from comity.ops.importer.index_info import create_arguments
+from comity.ops.importer.indexes.info import create_arguments
 from comity.ops.transfer.connection import is_error, is_unknown_command
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.servers import SourceServers
 from comity.ops.transfer.target import Target
 from comity.store.errors import CommandError
-from comity.store.search.create_syntax import parse_definition
+from comity.store.search.definitions import parse_definition
 
 Name = tuple[int, bytes]
 """The database of an index, and its name there."""

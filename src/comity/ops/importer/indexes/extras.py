@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.ops.importer.indexes import UNLISTED, Indexes, index_label
+from comity.ops.importer.indexes.copier import UNLISTED, Indexes, index_label
 from comity.ops.transfer.connection import is_error
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.servers import SourceServers
