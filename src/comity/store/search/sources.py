@@ -125,7 +125,8 @@ SOURCES: dict[str, type[Source]] = {"HASH": _Hash, "JSON": _Json}
 def field_format(on: str, field: Field) -> int:
     """Return the first cluster format in which replicas can read the values of a field."""
     has_half_floats = field.vectors is not None and ELEMENT_BYTES[field.vectors.element] == 2
-    return WITH_FULL_TEXT if field.kind == "GEO" or has_half_floats else WITH_SEARCH
+    has_regexes = on == "JSON" and paths.parse(field.identifier).has_regexes
+    return WITH_FULL_TEXT if field.kind == "GEO" or has_half_floats or has_regexes else WITH_SEARCH
 
 
 def source_of(definition: Definition, value: Value, now_ms: int) -> Source:

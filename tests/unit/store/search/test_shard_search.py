@@ -197,7 +197,9 @@ def parsed_paths(monkeypatch):
     """The texts that reach the parser of paths, starting with an empty cache."""
     texts, parse = [], path_syntax.parse_segments
     monkeypatch.setattr(paths, "_cache", paths._Cache())
-    monkeypatch.setattr(path_syntax, "parse_segments", lambda text: texts.append(text) or parse(text))
+    monkeypatch.setattr(
+        path_syntax, "parse_segments", lambda text, *rest: texts.append(text) or parse(text, *rest)
+    )
     return texts
 
 

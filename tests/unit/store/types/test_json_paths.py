@@ -224,7 +224,7 @@ def test_only_a_last_single_name_can_be_created():
 )
 def test_malformed_path_gets_a_reason_and_a_position(path, error):
     with pytest.raises(CommandError) as caught:
-        paths.parse(path)
+        paths.parse(path, allows_regexes=False)
     assert str(caught.value) == "ERR invalid JSON path: " + error
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
-from comity.formats.versions import WITH_JSON
+from comity.formats.versions import WITH_FULL_TEXT, WITH_JSON
 from comity.store.command import ONE_KEY, command
 from comity.store.compat.arguments import arity_error
 from comity.store.errors import CommandError, LimitError
@@ -136,7 +136,7 @@ class Work:
     def path(self, text: bytes) -> Path:
         """Parse a path."""
         self.visit(VISITS_PER_PATH_BYTE * min(len(text), paths.MAX_PATH_BYTES))
-        return paths.parse(text)
+        return paths.parse(text, allows_regexes=self.ctx.format >= WITH_FULL_TEXT)
 
     def add_to_reply(self, size: int) -> None:
         """Count bytes of the reply. Paths can select the same value any number of times."""

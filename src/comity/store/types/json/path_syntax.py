@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from comity.store.errors import CommandError
 from comity.store.types.json import documents
+from comity.store.types.json.regexes import OPERATOR, REGEX_FUNCTIONS, RegexTest
 from comity.store.types.json.selectors import (
     FUNCTIONS,
     Call,
@@ -38,6 +39,7 @@ _NOT_AS_IN_JSON = re.compile(rb'\\.|["\x00-\x1f]', re.DOTALL)
 _FUNCTION = re.compile(rb"([a-z][a-z0-9_]*)\(")
 _RELATION = re.compile(rb"[=!<>]=|[<>]|=~")
 _NO_PATTERNS = b"regular expressions (=~, match and search) are not supported"
+"""A script can store this reply, so it stays as it is for older formats."""
 
 T = TypeVar("T")
 
@@ -51,7 +53,8 @@ def _as_in_json(match: re.Match[bytes]) -> bytes:
 class _Parser:
     """A recursive descent parser. Each method reads one rule of the grammar."""
 
-    def __init__(self, text: bytes, added_bytes: int) -> None:
+    def __init__(self, text: bytes, added_bytes: int, allows_regexes: bool) -> None:
+        self.allows_regexes, self.has_regexes = allows_regexes, False
         self.text = text
         self.added_bytes = added_bytes
         self.position = 0
@@ -169,6 +172,13 @@ class _Parser:
             test = self.nested(self.disjunction)
             self.expect(b")")
             return test
+        for name in REGEX_FUNCTIONS if self.allows_regexes else ():
+            if self.accept(name.encode() + b"("):
+                subject = self.operand()
+                self.expect(b",")
+                test = self.regex_test(name, subject)
+                self.expect(b")")
+                return test
         left = self.operand()
         self.take(_SPACE)
         relation = self.take(_RELATION)
@@ -177,10 +187,16 @@ class _Parser:
                 return left
             raise self.error(b"expected a comparison")
         if relation[0] == b"=~":
-            raise self.error(_NO_PATTERNS, relation.start())
+            if not self.allows_regexes:
+                raise self.error(_NO_PATTERNS, relation.start())
+            return self.regex_test(OPERATOR, left)
         if relation[0] == b"!=":
             return Not(Comparison(left, "==", self.operand()))
         return Comparison(left, relation[0].decode(), self.operand())
+
+    def regex_test(self, name: str, subject: Operand) -> Test:
+        self.has_regexes = True
+        return RegexTest(name, subject, self.operand())
 
     def operand(self) -> Operand:
         self.visits += 1
@@ -194,10 +210,11 @@ class _Parser:
         if function := self.take(_FUNCTION):
             name = function[1].decode()
             if name not in FUNCTIONS:
-                is_pattern = name in ("match", "search")
-                reason = (
-                    _NO_PATTERNS if is_pattern else b"the supported functions are count, length and value"
-                )
+                reason = b"the supported functions are count, length and value"
+                if self.allows_regexes:
+                    reason += b", and the tests match and search"
+                elif name in REGEX_FUNCTIONS:
+                    reason = _NO_PATTERNS
                 raise self.error(reason, function.start())
             call = Call(name, self.nested(self.operand))
             self.expect(b")")
@@ -216,9 +233,13 @@ def is_legacy(text: bytes) -> bool:
     return not (text.startswith(b"$") and text[1:2] in b".[ \t\r\n")
 
 
-def parse_segments(text: bytes) -> tuple[Segment, ...]:
-    """Parse a path of either syntax, or raise `CommandError` with a position that counts bytes from 1."""
+def parse_segments(text: bytes, allows_regexes: bool) -> tuple[tuple[Segment, ...], bool]:
+    """Return the segments of a path of either syntax, and whether it has regular expressions.
+
+    Raise `CommandError`, in which a position counts bytes from 1.
+    """
     if text == b".":
-        return ()
+        return (), False
     added = b"" if not is_legacy(text) else b"$" if text.startswith(b".") else b"$."
-    return _Parser(added + text, len(added)).path()
+    parser = _Parser(added + text, len(added), allows_regexes)
+    return parser.path(), parser.has_regexes

@@ -29,10 +29,11 @@ Charge = Callable[[int], None]
 class Path:
     """A parsed path. It never changes, so threads can share it."""
 
-    __slots__ = ("is_definite", "is_legacy", "is_root", "may_overlap", "segments")
+    __slots__ = ("has_regexes", "is_definite", "is_legacy", "is_root", "may_overlap", "segments")
 
-    def __init__(self, segments: tuple[Segment, ...], is_legacy: bool) -> None:
+    def __init__(self, segments: tuple[Segment, ...], has_regexes: bool, is_legacy: bool) -> None:
         self.segments = segments
+        self.has_regexes = has_regexes
         self.is_legacy = is_legacy
         """Whether it lacks the `$`. Commands then reply with one value, not with an array."""
         self.is_root = not segments
@@ -42,7 +43,7 @@ class Path:
         """Whether a match may repeat another, or lie inside another."""
 
     def find(self, document: Any, charge: Charge) -> Matches:
-        """Return the matches in the order of RFC 9535, or raise `LimitError`."""
+        """Return the matches in the order of RFC 9535, or raise `CommandError`."""
         walk = Walk(document, charge)
         try:
             return selectors.select(self.segments, document, walk)
@@ -64,7 +65,11 @@ class Path:
     def parent_and_name(self) -> tuple[Path, str] | None:
         """Split off the last segment if it is a single name, which a write can add to the parent."""
         name = self.segments[-1].only_step if self.segments else None
-        return (Path(self.segments[:-1], self.is_legacy), name) if isinstance(name, str) else None
+        return (
+            (Path(self.segments[:-1], self.has_regexes, self.is_legacy), name)
+            if isinstance(name, str)
+            else None
+        )
 
 
 class _Cache:
@@ -85,11 +90,11 @@ class _Cache:
 _cache = _Cache()
 
 
-def parse(text: bytes) -> Path:
+def parse(text: bytes, allows_regexes: bool = True) -> Path:
     """Return a path. Raise `CommandError` with the position of an error, or `LimitError`."""
     if len(text) > MAX_PATH_BYTES:
         raise LimitError(PATH_TOO_LONG)
-    if (path := _cache.paths.get(text)) is None:
-        path = Path(path_syntax.parse_segments(text), path_syntax.is_legacy(text))
+    if (path := _cache.paths.get(text)) is None or (path.has_regexes and not allows_regexes):
+        path = Path(*path_syntax.parse_segments(text, allows_regexes), path_syntax.is_legacy(text))
         _cache.add(text, path)
     return path

@@ -54,13 +54,15 @@ class Matches(NamedTuple):
 class Walk:
     """The evaluation of a path on one document."""
 
-    __slots__ = ("_charge", "_charged", "_limit", "root", "visits")
+    __slots__ = ("_charge", "_charged", "_limit", "matchers", "root", "visits")
 
     def __init__(self, root: Any, charge: Callable[[int], None]) -> None:
         self.root = root
         self.visits = self._charged = 0
         self._charge = charge
         self._limit = FREE_VISITS
+        self.matchers: dict[tuple[str, str], Callable[[str, Walk], bool]] = {}
+        """The regular expressions whose compilation has been counted; see `regexes`."""
 
     def visit(self, count: int) -> None:
         """Count work that is about to be done, or raise `LimitError`."""
