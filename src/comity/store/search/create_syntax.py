@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Literal, cast
 
+from msgspec.structs import replace
+
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_FULL_TEXT
 from comity.store.compat.arguments import arity_error
 from comity.store.errors import CommandError
 from comity.store.search.case_folding import fold
@@ -24,14 +27,14 @@ from comity.store.search.options import (
     shown,
     unsupported,
 )
-from comity.store.search.sources import SOURCES
-from comity.store.state.index_definition import ELEMENT_BYTES, Definition, Field, VectorSpace
+from comity.store.search.sources import SOURCES, field_format
+from comity.store.search.text.languages import DEFAULT_STOP_WORDS, language_of
+from comity.store.state.index_definition import ELEMENT_BYTES, Analysis, Definition, Field, VectorSpace
 
 _UNSUPPORTED = {
     b"FILTER": b"select keys with PREFIX, and filter in the query",
     b"INDEXALL": b"leave it out",
-    b"LANGUAGE": NO_STEMMING,
-    b"LANGUAGE_FIELD": NO_STEMMING,
+    b"LANGUAGE_FIELD": b"create an index for each LANGUAGE",
     b"NOFIELDS": b"leave it out",
     b"NOOFFSETS": b"leave it out",
     b"PAYLOAD_FIELD": b"use RETURN",
@@ -54,8 +57,10 @@ _FIELD_OPTIONS = {
 _TUNING_COUNTS = frozenset({b"INITIAL_CAP", b"BLOCK_SIZE", b"M", b"EF_CONSTRUCTION", b"EF_RUNTIME"})
 
 
-def parse_definition(number: int, args: Sequence[bytes]) -> Definition:
-    """Parse all words of FT.CREATE, or raise `CommandError`."""
+def parse_definition(
+    number: int, args: Sequence[bytes], cluster_format: int = WITH_FULL_TEXT, analysis: Analysis = "plain"
+) -> Definition:
+    """Parse all words of FT.CREATE, or raise `CommandError`. ANALYSIS and LANGUAGE override `analysis`."""
     if len(args) < 3:
         raise arity_error(args[0])
     if len(args) > MAX_DEFINITION_BYTES or sum(map(len, args)) > MAX_DEFINITION_BYTES:
@@ -63,7 +68,9 @@ def parse_definition(number: int, args: Sequence[bytes]) -> Definition:
     options = Options(args, 2)
     on: Literal["HASH", "JSON"] = "HASH"
     prefixes: Sequence[bytes] = ()
-    stop_words: Sequence[bytes] = ()
+    stop_words: Sequence[bytes] | None = None
+    chosen: Analysis | None = None
+    language, score = "english", 1.0
     while options and (name := options.value(b"FT.CREATE").upper()) != b"SCHEMA":
         if name == b"ON":
             if (found := options.value(name).upper().decode("latin-1")) not in SOURCES:
@@ -74,12 +81,19 @@ def parse_definition(number: int, args: Sequence[bytes]) -> Definition:
         elif name == b"STOPWORDS":
             stop_words = options.values(name, MAX_STOP_WORDS)
         elif name == b"SCORE":
-            options.number(name)
+            score = options.number(name)
+        elif name == b"LANGUAGE":
+            language, analysis = language_of(options.value(name), b"Invalid language"), "redis"
+        elif name == b"ANALYSIS":
+            chosen = _choice(options, name, b"PLAIN", b"REDIS").lower()
         elif name in _UNSUPPORTED:
             raise unsupported(name, _UNSUPPORTED[name])
         elif name not in _WITHOUT_EFFECT:
             raise options.unknown()
-    return Definition(
+    analysis = chosen or analysis
+    if stop_words is None:
+        stop_words = DEFAULT_STOP_WORDS if analysis == "redis" else ()
+    definition = Definition(
         number,
         args[1],
         on,
@@ -88,6 +102,20 @@ def parse_definition(number: int, args: Sequence[bytes]) -> Definition:
         tuple(sorted(set(map(fold, stop_words)))),
         tuple(args[2:]),
     )
+    if cluster_format < WITH_FULL_TEXT:
+        _check_format(definition, analysis, cluster_format)
+        return definition
+    if analysis == "redis" and not 0 <= score <= 1:
+        raise CommandError(b"Invalid score")
+    return replace(definition, analysis=analysis, language=language, keeps_statistics=True, score=score)
+
+
+def _check_format(definition: Definition, analysis: Analysis, cluster_format: int) -> None:
+    if analysis == "redis":
+        raise CommandError(b"ERR an index with stemming " + REQUIRES_FINALIZE.encode())
+    for field in definition.fields:
+        if field_format(definition.on, field) > cluster_format:
+            raise CommandError(b"ERR the field `%b` %b" % (shown(field.name), REQUIRES_FINALIZE.encode()))
 
 
 def _schema(options: Options, on: str) -> tuple[Field, ...]:

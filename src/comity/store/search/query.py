@@ -87,6 +87,27 @@ class Near:
     distance_name: bytes = b""
 
 
+@dataclass(frozen=True, slots=True)
+class Clause:
+    """A part of a query as it was written, which scores and the distances between words depend on.
+
+    kind       has
+    word       one `Term` for each field, all with the same whole word or stem
+    expansion  one `Term` for each field, all with the same affix, wildcard or fuzzy word
+    all        parts that must all match; a phrase is one
+    any        parts of which one must match; a word with its stems is one
+    optional   one part, which need not match
+    other      any other condition, such as tags, a range, a negation or `*`
+    """
+
+    kind: Literal["word", "expansion", "all", "any", "optional", "other"]
+    condition: Condition
+    """The documents that this clause matches."""
+    parts: tuple[Clause, ...] = ()
+    terms: tuple[Term, ...] = ()
+    weight: float = 1.0
+
+
 Condition = And | Or | Not | Term | Phrase | Range | Within | Missing | Near
 
 EVERYTHING = And(())
@@ -129,3 +150,5 @@ class Search(NamedTuple):
     """INKEYS."""
     distance_names: frozenset[bytes] = frozenset()
     """The names that the query gives to distances."""
+    clause: Clause = Clause("other", EVERYTHING)
+    """The query without FILTER and GEOFILTER."""

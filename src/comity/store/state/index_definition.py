@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 FieldKind = Literal["TAG", "NUMERIC", "TEXT", "VECTOR", "GEO"]
+Analysis = Literal["plain", "redis"]
 ELEMENT_BYTES = {"FLOAT32": 4, "FLOAT64": 8, "FLOAT16": 2, "BFLOAT16": 2}
 """The size of each type of vector element."""
 
@@ -45,7 +46,7 @@ class Field(msgspec.Struct, frozen=True, array_like=True):
     indexes_empty: bool = False
     indexes_missing: bool = False
     weight: float = 1.0
-    """Only reported, because results are not ranked."""
+    """What one occurrence of a word in this field counts for in scores."""
     vectors: VectorSpace | None = None
     sorts_in_lower_case: bool = False
     """True for SORTABLE words and tags, unless UNF or CASESENSITIVE is given."""
@@ -66,3 +67,20 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     stop_words: tuple[bytes, ...] = ()
     arguments: tuple[bytes, ...] = ()
     """The arguments of FT.CREATE after the name, with which another server can create the same index."""
+    analysis: Analysis = "plain"
+    """With "redis", words are stemmed, parameters are unescaped, and results are ranked by default."""
+    language: str = "english"
+    """Names an algorithm of Snowball 2.1.0. One from another release would need another name."""
+    keeps_statistics: bool = False
+    """Whether results can be scored. This is true of exactly the indexes created in format 11 or later."""
+    score: float = 1.0
+    """The SCORE of every document."""
+
+    def stored_form(self) -> tuple[object, ...]:
+        """Return what a shard encodes. An index of format 10 has the same bytes in every release."""
+        values = msgspec.structs.astuple(self)
+        return values if self.keeps_statistics else values[: self.__struct_fields__.index("analysis")]
+
+    def stems(self, field: Field) -> bool:
+        """Return whether the words of a field are stored with their stems."""
+        return self.analysis == "redis" and field.kind == "TEXT" and b"NOSTEM" not in field.reported_flags

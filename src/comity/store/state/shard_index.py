@@ -7,7 +7,7 @@ reclaimed yet, which a search finds through the entries for expiry times; see `s
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -106,7 +106,8 @@ class ShardIndex:
         """Return the stored form."""
         nodes, roots = self.nodes, [pack_node(tree.root) for tree in self.trees]
         numbers = nodes.collection_id, nodes.last_row, nodes.content_bytes
-        return encode(_Record(self.definition, self.next_position, *numbers, roots))
+        definition = cast("Definition", self.definition.stored_form())
+        return encode(_Record(definition, self.next_position, *numbers, roots))
 
     def on_rows(self, view: Rows) -> ShardIndex:
         """Return the index as it is now, with its nodes read through a view of the shard's rows."""

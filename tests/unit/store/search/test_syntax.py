@@ -283,6 +283,7 @@ def test_definition_has_the_defaults_of_redis():
             Field(b"weight", b"weight", "TEXT", is_sortable=True, reported_flags=(b"UNF",)),
         ),
         arguments=index.arguments,
+        keeps_statistics=True,
     )
     assert parse_definition(7, [b"FT.CREATE", b"i", *index.arguments]) == index
     assert INDEX.prefixes == (b"",)
@@ -296,7 +297,7 @@ def test_definition_has_the_defaults_of_redis():
         ("ON SET SCHEMA a TAG", "ON takes HASH or JSON"),
         ("a TAG", "Unknown argument `a` at position 2"),
         ("PREFIX 9 a SCHEMA a TAG", "Bad arguments for PREFIX"),
-        ("LANGUAGE german SCHEMA a TEXT", "LANGUAGE is not supported"),
+        ("LANGUAGE chinese SCHEMA a TEXT", "LANGUAGE chinese is not supported"),
         ("FILTER @a SCHEMA a TEXT", "FILTER is not supported"),
         ("SCHEMA a GEOSHAPE", "GEOSHAPE is not supported"),
         ("SCHEMA a TEXT PHONETIC dm:en", "PHONETIC is not supported"),

@@ -1,0 +1,1 @@
+"""Languages, stems, and the inexact ways in which words match."""
