@@ -125,6 +125,7 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
         dropped_with_keys=old.dropped_with_keys,
         requested_shards=old.requested_shards,
         databases=old.databases,
+        index_names=old.index_names,
         indexes={home: each for home, each in old.indexes.items() if home not in left_out}
         if old.indexes is not UNSET
         else UNSET,

@@ -78,6 +78,6 @@ def index_commands(image: Image, keyspace: str) -> list[list[bytes]]:
     named.update(filter(key_prefix, image.shard_maps))
     return [
         [b"FT.CREATE", definition.name, *definition.arguments]
-        for home, definition in indexes.all_indexes(image.catalogue)
-        if not indexes.keyspaces_reached(home, definition, named).keys().isdisjoint(sources)
+        for definition, reached in indexes.keyspaces_reached(image.catalogue, named)
+        if not reached.keys().isdisjoint(sources)
     ]

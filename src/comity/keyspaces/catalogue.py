@@ -240,6 +240,14 @@ class WriteState(msgspec.Struct, frozen=True, kw_only=True):
         return max(wall_ms - (self.as_of_ms or self.claimed_ms), 0) if self.follower else 0
 
 
+class IndexNames(msgspec.Struct, frozen=True, array_like=True):
+    """What refers to a search index, apart from its own name and number."""
+
+    identity: int
+    """The number with which it was created. FT.ALTER gives it another, so that shards build it anew."""
+    aliases: tuple[bytes, ...] = ()
+
+
 class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's metadata: keyspaces, shard maps, migrations, settings, users and alerts."""
 
@@ -328,6 +336,10 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The version at which each recently dropped keyspace ended, oldest first. It is not stored until the
     first drop, from format 11 on.
     """
+    index_names: dict[int, IndexNames] | msgspec.UnsetType = msgspec.field(
+        name="index_names", default=msgspec.UNSET
+    )
+    """By index number. It is not stored until the first alias or FT.ALTER, from format 11 on."""
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

@@ -9,18 +9,32 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Mapping
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from comity.formats.keyspace_names import key_prefix
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_FULL_TEXT
 from comity.keyspaces import databases
-from comity.keyspaces.catalogue import DEFAULT, Catalogue, DesiredState, GroupSpec, KeyspaceError, encode
+from comity.keyspaces.catalogue import (
+    DEFAULT,
+    Catalogue,
+    DesiredState,
+    GroupSpec,
+    IndexNames,
+    KeyspaceError,
+    encode,
+)
 from comity.keyspaces.feeds import named_keyspaces, shards_of
 from comity.keyspaces.options import AnyProtocol, is_chartered, is_log_replicated
 from comity.store.state.index_definition import Definition
 
-MAX_INDEXES = 64
+MAX_INDEXES = 1000
+MAX_INDEXES_IN_FORMAT_10 = 64
+MAX_ALIASES = 4000
+MAX_TOTAL_PREFIXES = 8192
+"""Each change of the catalogue finds the shards of every prefix again, on the event loop."""
 MAX_TOTAL_BYTES = 1 << 20
-"""The limit on the size of all definitions. They are part of the catalogue, which is written as a whole."""
+"""The size of all definitions and aliases. They are part of the catalogue, which is written as a whole."""
 
 UNKNOWN_INDEX = "Unknown index name"
 DUPLICATE_INDEX = "Index already exists"
@@ -44,6 +58,22 @@ def find(catalogue: Catalogue, database: int, name: bytes) -> Definition | None:
     return next((each for each in indexes_of(catalogue, database) if each.name == name), None)
 
 
+def names_of(catalogue: Catalogue, definition: Definition) -> IndexNames:
+    """Return the identity and the aliases of an index."""
+    return (catalogue.index_names or {}).get(definition.number) or IndexNames(definition.number)
+
+
+def find_alias(catalogue: Catalogue, database: int, alias: bytes) -> Definition | None:
+    """Return the index of a database that has this alias, or None."""
+    numbers = {number for number, names in (catalogue.index_names or {}).items() if alias in names.aliases}
+    return next((each for each in indexes_of(catalogue, database) if each.number in numbers), None)
+
+
+def resolve(catalogue: Catalogue, database: int, name: bytes) -> Definition | None:
+    """Return the index that a client means. As in Redis, the name of an index hides an equal alias."""
+    return find(catalogue, database, name) or find_alias(catalogue, database, name)
+
+
 # -- edits
 
 
@@ -53,47 +83,103 @@ def with_index(catalogue: Catalogue, database: int, definition: Definition) -> C
         raise KeyspaceError(DUPLICATE_INDEX)
     if not databases.exists(catalogue, database):
         raise KeyspaceError(f"database {database} has just been dropped: nothing was done; try again")
-    if sum(1 for _ in all_indexes(catalogue)) >= MAX_INDEXES:
-        raise KeyspaceError(f"the cluster has reached the limit of {MAX_INDEXES} indexes; drop one first")
+    existing = [each for _, each in all_indexes(catalogue)]
+    if len(existing) >= MAX_INDEXES:
+        raise KeyspaceError(f"the cluster has reached the limit of {MAX_INDEXES:,} indexes; drop one first")
+    if len(existing) >= MAX_INDEXES_IN_FORMAT_10 and catalogue.format < WITH_FULL_TEXT:
+        raise KeyspaceError(f"exceeding the limit of {MAX_INDEXES_IN_FORMAT_10} indexes {REQUIRES_FINALIZE}")
+    if sum(len(each.prefixes) for each in (*existing, definition)) > MAX_TOTAL_PREFIXES:
+        raise KeyspaceError(f"all indexes may have {MAX_TOTAL_PREFIXES:,} prefixes in total")
     own = (*indexes_of(catalogue, database), replace(definition, number=catalogue.version + 1))
-    indexes = {**(catalogue.indexes or {}), databases.keyspace_of(catalogue, database): own}
-    if len(encode(indexes)) > MAX_TOTAL_BYTES:
-        raise KeyspaceError(f"the definitions of all indexes may have {MAX_TOTAL_BYTES:,} bytes in total")
-    return replace(catalogue, indexes=indexes)
+    return _within_size(_with_own(catalogue, database, own))
+
+
+def with_altered(catalogue: Catalogue, database: int, definition: Definition) -> Catalogue:
+    """Replace the index with the number of `definition`. It gets a new number, so that no search combines
+    the answers of shards with different schemas. Raises `KeyspaceError`.
+    """
+    new = replace(definition, number=catalogue.version + 1)
+    own = tuple(new if each.number == definition.number else each for each in indexes_of(catalogue, database))
+    names = {new.number: names_of(catalogue, definition)}
+    return _within_size(_with_names(_with_own(catalogue, database, own), names))
+
+
+def with_alias(catalogue: Catalogue, database: int, alias: bytes, index: Definition | None) -> Catalogue:
+    """Point an alias at an index, or with None remove it. Raises `KeyspaceError`."""
+    if (old := find_alias(catalogue, database, alias)) is not None:
+        names = names_of(catalogue, old)
+        others = tuple(each for each in names.aliases if each != alias)
+        catalogue = _with_names(catalogue, {old.number: replace(names, aliases=others)})
+    if index is None:
+        return catalogue
+    if sum(len(names_of(catalogue, each).aliases) for _, each in all_indexes(catalogue)) >= MAX_ALIASES:
+        raise KeyspaceError(f"the cluster has reached the limit of {MAX_ALIASES:,} aliases; delete one first")
+    names = names_of(catalogue, index)
+    names = replace(names, aliases=tuple(sorted((*names.aliases, alias))))
+    return _within_size(_with_names(catalogue, {index.number: names}))
 
 
 def without_indexes(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
-    """Remove the indexes with these numbers. Return the same catalogue if it has none of them."""
+    """Remove the indexes that were created with these numbers, and their aliases. Return the same catalogue
+    if it has none of them.
+    """
     before = catalogue.indexes or {}
-    kept = {home: tuple(each for each in own if each.number not in numbers) for home, own in before.items()}
+    kept = {
+        home: tuple(each for each in own if names_of(catalogue, each).identity not in numbers)
+        for home, own in before.items()
+    }
     if kept == before:
         return catalogue
-    return replace(catalogue, indexes={home: own for home, own in kept.items() if own})
+    return _with_names(replace(catalogue, indexes={home: own for home, own in kept.items() if own}), {})
+
+
+def _with_own(catalogue: Catalogue, database: int, own: tuple[Definition, ...]) -> Catalogue:
+    home = databases.keyspace_of(catalogue, database)
+    return _with_names(replace(catalogue, indexes={**(catalogue.indexes or {}), home: own}), {})
+
+
+def _with_names(catalogue: Catalogue, changed: dict[int, IndexNames]) -> Catalogue:
+    """Store these names, and forget those of the indexes that are gone."""
+    names = (catalogue.index_names or {}) | changed
+    kept = {each.number: names[each.number] for _, each in all_indexes(catalogue) if each.number in names}
+    return replace(catalogue, index_names=kept or UNSET)
+
+
+def _within_size(catalogue: Catalogue) -> Catalogue:
+    if (
+        sum(len(encode(part)) for part in (catalogue.indexes, catalogue.index_names) if part)
+        > MAX_TOTAL_BYTES
+    ):
+        raise KeyspaceError(f"the definitions of all indexes may have {MAX_TOTAL_BYTES:,} bytes in total")
+    return catalogue
 
 
 # -- what an index covers
 
+Reached = dict[str, list[bytes]]
+"""The keyspaces that can have keys of an index, each with the prefixes of those keys."""
 
-def keyspaces_reached(home: str, definition: Definition, named: Collection[str]) -> dict[str, list[bytes]]:
-    """Return the keyspaces that can have keys of an index, each with the prefixes of those keys. `named` are
-    the keyspaces that take their keys out of `default`.
-    """
-    names = {key_prefix(name): name for name in named} if home == DEFAULT else {}
+
+def keyspaces_reached(catalogue: Catalogue, named: Collection[str]) -> Iterator[tuple[Definition, Reached]]:
+    """Yield each index with its keyspaces. `named` are those that take their keys out of `default`."""
+    names = {key_prefix(name): name for name in named}
     starts = sorted(names)
-    reached: dict[str, list[bytes]] = {}
-    for prefix in definition.prefixes:
-        word, colon, _ = prefix.partition(b":")
-        reached.setdefault(names.get(word + colon, home), []).append(prefix)
-        at = bisect_left(starts, prefix)
-        while not colon and at < len(starts) and starts[at].startswith(prefix):
-            reached.setdefault(names[starts[at]], []).append(starts[at])
-            at += 1
-    return reached
+    for home, definition in all_indexes(catalogue):
+        if home != DEFAULT:
+            yield definition, {home: list(definition.prefixes)}
+            continue
+        reached: Reached = {}
+        for prefix in definition.prefixes:
+            word, colon, _ = prefix.partition(b":")
+            reached.setdefault(names.get(word + colon, home), []).append(prefix)
+            at = bisect_left(starts, prefix)
+            while not colon and at < len(starts) and starts[at].startswith(prefix):
+                reached.setdefault(names[starts[at]], []).append(starts[at])
+                at += 1
+        yield definition, reached
 
 
-def _keyspaces_ever_reached(
-    catalogue: Catalogue, home: str, definition: Definition
-) -> dict[str, list[bytes]]:
+def _keyspaces_ever_reached(catalogue: Catalogue) -> Iterator[tuple[Definition, Reached]]:
     """Return `keyspaces_reached` before, during and after the pending creations and drops together."""
     changes = [
         *catalogue.desired.items(),
@@ -102,34 +188,39 @@ def _keyspaces_ever_reached(
     existing = named_keyspaces(catalogue)
     most = existing.union(name for name, change in changes if key_prefix(name) and not change.drop)
     fewest = existing.difference(name for name, change in changes if change.drop and not change.keep_keys)
-    return keyspaces_reached(home, definition, most) | keyspaces_reached(home, definition, fewest)
+    if most == fewest:
+        return keyspaces_reached(catalogue, most)
+    pairs = zip(keyspaces_reached(catalogue, most), keyspaces_reached(catalogue, fewest), strict=True)
+    return ((definition, one | other) for (definition, one), (_, other) in pairs)
 
 
-def indexes_by_group(catalogue: Catalogue) -> dict[int, list[Definition]]:
-    """Return the indexes of each group that can have a key of one. The targets of a migration count already,
-    so that they index the keys as they arrive.
+def indexes_by_group(catalogue: Catalogue) -> dict[int, dict[int, Definition]]:
+    """Return the indexes, by number, of each group that can have a key of one. The targets of a migration
+    count already, so that they index the keys as they arrive.
     """
-    found: dict[int, list[Definition]] = {}
-    for home, definition in all_indexes(catalogue):
-        numbers: set[int] = set()
-        for name, prefixes in _keyspaces_ever_reached(catalogue, home, definition).items():
+    maps = {**catalogue.shard_maps(), DEFAULT: shards_of(catalogue, DEFAULT)}
+    shared: dict[tuple[int, ...], dict[int, Definition]] = {}
+    for definition, reached in _keyspaces_ever_reached(catalogue):
+        for name, prefixes in reached.items():
             move = catalogue.migrations.get(name)
-            now = shards_of(catalogue, name) if name == DEFAULT else catalogue.shard_maps().get(name)
-            for shards in filter(None, (now, move.after if move else None)):
-                numbers.update(*map(shards.groups_of_prefix, prefixes))
-        for number in sorted(numbers):
-            found.setdefault(number, []).append(definition)
+            for shards in filter(None, (maps.get(name), move.after if move else None)):
+                for groups in map(shards.groups_of_prefix, prefixes):
+                    shared.setdefault(tuple(groups), {})[definition.number] = definition
+    found: dict[int, dict[int, Definition]] = {}
+    for numbers, definitions in shared.items():
+        for number in numbers:
+            found.setdefault(number, {}).update(definitions)
     return found
 
 
 def emptied_indexes(catalogue: Catalogue, flushed: Collection[str], named: Collection[str]) -> set[int]:
-    """Return the numbers of the indexes that a flush of these keyspaces drops. One that also covers another
-    keyspace stays, since its documents there do.
+    """Return the identities of the indexes that a flush of these keyspaces drops. One that also covers
+    another keyspace stays, since its documents there do.
     """
     return {
-        definition.number
-        for home, definition in all_indexes(catalogue)
-        if all(name in flushed for name in keyspaces_reached(home, definition, named))
+        names_of(catalogue, definition).identity
+        for definition, reached in keyspaces_reached(catalogue, named)
+        if all(name in flushed for name in reached)
     }
 
 
@@ -164,14 +255,17 @@ def _objections(catalogue: Catalogue, protocols: Mapping[str, AnyProtocol]) -> s
     if not catalogue.indexes:
         return found
     groups = {group.number: group for group in catalogue.keyspaces.values()}
-    for home, definition in all_indexes(catalogue):
-        for name in _keyspaces_ever_reached(catalogue, home, definition):
-            move = catalogue.migrations.get(name)
-            changes = filter(None, (catalogue.desired.get(name), move.desired if move else None))
-            modes: list[GroupSpec | DesiredState] = [change for change in changes if not change.drop]
-            if (shards := catalogue.shard_maps().get(name)) and shards.groups[0] in groups:
-                modes.append(groups[shards.groups[0]])
-            for mode in {each.replication for each in modes}:
-                if mode not in protocols or not can_be_indexed(protocols[mode]):
-                    found.add(unsupported_mode_text(definition, name, mode))
+    by_keyspace: dict[str, list[Definition]] = {}
+    for definition, reached in _keyspaces_ever_reached(catalogue):
+        for name in reached:
+            by_keyspace.setdefault(name, []).append(definition)
+    for name, definitions in by_keyspace.items():
+        move = catalogue.migrations.get(name)
+        changes = filter(None, (catalogue.desired.get(name), move.desired if move else None))
+        modes: list[GroupSpec | DesiredState] = [change for change in changes if not change.drop]
+        if (shards := catalogue.shard_maps().get(name)) and shards.groups[0] in groups:
+            modes.append(groups[shards.groups[0]])
+        for mode in {each.replication for each in modes}:
+            if mode not in protocols or not can_be_indexed(protocols[mode]):
+                found.update(unsupported_mode_text(each, name, mode) for each in definitions)
     return found

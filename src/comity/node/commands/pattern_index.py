@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.node.runtime.prefix_map import PrefixMap
 from comity.store.compat.glob import literal_prefix, literal_suffix, matcher
 from comity.store.errors import CommandError
+from comity.store.state.prefix_map import PrefixMap
 
 Matcher = Callable[[bytes], object | None]
 

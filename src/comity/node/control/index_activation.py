@@ -8,13 +8,16 @@ from msgspec import UNSET
 
 from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import Catalogue
-from comity.node.control.logged_settings import LoggedSettings
+from comity.node.control.logged_settings import RETRY_NS, LoggedSettings
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.store.search.definitions import Definition, configure_command
+
+DEFINITIONS_PER_TURN = 2000
+"""A proposal repeats all indexes of its group, so a node pauses once it has proposed this many."""
 
 
 class GroupIndexes(NamedTuple):
@@ -35,6 +38,7 @@ class IndexActivation(LoggedSettings[GroupIndexes]):
             if number and indexes.can_be_indexed(group.protocol)
         }
         """The keyspaces that the startup configuration creates, and which the catalogue does not list."""
+        self._next_group = 0
 
     def gives(self, number: int, definition: Definition) -> bool:
         """Return whether the catalogue gives a group this index."""
@@ -51,14 +55,10 @@ class IndexActivation(LoggedSettings[GroupIndexes]):
         if catalogue.indexes is UNSET:
             return None
         found = indexes.indexes_by_group(catalogue)
-        for home, definition in indexes.all_indexes(catalogue):
-            for name in indexes.keyspaces_reached(home, definition, self._static_groups):
-                if name != home:
-                    found.setdefault(self._static_groups[name], []).append(definition)
-        return {
-            number: GroupIndexes(catalogue.version, {each.number: each for each in definitions})
-            for number, definitions in found.items()
-        }
+        for definition, reached in indexes.keyspaces_reached(catalogue, self._static_groups):
+            for name in filter(self._static_groups.__contains__, reached):
+                found.setdefault(self._static_groups[name], {})[definition.number] = definition
+        return {number: GroupIndexes(catalogue.version, definitions) for number, definitions in found.items()}
 
     def _are_alike(self, old: GroupIndexes, new: GroupIndexes) -> bool:
         return old.definitions.keys() == new.definitions.keys()
@@ -74,5 +74,13 @@ class IndexActivation(LoggedSettings[GroupIndexes]):
         return configure_command(settings.version, settings.definitions.values())
 
     def _check(self) -> None:
-        for number in self._outdated_groups():
+        # The groups take turns, so that one that rejects its proposal does not hold up the others.
+        due = [number for number in self._outdated_groups() if number not in self._in_flight]
+        count = 0
+        for number in sorted(due, key=lambda number: (number < self._next_group, number)):
+            if count >= DEFINITIONS_PER_TURN:
+                self._next_group = number
+                self._timer.advance(self.context.now_ns + RETRY_NS)
+                return
+            count += len(self._wanted[number].definitions)
             self.repeat(number)

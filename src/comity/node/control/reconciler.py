@@ -727,7 +727,7 @@ class CatalogueReconciler:
 
 def _leased_state(catalogue: Catalogue) -> object:
     """Return the parts of a catalogue that commands use under a lease, for comparison."""
-    return catalogue.libraries, catalogue.settings, catalogue.indexes
+    return catalogue.libraries, catalogue.settings, catalogue.indexes, catalogue.index_names
 
 
 def _routing_state(catalogue: Catalogue) -> object:

@@ -19,10 +19,10 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.interruptions import Interruption
-from comity.node.runtime.prefix_map import PrefixMap
 from comity.security.visibility import may_see_key
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.state.change_feed import EXPIRED
+from comity.store.state.prefix_map import PrefixMap
 
 MAX_EVICTED_KEYS = 1000
 """If more keys than this must be evicted at once, all caches are flushed instead."""

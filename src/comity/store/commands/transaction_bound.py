@@ -65,7 +65,7 @@ def _lists_too_much(ctx: CommandContext, commands: list[list[bytes]]) -> bool:
 
 def _may_change_indexes(ctx: CommandContext, commands: list[list[bytes]]) -> bool:
     return ctx.limits_indexing and any(
-        key.startswith(ctx.indexed_prefixes) for args in commands for key in ctx.keys_in(args, ctx.format)
+        ctx.search_indexes.numbers_for(key) for args in commands for key in ctx.keys_in(args, ctx.format)
     )
 
 

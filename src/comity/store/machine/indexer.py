@@ -6,10 +6,9 @@ pays nothing for it. The constants here decide what a log entry does, and so are
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from itertools import chain
+from collections.abc import Iterable, Mapping, Sequence
 
-from comity.formats.versions import WITH_SEARCH, WITH_UNINDEXED_HIDDEN_KEYS
+from comity.formats.versions import WITH_FULL_TEXT, WITH_SEARCH, WITH_UNINDEXED_HIDDEN_KEYS
 from comity.store.bulk.blocks import LOAD
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
@@ -46,8 +45,9 @@ class Indexer(Relay):
         "_dirtied_bytes",
         "_failed",
         "_has_copies",
+        "_has_worn_out",
+        "_incomplete",
         "_next_set",
-        "_prefixes",
         "_upkeeps",
         "is_indexing",
     )
@@ -70,11 +70,14 @@ class Indexer(Relay):
         return is_probe_key(key) and self._context.format >= WITH_UNINDEXED_HIDDEN_KEYS
 
     def _adopt_indexes(self) -> None:
-        indexes = [index for _, index in sorted(self._context.search_indexes.items())]
-        self._upkeeps = [Upkeep(index, self._on_failure, self._is_hidden) for index in indexes]
-        self._prefixes = tuple(set(chain.from_iterable(index.definition.prefixes for index in indexes)))
-        self._context.indexed_prefixes = self._prefixes
-        self.is_indexing = not all(index.is_complete for index in indexes)
+        indexes = self._context.search_indexes
+        indexes.map_prefixes()
+        self._context.has_indexes = bool(indexes)
+        self._upkeeps: dict[int, Upkeep] = {}
+        """By number, for the indexes that the current entry has updated."""
+        self._has_worn_out = any(map(_is_worn_out, indexes.values()))
+        self._incomplete = [index for _, index in sorted(indexes.items()) if not index.is_complete]
+        self.is_indexing = bool(self._incomplete)
         """Whether existing keys have yet to be indexed, for which the group needs log entries."""
 
     def _on_failure(self, error: Exception) -> None:
@@ -88,7 +91,8 @@ class Indexer(Relay):
     # -- changes
 
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
-        if (now[0].__class__ is Value or before[0].__class__ is Value) and key.startswith(self._prefixes):
+        is_collection = now[0].__class__ is Value or before[0].__class__ is Value
+        if is_collection and self._context.search_indexes.numbers_for(key):
             self._before_by_key.setdefault(key, before[0])
         if self.local.enabled:
             self.local.touch(key, before, now)
@@ -127,17 +131,29 @@ class Indexer(Relay):
         self.local.on_rewind()
 
     def _update_changed_keys(self) -> None:
-        context, work = self._context, 0
+        context, indexes, work = self._context, self._context.search_indexes, 0
         changed, self._before_by_key = self._before_by_key, {}
         self._dirtied_bytes -= context.rows.dirty_bytes
         for key, before in changed.items():
             cell = context.dirty.get(key) or context.load(key)
             context.rows.step()
-            for upkeep in self._upkeeps:
-                work += upkeep.update(key, cell, before)
+            work += self._update(indexes, key, cell, before)
         self._dirtied_bytes += context.rows.dirty_bytes
         if context.format >= WITH_SEARCH:  # In an older format, a spent budget would reject commands.
             context.add_finished_work(0, work)
+
+    def _update(
+        self, indexes: Mapping[int, ShardIndex], key: bytes, cell: Cell, before: bytes | Value | None
+    ) -> int:
+        """Update those of some indexes that have a prefix of a key, and return the work done."""
+        work, unrelated = 0, len(indexes)
+        for number in self._context.search_indexes.numbers_for(key):
+            if number in indexes:
+                if number not in self._upkeeps:
+                    self._upkeeps[number] = Upkeep(indexes[number], self._on_failure, self._is_hidden)
+                work += self._upkeeps[number].update(key, cell, before)
+                unrelated -= 1
+        return work if self._context.format >= WITH_FULL_TEXT else work + unrelated
 
     # -- the end of an entry
 
@@ -148,8 +164,11 @@ class Indexer(Relay):
             self._update_changed_keys()
         dirty_bytes = context.rows.dirty_bytes
         step_visits = MIN_STEP_VISITS + STEP_VISITS_PER_COMMAND * command_count
-        if self._next_set is None and any(_is_worn_out(upkeep.index) for upkeep in self._upkeeps):
-            self._next_set = context.search_indexes.version, [each.index.definition for each in self._upkeeps]
+        if self._next_set is None and (
+            self._has_worn_out or any(_is_worn_out(upkeep.index) for upkeep in self._upkeeps.values())
+        ):
+            indexes = context.search_indexes
+            self._next_set = indexes.version, [indexes[number].definition for number in sorted(indexes)]
         if self._next_set is not None:
             self._finish_upkeeps()
             self._replace_indexes(*self._next_set)
@@ -163,8 +182,10 @@ class Indexer(Relay):
         self.forward_totals()
 
     def _finish_upkeeps(self) -> None:
-        for upkeep in self._upkeeps:
+        for _, upkeep in sorted(self._upkeeps.items()):
             self._context.weight += upkeep.finish()
+            self._has_worn_out |= _is_worn_out(upkeep.index)
+        self._upkeeps.clear()
 
     def _replace_indexes(self, version: int, definitions: list[Definition]) -> None:
         context, indexes = self._context, self._context.search_indexes
@@ -188,9 +209,8 @@ class Indexer(Relay):
         Changed keys are indexed wherever they are, so a key that the scan has yet to reach may be up to date.
         """
         context = self._context
-        incomplete = [upkeep for upkeep in self._upkeeps if not upkeep.index.is_complete]
-        start = incomplete[0].index.next_position
-        upkeeps = [upkeep for upkeep in incomplete if upkeep.index.next_position == start]
+        start = self._incomplete[0].next_position
+        advancing = {each.definition.number: each for each in self._incomplete if each.next_position == start}
         work, last_hash, next_position = 0, b"", None
         for place, cell in context.walk(start or 0):
             if work >= max_visits and not place.startswith(last_hash):
@@ -201,11 +221,11 @@ class Indexer(Relay):
             if value.__class__ is bytes:
                 work += len(value) // SCANNED_BYTES_PER_VISIT
                 continue
-            for upkeep in upkeeps:
-                work += upkeep.update(place[HASH_BYTES:], cell, value)
-        for upkeep in upkeeps:
-            upkeep.index.next_position, upkeep.index.is_unflushed = next_position, True
-        self.is_indexing = next_position is not None or len(upkeeps) < len(incomplete)
+            work += self._update(advancing, place[HASH_BYTES:], cell, value)
+        for index in advancing.values():
+            index.next_position, index.is_unflushed = next_position, True
+        self._incomplete = [index for index in self._incomplete if not index.is_complete]
+        self.is_indexing = bool(self._incomplete)
         context.scanned_count += work
 
 

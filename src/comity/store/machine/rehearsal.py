@@ -112,12 +112,10 @@ def _large_value(context: CommandContext, key: bytes) -> Value | None:
 def _commands_with_rows(
     context: CommandContext, footprint: Footprint
 ) -> Iterator[tuple[list[bytes], list[bytes]]]:
-    prefixes = tuple(
-        [each for index in context.search_indexes.values() for each in index.definition.prefixes]
-    )
+    indexes = context.search_indexes
     for args, keys in footprint.commands:
         for key in keys:
-            if _large_value(context, key) is not None or key.startswith(prefixes):
+            if _large_value(context, key) is not None or (indexes and indexes.numbers_for(key)):
                 yield args, keys
                 break
         else:
@@ -133,7 +131,7 @@ class _Stage:
         overlay.index = footprint.index or overlay.index  # It seeds the choices of SPOP.
         overlay.now_ms = max(overlay.now_ms, footprint.now_ms)
         self._upkeeps = []
-        for index in below.search_indexes.on_rows(overlay.rows).values():
+        for index in below.search_indexes.on_rows(overlay.rows, footprint.keys).values():
             index.vector_journals = {field: VectorJournal() for field in index.vector_journals}
             self._upkeeps.append(Upkeep(index, lambda _: None))
 
@@ -173,7 +171,7 @@ class LongRehearsal:
         self._footprint = footprint
         self._stored = _RecordingView(source.engine.view(), is_unwanted)
         self._view = KeysView(source, footprint.keys, self._stored)
-        self._view.search_indexes = source.search_indexes.on_rows(self._view.rows)
+        self._view.search_indexes = source.search_indexes.on_rows(self._view.rows, footprint.keys)
 
     def run(self) -> None:
         """Run the commands. A failure only ends the rehearsal: the real run will meet it again."""

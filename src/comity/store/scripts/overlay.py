@@ -225,7 +225,8 @@ class Overlay(CommandContext):
         below = self.underlying
         if not (below.limits_indexing and self.effects):
             return
-        for key in sorted([key for key in self.touched_keys if key.startswith(below.indexed_prefixes)]):
+        indexes = below.search_indexes
+        for key in sorted(filter(indexes.numbers_for, self.touched_keys)):
             if self.revalidates and not self.are_reads_current((key,)):
                 self.abort_reason = self.abort_reason or STALE
             if self.abort_reason:
@@ -234,8 +235,10 @@ class Overlay(CommandContext):
                 self.settle(key)
             if key in self.dirty:
                 values = self.dirty[key][0], (below.dirty.get(key) or below.load(key))[0]
-                for _, index in sorted(below.search_indexes.items()):
-                    visits = sum([indexing_visits(index.definition, key, value) for value in values])
+                for number in indexes.numbers_for(key):
+                    visits = sum(
+                        [indexing_visits(indexes[number].definition, key, value) for value in values]
+                    )
                     self.add_finished_work(0, visits)
                     self.rows.report_progress()
 

@@ -6,6 +6,7 @@ Replicas learn of catalogue changes at different times, so each shard adopts the
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from operator import attrgetter
 
 import msgspec
@@ -22,7 +23,8 @@ from comity.store.values.rows import encode
 CONFIGURE = b"COMITY.INDEXES"
 MALFORMED = b"ERR malformed index definitions"
 
-_decode = msgspec.msgpack.Decoder(list[Definition]).decode
+_decode = lru_cache(maxsize=1)(msgspec.msgpack.Decoder(list[Definition]).decode)
+"""The shards of a keyspace get the same definitions at about the same time, and share them."""
 
 
 def configure_command(catalogue_version: int, definitions: Iterable[Definition]) -> list[bytes]:

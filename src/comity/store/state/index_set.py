@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from comity.store.state.prefix_map import PrefixMap
 from comity.store.state.shard_index import ShardIndex
 from comity.store.values.rows import Rows
 
@@ -15,7 +16,7 @@ VERSION_KEY = b""
 class IndexSet(dict[int, ShardIndex]):
     """The indexes by `Definition.number`. `version` is the catalogue version that last configured them."""
 
-    __slots__ = ("_flushed_numbers", "_flushed_version", "version")
+    __slots__ = ("_flushed_numbers", "_flushed_version", "_numbers", "version")
 
     def __init__(self, rows: Rows, records: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """`records` are the stored ones, with keys that lack their family's prefix."""
@@ -26,12 +27,32 @@ class IndexSet(dict[int, ShardIndex]):
             else:
                 self[int.from_bytes(key, "big")] = ShardIndex.decode(record, rows)
         self._flushed_version, self._flushed_numbers = self.version, set(self)
+        self.map_prefixes()
 
-    def on_rows(self, view: Rows) -> IndexSet:
-        """Return the indexes as they are now, with their nodes read through a view of the shard's rows."""
+    def map_prefixes(self) -> None:
+        """Prepare `numbers_for`, after indexes have been added or removed."""
+        self._numbers = PrefixMap[list[int]]()
+        for number in sorted(self):
+            for prefix in self[number].definition.prefixes:
+                self._numbers.setdefault(prefix, []).append(number)
+
+    def numbers_for(self, key: bytes) -> list[int]:
+        """Return the indexes that have a prefix of a key, in order. The other indexes cost nothing."""
+        prefixes = self._numbers.prefixes_of(key)
+        if len(prefixes) == 1:
+            return self._numbers[prefixes[0]]
+        return sorted({number for prefix in prefixes for number in self._numbers[prefix]})
+
+    def on_rows(self, view: Rows, keys: Iterable[bytes] | None = None) -> IndexSet:
+        """Return the indexes as they are now, with their nodes read through a view of the shard's rows.
+        With `keys`, it has only their indexes, and must not be asked about other keys.
+        """
         copy = IndexSet(view)
-        copy.version = self.version
-        copy.update({number: index.on_rows(view) for number, index in self.items()})
+        copy.version, copy._numbers = self.version, self._numbers
+        numbers = (
+            self if keys is None or not self else {each for key in keys for each in self.numbers_for(key)}
+        )
+        copy.update({number: self[number].on_rows(view) for number in sorted(numbers)})
         return copy
 
     def begin_flush(self) -> list[tuple[bytes, bytes | None]]:

@@ -482,7 +482,7 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
         txn.watches, txn.execute = (), lambda _: resp.null_array(txn.request.connection.protocol)
     listing_count, overlay.is_caught_up = overlay.listing_count, txn.is_caught_up
     txn.reply = txn.execute(overlay)
-    if overlay.underlying.indexed_prefixes:
+    if overlay.underlying.has_indexes:
         overlay.count_indexing()
     if group.access_tracker is not None:
         group.access_tracker.record_local(sorted(overlay.touched_keys))
