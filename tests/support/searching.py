@@ -6,7 +6,7 @@ from tests.support.memory_client import OK, Client
 from tests.support.recording_cluster import started
 
 CREATE = "FT.CREATE i PREFIX 1 o: SCHEMA n NUMERIC t TAG"
-UNKNOWN = "ERR Unknown index name"
+UNKNOWN, UNKNOWN_TO_DROP = "No such index i", "Unknown Index name"
 
 
 def cluster_with_index(*setup, nodes=3, documents=0, create=CREATE, **options):

@@ -78,9 +78,7 @@ def resolve(catalogue: Catalogue, database: int, name: bytes) -> Definition | No
 
 
 def with_index(catalogue: Catalogue, database: int, definition: Definition) -> Catalogue:
-    """Number an index and add it to a database. Raises `KeyspaceError`."""
-    if find(catalogue, database, definition.name) is not None:
-        raise KeyspaceError(DUPLICATE_INDEX)
+    """Number an index and add it to a database that has none of this name. Raises `KeyspaceError`."""
     if not databases.exists(catalogue, database):
         raise KeyspaceError(f"database {database} has just been dropped: nothing was done; try again")
     existing = [each for _, each in all_indexes(catalogue)]

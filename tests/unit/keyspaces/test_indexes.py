@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.indexes import keyspaces_reached
 from comity.store.search.create_syntax import parse_definition
 
@@ -23,6 +24,7 @@ def test_reached_keyspaces_match_a_comparison_of_every_prefix_with_every_name(pr
         for name in named:
             if prefix.startswith(f"{name}:") or f"{name}:".startswith(prefix):
                 expected.add((name, max(prefix, f"{name}:")))
-    reached = keyspaces_reached("default", definition, named)
+    catalogue = Catalogue(indexes={"default": (definition,), ":db1": (definition,)})
+    (_, reached), (_, in_database) = keyspaces_reached(catalogue, named)
     assert {(name, each.decode()) for name, own in reached.items() for each in own} == expected
-    assert keyspaces_reached(":db1", definition, named) == {":db1": list(definition.prefixes)}
+    assert in_database == {":db1": list(definition.prefixes)}

@@ -25,6 +25,7 @@ REMOVES = 4
 """The index in `GroupHandle.cached_rejections` for a write that only removes data, see
 `comity.node.dispatch.removals`.
 """
+INDEX_CHANGES = ("ft.create", "ft.alter", "ft.dropindex", "ft.aliasadd", "ft.aliasupdate", "ft.aliasdel")
 
 
 def without_once(args: Words) -> Words:

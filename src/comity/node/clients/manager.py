@@ -12,7 +12,7 @@ from operator import attrgetter
 
 from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.audit import AuditTrail
-from comity.node.clients.command_info import LOCAL, LOG, READ, CommandIndex, CommandInfo
+from comity.node.clients.command_info import INDEX_CHANGES, LOCAL, LOG, READ, CommandIndex, CommandInfo
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
 from comity.node.clients.connection import IDLE, NO_GROUP, Connection, answer_at_once
 from comity.node.clients.failures import FailureLog
@@ -54,7 +54,7 @@ UNCOUNTED_INPUT_BYTES = 64 << 10
 
 _NO_HISTOGRAM = Histogram()
 _is_plain = attrgetter("connection.is_plain")
-_LOCAL_WRITES = frozenset({"exec", "swapdb", "function", "keyspace", "ft.create", "ft.dropindex"})
+_LOCAL_WRITES = frozenset({"exec", "swapdb", "function", "keyspace", *INDEX_CHANGES})
 """The node commands that may change data."""
 
 

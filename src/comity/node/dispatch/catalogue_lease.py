@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
 
-from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.command_info import INDEX_CHANGES, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.internal_requests import submit_empty_read
@@ -33,7 +33,8 @@ NEEDS_LEASE = (
     *("function|list", "function|dump"),
     *("config|set", "config|seton", "config|reset", "config|undo", "acl|setuser", "acl|deluser"),
     *("comity.writes|block", "comity.writes|lift", "comity.writes|claim", "comity.writes|promote"),
-    *("ft.create", "ft.dropindex", "ft._list"),
+    *INDEX_CHANGES,
+    "ft._list",
 )
 """The node commands that fail without a lease. A change is among them because it may seem done already."""
 PREFERS_LEASE = (

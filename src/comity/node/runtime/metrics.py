@@ -7,6 +7,8 @@ from collections import Counter
 from dataclasses import dataclass, field, fields
 from functools import partial
 
+from comity.observe.metrics import ERROR_CODES
+
 BUCKETS_NS = (*(50_000 << power for power in range(12)), 500_000_000, 1_000_000_000, 5_000_000_000)
 """The upper bounds of the latency buckets, in nanoseconds. One more bucket counts all slower values."""
 
@@ -156,8 +158,8 @@ class Metrics:
         return found
 
     def error(self, reply: bytes, times: int = 1) -> None:
-        """Count an error reply under its error code. Once 64 codes are known, new ones are ignored."""
+        """Count an error reply under its error code. Beyond 64 codes, only comity's own are added."""
         word = reply[1:33].split(b" ", 1)[0].split(b"\r", 1)[0].decode("latin-1")
-        # Scripts can return arbitrary error codes, so the number of labels is capped.
-        if word in self.errors or len(self.errors) < 64:
+        # The errors of scripts and searches can start with any word, so the number of labels is capped.
+        if word in self.errors or len(self.errors) < 64 or word in ERROR_CODES:
             self.errors[word] = self.errors.get(word, 0) + times

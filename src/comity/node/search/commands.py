@@ -1,33 +1,33 @@
-"""The handlers of FT.CREATE, FT.SEARCH, FT.INFO, FT._LIST and FT.DROPINDEX."""
+"""The handlers of FT.CREATE, FT.ALTER, FT.SEARCH, FT.INFO, FT._LIST and FT.DROPINDEX."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import WITH_SEARCH
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_FULL_TEXT, WITH_SEARCH
 from comity.keyspaces import indexes
-from comity.keyspaces.catalogue import Catalogue, KeyspaceError
-from comity.keyspaces.creation import Edit
+from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.database_swaps import held_databases
 from comity.node.clients.connection import Connection
-from comity.node.clients.request import ClientRequest
-from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS, DestructiveRecorder, Target
-from comity.node.dispatch.local import Commands, Handler, NodeCommand
+from comity.node.dispatch.local import Commands, Handler, NodeCommand, printable
 from comity.node.runtime.errors import HELD
 from comity.node.search import steps
+from comity.node.search.edits import Editor
 from comity.node.search.runner import Run, Runner
-from comity.node.search.scope import Rejected, Scope, error_of
+from comity.node.search.scope import UNKNOWN_TO_DROP, Rejected, Scope, error_of
 from comity.store.compat.arguments import syntax_error
+from comity.store.search.alter_syntax import parse_alteration
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.search_syntax import timeout_ms_of
+from comity.store.search.sources import field_format
 from comity.store.state.index_definition import Definition
 
 FLAGS = "noscript no_multi"
+REMOVAL = "the removal of the index"
 PARTLY_DELETED = (
     b"-INDETERMINATE some documents may have been deleted, and the index may remain; repeat the command. It "
     b"failed with: %b"
@@ -44,17 +44,20 @@ class SearchCommands(Commands):
     metadata, and the results of a vector search can differ between processors.
     """
 
-    metadata: MetadataGroup
+    editor: Editor
     runner: Runner
     recorder: DestructiveRecorder
 
     def __post_init__(self) -> None:
-        self.scopes, self.lease = self.runner.scopes, self.runner.lease
+        self.scopes, self.metadata = self.runner.scopes, self.editor.metadata
         declare = partial(NodeCommand, min_format=WITH_SEARCH)
         self.declare(
             declare("FT.CREATE index [ON {HASH|JSON}] [PREFIX count prefix...] [option]... SCHEMA field...",
                 -2, f"write denyoom {FLAGS}", _replying(self._create), "search", "7.0.0",
                 "Create a search index, and index the existing keys in the background"),
+            declare("FT.ALTER index SCHEMA ADD field...", -5, f"write denyoom {FLAGS}", self._alter,
+                "search", "7.0.0", "Add fields to an index, and build it again in the background",
+                min_format=WITH_FULL_TEXT),
             declare("FT.SEARCH index query [option]...", -3, f"readonly {FLAGS}", self._search, "search",
                 "7.0.0", "Return the documents that match a query",
                 complexity="O(N) in the number of documents that match the most selective condition"),
@@ -89,23 +92,33 @@ class SearchCommands(Commands):
         self.scopes.check_permission(connection, args, definition)
         if not self.router.ready:
             return HELD
-        if indexes.find(self.metadata.catalogue, database, definition.name) is not None:
-            raise error_of(indexes.DUPLICATE_INDEX)
+        _require_free_name(self.metadata.catalogue, database, definition.name)
         if rejection := self.recorder.databases.creation_rejection(database):
             return rejection
-        rejections = [group.oom_rejection() for group in self.scopes.groups_of(database, definition)]
-        rejections.append(self.admission.rejection_ignoring_scripts(self.router.default, write=True))
-        if rejection := next(filter(None, rejections), None):
-            return rejection
+        self._admit(database, definition)
 
         def edit(catalogue: Catalogue) -> Catalogue:
-            if connection.login.has_lost_pin():  # After a conflict, the edit is applied to a newer catalogue.
-                raise KeyspaceError("the database was swapped or dropped")
-            return indexes.with_index(catalogue, database=database, definition=definition)
+            _require_free_name(catalogue, database, definition.name)
+            return indexes.with_index(catalogue, database, definition)
 
-        deliver = partial(self._deliver, self.clients.reply_later(connection, args))
-        self._change(edit, "the creation of the index", deliver)
-        return None
+        return self.editor.answer(connection, args, edit, "the creation of the index")
+
+    def _alter(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        def edit(catalogue: Catalogue) -> Catalogue:
+            definition = parse_alteration(self.scopes.definition_of(connection, args), args)
+            self._admit(connection.database, definition)
+            return indexes.with_altered(catalogue, connection.database, definition)
+
+        return self.editor.answer(connection, args, edit, "the change of the index")
+
+    def _admit(self, database: int, definition: Definition) -> None:
+        """Raise `Rejected` unless the shards of an index can build it."""
+        for field in definition.fields:
+            if field_format(definition.on, field) > self.context.format:
+                raise error_of(f"the field {printable(field.name)!r} {REQUIRES_FINALIZE}")
+        for group in self.scopes.groups_of(database, definition):
+            if rejection := group.oom_rejection():
+                raise Rejected(rejection)
 
     def _drop(self, connection: Connection, args: list[bytes]) -> bytes | None:
         # Older versions of redis-py send an empty word in place of DD.
@@ -116,14 +129,29 @@ class SearchCommands(Commands):
         if rejection := self.admission.rejection_ignoring_scripts(metadata, write=True, removes=True):
             return rejection
         if not deletes:
-            self._remove(definition, partial(self._deliver, self.clients.reply_later(connection, args)))
-        elif self.recorder.must_record(connection):
+            return self.editor.answer(
+                connection, args, partial(self._drop_named, connection, args), REMOVAL, removes=True
+            )
+        if self.recorder.must_record(connection):
             targets = self._targets(connection.database, self.scopes.find(connection, args))
             self.recorder.record_node_command(connection, args, *targets, index=definition.number)
         else:
-            start = partial(_delete_documents, definition)
-            self.runner.run(connection, args, start, partial(self._on_deleted, definition))
+            identity = self._identity(definition)
+            start = partial(self._delete_documents, identity)
+            self.runner.run(connection, args, start, partial(self._on_deleted, identity))
         return None
+
+    def _drop_named(self, connection: Connection, args: list[bytes], catalogue: Catalogue) -> Catalogue:
+        return _without(self._identity(self.scopes.definition_of(connection, args)), catalogue)
+
+    def _identity(self, definition: Definition) -> int:
+        return indexes.names_of(self.metadata.catalogue, definition).identity
+
+    def _delete_documents(self, identity: int, scope: Scope) -> steps.Steps:
+        """Return the steps of DD, unless another index has taken the name that the client gave."""
+        if self._identity(scope.definition) != identity:
+            raise Rejected(UNKNOWN_TO_DROP)
+        return steps.delete_documents(scope)
 
     def _targets(self, database: int, scope: Scope) -> set[Target]:
         """Return the database and the named keyspaces in which DD deletes keys."""
@@ -134,57 +162,36 @@ class SearchCommands(Commands):
             for name in names
         }
 
-    def _on_deleted(self, definition: Definition, run: Run, reply: bytes) -> None:
+    def _on_deleted(self, identity: int, run: Run, reply: bytes) -> None:
         """Drop the index once its documents are gone. After a failure it stays, to find the rest."""
 
         def finish(reply: bytes) -> None:
             if reply != resp.OK and run.has_written:
                 catalogue, database = self.metadata.catalogue, run.request.connection.database
-                is_same = indexes.find(catalogue, database, definition.name) == definition
+                named = indexes.resolve(catalogue, database, run.request.commands[0][1])
+                is_same = named is not None and self._identity(named) == identity
                 stays = is_same and database not in held_databases(catalogue)
                 reply = PARTLY_DELETED % reply[1:] if stays else INDEX_HAS_LEFT
             self.runner.deliver(run, reply)
 
         if reply == resp.OK:
-            self._remove(definition, lambda reply: finish(resp.OK if reply == _UNKNOWN else reply))
+            edit = partial(_without, identity)
+            self.editor.change(
+                edit, REMOVAL, lambda reply: finish(resp.OK if reply == UNKNOWN_TO_DROP else reply)
+            )
         else:
             finish(reply)
 
-    def _remove(self, definition: Definition, done: Callable[[bytes], None]) -> None:
-        def edit(catalogue: Catalogue) -> Catalogue:
-            if (after := indexes.without_indexes(catalogue, {definition.number})) is catalogue:
-                raise KeyspaceError(indexes.UNKNOWN_INDEX)
-            return after
 
-        self._change(edit, "the removal of the index", done)
-
-    def _change(self, edit: Edit, what: str, done: Callable[[bytes], None]) -> None:
-        """Edit the catalogue, and pass the reply to `done` once no node can use the earlier indexes. Only the
-        commit of this very edit counts, so that one of two clients that create the same index gets an error.
-        """
-
-        def on_result(reply: bytes) -> None:
-            if reply.startswith(b"-CONFLICT"):
-                reply = HELD
-            self.lease.after_expiry(self.context.now_ns, partial(done, reply))
-
-        self.metadata.change(edit, what, lambda _: True, on_result, has_started=lambda _: False)
-
-    def _deliver(self, request: ClientRequest, reply: bytes) -> None:
-        if reply == HELD:
-            self.clients.requeue_commands(request.connection, request.commands, hold=True)
-        else:
-            self.clients.deliver([request], [reply])
+def _without(identity: int, catalogue: Catalogue) -> Catalogue:
+    if (after := indexes.without_indexes(catalogue, {identity})) is catalogue:
+        raise Rejected(UNKNOWN_TO_DROP)
+    return after
 
 
-_UNKNOWN = error_of(indexes.UNKNOWN_INDEX).reply
-
-
-def _delete_documents(definition: Definition, scope: Scope) -> steps.Steps:
-    """Return the steps of DD, unless another index has taken the name of the one that the client meant."""
-    if scope.definition.number != definition.number:
-        raise Rejected(_UNKNOWN)
-    return steps.delete_documents(scope)
+def _require_free_name(catalogue: Catalogue, database: int, name: bytes) -> None:
+    if indexes.find(catalogue, database, name) is not None:
+        raise Rejected(resp.error(indexes.DUPLICATE_INDEX))
 
 
 def _replying(handler: Handler) -> Handler:

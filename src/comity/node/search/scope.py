@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from comity.formats import resp
 from comity.keyspaces import database_swaps, indexes
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.auth.acl import AWAITS_LEASE
@@ -13,8 +14,15 @@ from comity.node.control.index_activation import IndexActivation
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import HELD
+from comity.store.compat import replies
 from comity.store.search.create_syntax import parse_definition
+from comity.store.search.options import shown
 from comity.store.state.index_definition import Definition
+
+UNKNOWN_TO_DROP = b"-Unknown Index name\r\n"
+_FIRST = slice(1, 2)
+_NAMES = {b"FT.ALIASADD": slice(2, 3), b"FT.ALIASUPDATE": slice(1, 3), b"FT.CURSOR": slice(2, 3)}
+"""The arguments that name indexes, where that is not just the first."""
 
 
 class Rejected(Exception):
@@ -30,11 +38,19 @@ def error_of(text: str) -> Rejected:
 
 
 def prefixes_used_by(catalogue: Catalogue, database: int, args: list[bytes]) -> tuple[bytes, ...]:
-    """Return the prefixes of the index that an FT.* command creates or names, if there is one."""
+    """Return the prefixes of the indexes that an FT.* command creates or names."""
     if args[0].upper() == b"FT.CREATE":
         return parse_definition(0, args).prefixes
-    found = indexes.find(catalogue, database, args[1]) if args[1:] else None
-    return found.prefixes if found else ()
+    found = [indexes.resolve(catalogue, database, name) for name in args[_NAMES.get(args[0].upper(), _FIRST)]]
+    return tuple(prefix for each in filter(None, found) for prefix in each.prefixes)
+
+
+def unknown_index(args: list[bytes]) -> Rejected:
+    """Return the error for a command whose index does not exist. Clients compare it with Redis's text."""
+    command = args[0].upper()
+    if command in (b"FT.SEARCH", b"FT.AGGREGATE"):
+        return Rejected(replies.error(b"No such index %b" % shown(args[1])))
+    return Rejected(UNKNOWN_TO_DROP if command == b"FT.DROPINDEX" else resp.error(indexes.UNKNOWN_INDEX))
 
 
 class Shard(NamedTuple):
@@ -61,13 +77,18 @@ class Scopes:
     admission: Admission
     activation: IndexActivation
 
+    def check_available(self, database: int) -> None:
+        """Hold a command while it is unknown which indexes a database has."""
+        held = database_swaps.held_databases(self.activation.metadata.catalogue)
+        if not self.activation.router.ready or database in held:
+            raise Rejected(HELD)
+
     def definition_of(self, connection: Connection, args: list[bytes]) -> Definition:
         """Return the index that a command names, if the client may use it."""
         catalogue, database = self.activation.metadata.catalogue, connection.database
-        if not self.activation.router.ready or database in database_swaps.held_databases(catalogue):
-            raise Rejected(HELD)
-        if (definition := indexes.find(catalogue, database, args[1])) is None:
-            raise error_of(indexes.UNKNOWN_INDEX)
+        self.check_available(database)
+        if (definition := indexes.resolve(catalogue, database, args[1])) is None:
+            raise unknown_index(args)
         self.check_permission(connection, args, definition)
         return definition
 
@@ -90,7 +111,7 @@ class Scopes:
 
     def known_groups(self, database: int, name: bytes) -> list[GroupHandle]:
         """Return the unchecked `groups_of` an index, or none if this node does not know it."""
-        definition = indexes.find(self.activation.metadata.catalogue, database, name)
+        definition = indexes.resolve(self.activation.metadata.catalogue, database, name)
         return self._routes(database, definition) if definition else []
 
     def _routes(self, database: int, definition: Definition) -> list[GroupHandle]:

@@ -8,7 +8,9 @@ from comity.node.control.index_activation import IndexActivation
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.local import Commands
+from comity.node.search.aliases import AliasCommands
 from comity.node.search.commands import SearchCommands
+from comity.node.search.edits import Editor
 from comity.node.search.runner import Runner
 from comity.node.search.scope import Scopes, prefixes_used_by
 from comity.node.search.settings import SEARCH_SETTINGS, search_fields
@@ -27,8 +29,10 @@ class Search(Commands):
     def __post_init__(self) -> None:
         common = self.context, self.clients, self.router, self.admission
         self._runner = runner = Runner(*common, Scopes(self.admission, self.activation), self.lease)
+        editor = Editor(*common, self.activation.metadata, self.lease)
         self.modules: tuple[Commands, ...] = (
-            SearchCommands(*common, self.activation.metadata, runner, self.recorder),
+            SearchCommands(*common, editor, runner, self.recorder),
+            AliasCommands(*common, runner.scopes, editor),
         )
 
     def info_fields(self) -> dict[str, object]:

@@ -49,7 +49,7 @@ FASTEST_CLOCK = 1.02
 """The rate of a node's clock under the worst "drift" fault."""
 
 _NOT_STORED = b"is no longer stored"
-_LOST_INDEX = b"failed with: ERR Unknown index name"
+_LOST_INDEX = b"failed with: Unknown Index name"
 
 
 class Refusal(NamedTuple):

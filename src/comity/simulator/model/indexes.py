@@ -19,7 +19,7 @@ from comity.simulator.model.data import Key
 from comity.simulator.model.history import ConnectionHistory, Exchange, SearchHistory
 from comity.simulator.model.server import FLUSHES, Request, has_flag
 
-_UNKNOWN_INDEX = b"Unknown index name"
+_UNKNOWN_INDEX = (b"-Unknown index name", b"-Unknown Index name", b"-No such index")
 INDEX_EXISTS = b"Index already exists"
 
 
@@ -116,7 +116,7 @@ class Indexes:
             return self._may_find(call.index_key, call, name != b"FT.CREATE")
         if name == b"FT.CREATE":
             return INDEX_EXISTS in reply and self._may_find(call.index_key, call, True)
-        return _UNKNOWN_INDEX in reply and self._may_find(call.index_key, call, False)
+        return reply.startswith(_UNKNOWN_INDEX) and self._may_find(call.index_key, call, False)
 
     def _may_find(self, key: Key, call: Call, exists: bool) -> bool:
         return any((index is not None) == exists for index in self.possible(key, call))

@@ -7,11 +7,10 @@ from types import MappingProxyType
 
 _NAMES_BY_ADVICE = {
     "use FT.SEARCH, and group or combine its results in the application": "AGGREGATE CURSOR HYBRID TAGVALS",
-    "drop the index and create it again": "ALTER",
-    "use the index's own name": "ALIASADD ALIASDEL ALIASLIST ALIASUPDATE",
+    "FT.INFO lists the aliases": "ALIASLIST",
     "use FT.DROPINDEX": "DROP",
     "write and read documents with the hash and JSON commands": "ADD DEL GET MGET",
-    "the search commands are FT.CREATE, FT.SEARCH, FT.INFO, FT._LIST and FT.DROPINDEX": (
+    "ACL CAT search lists the search commands": (
         "CONFIG DICTADD DICTDEL DICTDUMP EXPLAIN EXPLAINCLI PROFILE SPELLCHECK SUGADD SUGDEL SUGGET SUGLEN "
         "SYNADD SYNDUMP SYNUPDATE"
     ),

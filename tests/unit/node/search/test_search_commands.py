@@ -6,6 +6,7 @@ from tests.support.recording_cluster import started
 from tests.support.searching import (
     CREATE,
     UNKNOWN,
+    UNKNOWN_TO_DROP,
     cluster_with_index,
     found,
     indexed_groups,
@@ -30,10 +31,11 @@ def test_index_is_created_and_dropped_at_every_node_once_acknowledged():
     clients = [Client(cluster, node) for node in (1, 2, 3)]
     write_documents(clients[0], range(3))
     for writer, reader in zip(clients, clients[1:] + clients[:1], strict=True):
-        assert found(reader) == reader("FT.INFO i") == reader("FT.DROPINDEX i") == UNKNOWN
+        assert (found(reader), reader("FT.DROPINDEX i")) == (UNKNOWN, UNKNOWN_TO_DROP)
+        assert reader("FT.INFO i") == "Unknown index name"
         assert writer(CREATE) == OK
         assert (reader("FT._LIST"), found(reader)) == ([b"i"], keys(range(3)))
-        assert reader(CREATE) == "ERR Index already exists"
+        assert reader(CREATE) == "Index already exists"
         assert writer("FT.DROPINDEX i") == OK
         assert reader("FT._LIST") == []
     assert (indexed_groups(cluster), clients[0]("DBSIZE")) == ([], 3)
@@ -42,7 +44,7 @@ def test_index_is_created_and_dropped_at_every_node_once_acknowledged():
 def test_exactly_one_of_the_clients_that_create_or_drop_an_index_at_once_succeeds():
     cluster = started(3)
     clients = [Client(cluster, node) for node in (1, 2, 2, 3)]
-    for command, error in [(CREATE, "ERR Index already exists"), ("FT.DROPINDEX i", UNKNOWN)]:
+    for command, error in [(CREATE, "Index already exists"), ("FT.DROPINDEX i", UNKNOWN_TO_DROP)]:
         for client in clients:
             client.send(command)
         assert sorted([client.receive()[0] for client in clients], key=str) == [error] * 3 + [OK]
@@ -86,10 +88,11 @@ def test_dropping_the_keyspace_of_a_database_drops_its_indexes():
 
 def test_number_and_size_of_indexes_are_limited(monkeypatch):
     client = Client(started(1))
-    creations = [f"FT.CREATE i{number} PREFIX 1 p{number} SCHEMA n NUMERIC" for number in range(65)]
+    creations = [f"FT.CREATE i{number} PREFIX 1 p{number} SCHEMA n NUMERIC" for number in range(66)]
+    monkeypatch.setattr(indexes, "MAX_INDEXES", 65)
     *accepted, last = client.pipeline(*creations)
-    assert accepted == [OK] * 64
-    assert "limit of 64 indexes" in last
+    assert accepted == [OK] * 65
+    assert "limit of 65 indexes" in last
     assert client("FT.DROPINDEX i0") == OK
     monkeypatch.setattr(indexes, "MAX_TOTAL_BYTES", 1000)
     assert "1,000 bytes in total" in client(CREATE)
