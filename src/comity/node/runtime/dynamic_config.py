@@ -19,6 +19,7 @@ from comity.formats.versions import (
     WITH_CONNECTION_SETTINGS,
     WITH_DATABASES,
     WITH_EXPORTS,
+    WITH_FULL_TEXT,
     WITH_LARGE_COLLECTIONS,
     WITH_LARGE_REQUESTS,
     WITH_LONG_SCRIPTS,
@@ -234,6 +235,12 @@ SETTINGS = {
         one_of(*EVICTION_POLICIES),
         "Eviction policy when `maxmemory` is reached.",
         per_keyspace=True,
+    ),
+    "comity-search-analysis": Setting(
+        "plain",
+        one_of("plain", "redis"),
+        "With `redis`, new search indexes get Redis's stemming, stop words and ranking.",
+        since=WITH_FULL_TEXT,
     ),
     feeds.SWITCH: Setting(
         "no",

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from typing import cast
 
 from comity.formats import resp
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_FULL_TEXT, WITH_SEARCH
+from comity.formats.versions import WITH_FULL_TEXT, WITH_SEARCH
 from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.database_swaps import held_databases
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS, DestructiveRecorder, Target
-from comity.node.dispatch.local import Commands, Handler, NodeCommand, printable
+from comity.node.dispatch.local import Commands, Handler, NodeCommand
 from comity.node.runtime.errors import HELD
 from comity.node.search import steps
 from comity.node.search.edits import Editor
 from comity.node.search.runner import Run, Runner
-from comity.node.search.scope import UNKNOWN_TO_DROP, Rejected, Scope, error_of
+from comity.node.search.scope import UNKNOWN_TO_DROP, Rejected, Scope
 from comity.store.compat.arguments import syntax_error
 from comity.store.search.alter_syntax import parse_alteration
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.search_syntax import timeout_ms_of
-from comity.store.search.sources import field_format
-from comity.store.state.index_definition import Definition
+from comity.store.state.index_definition import Analysis, Definition
 
 FLAGS = "noscript no_multi"
 REMOVAL = "the removal of the index"
@@ -77,7 +77,11 @@ class SearchCommands(Commands):
         self.runner.run(connection, args, start, timeout_ms=timeout_ms_of(args))
 
     def _info(self, connection: Connection, args: list[bytes]) -> None:
-        self.runner.run(connection, args, partial(steps.info, connection.protocol))
+        def start(scope: Scope) -> steps.Steps:
+            aliases = indexes.names_of(self.metadata.catalogue, scope.definition).aliases
+            return steps.info(connection.protocol, scope, aliases)
+
+        self.runner.run(connection, args, start)
 
     def _list(self, connection: Connection, args: list[bytes]) -> bytes:
         if not self.router.ready:
@@ -88,10 +92,11 @@ class SearchCommands(Commands):
     # -- changes
 
     def _create(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        definition, database = parse_definition(0, args), connection.database
-        self.scopes.check_permission(connection, args, definition)
         if not self.router.ready:
             return HELD
+        analysis = cast("Analysis", self.context.settings.text("comity-search-analysis"))
+        definition, database = parse_definition(0, args, self.context.format, analysis), connection.database
+        self.scopes.check_permission(connection, args, definition)
         _require_free_name(self.metadata.catalogue, database, definition.name)
         if rejection := self.recorder.databases.creation_rejection(database):
             return rejection
@@ -113,9 +118,6 @@ class SearchCommands(Commands):
 
     def _admit(self, database: int, definition: Definition) -> None:
         """Raise `Rejected` unless the shards of an index can build it."""
-        for field in definition.fields:
-            if field_format(definition.on, field) > self.context.format:
-                raise error_of(f"the field {printable(field.name)!r} {REQUIRES_FINALIZE}")
         for group in self.scopes.groups_of(database, definition):
             if rejection := group.oom_rejection():
                 raise Rejected(rejection)

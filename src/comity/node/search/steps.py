@@ -86,10 +86,10 @@ def _still_indexing(scope: Scope, counts: list[Counts]) -> Rejected:
     )
 
 
-def info(protocol: int, scope: Scope) -> Steps:
+def info(protocol: int, scope: Scope, aliases: Sequence[bytes]) -> Steps:
     """Execute FT.INFO."""
     counts = yield from _counts(scope, awaits_indexing=False)
-    return results.info_reply(scope.definition, counts, protocol)
+    return results.info_reply(scope.definition, counts, protocol, aliases)
 
 
 def delete_documents(scope: Scope) -> Steps:

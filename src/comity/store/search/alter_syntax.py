@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from comity.store.errors import CommandError
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.options import Options, unsupported
@@ -23,8 +21,8 @@ def parse_alteration(definition: Definition, args: Sequence[bytes]) -> Definitio
         raise CommandError(b"Unknown action passed to ALTER SCHEMA")
     create = b"FT.CREATE", definition.name
     added = parse_definition(0, (*create, b"ON", definition.on.encode(), b"SCHEMA", *args[4:])).fields
-    whole = parse_definition(0, (*create, *definition.arguments, *args[4:]))
+    whole = parse_definition(definition.number, (*create, *definition.arguments, *args[4:]))
     new = whole.fields[len(definition.fields) :]
     if [each.identifier for each in new] != [each.identifier for each in added]:
         raise unsupported(b"a field with the name of an option", b"create the index again")
-    return replace(definition, fields=definition.fields + new, arguments=whole.arguments)
+    return whole

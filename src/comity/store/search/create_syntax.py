@@ -69,12 +69,14 @@ def parse_definition(
     on: Literal["HASH", "JSON"] = "HASH"
     prefixes: Sequence[bytes] = ()
     stop_words: Sequence[bytes] | None = None
+    implied: Analysis = "plain"
     chosen: Analysis | None = None
+    arguments = list(args[2:])
     language, score = "english", 1.0
     while options and (name := options.value(b"FT.CREATE").upper()) != b"SCHEMA":
         if name == b"ON":
             if (found := options.value(name).upper().decode("latin-1")) not in SOURCES:
-                raise CommandError(b"ERR Invalid rule type: ON takes HASH or JSON")
+                raise CommandError(b"Invalid rule type: " + shown(found.encode("latin-1")))
             on = cast("Literal['HASH', 'JSON']", found)
         elif name == b"PREFIX":
             prefixes = options.values(name, MAX_PREFIXES)
@@ -83,14 +85,20 @@ def parse_definition(
         elif name == b"SCORE":
             score = options.number(name)
         elif name == b"LANGUAGE":
-            language, analysis = language_of(options.value(name), b"Invalid language"), "redis"
+            language = language_of(options.value(name), b"Invalid language")
+            implied = analysis = "redis"
         elif name == b"ANALYSIS":
             chosen = _choice(options, name, b"PLAIN", b"REDIS").lower()
+            del arguments[-options.remaining - 2 : len(arguments) - options.remaining]
         elif name in _UNSUPPORTED:
             raise unsupported(name, _UNSUPPORTED[name])
         elif name not in _WITHOUT_EFFECT:
-            raise options.unknown()
+            raise CommandError(b"Unknown argument `%b`" % shown(args[-options.remaining - 1]))
+    if name != b"SCHEMA":
+        raise CommandError(b"No schema found")
     analysis = chosen or analysis
+    if analysis != implied:
+        arguments[:0] = b"ANALYSIS", analysis.encode()
     if stop_words is None:
         stop_words = DEFAULT_STOP_WORDS if analysis == "redis" else ()
     definition = Definition(
@@ -100,13 +108,16 @@ def parse_definition(
         tuple(dict.fromkeys(prefixes)) or (b"",),
         _schema(options, on),
         tuple(sorted(set(map(fold, stop_words)))),
-        tuple(args[2:]),
+        tuple(arguments),
     )
     if cluster_format < WITH_FULL_TEXT:
         _check_format(definition, analysis, cluster_format)
         return definition
     if analysis == "redis" and not 0 <= score <= 1:
         raise CommandError(b"Invalid score")
+    if analysis == "redis" and on == "JSON":  # Redis implies UNF.
+        fields = tuple(replace(field, sorts_in_lower_case=False) for field in definition.fields)
+        definition = replace(definition, fields=fields)
     return replace(definition, analysis=analysis, language=language, keeps_statistics=True, score=score)
 
 
@@ -125,9 +136,9 @@ def _schema(options: Options, on: str) -> tuple[Field, ...]:
             raise over_limit(b"the number of fields", MAX_FIELDS)
         field = _field(options, on)
         if fields.setdefault(field.name, field) is not field:
-            raise CommandError(b"ERR Duplicate field in schema - %b" % shown(field.name))
+            raise CommandError(b"Duplicate field in schema - %b" % shown(field.name))
     if not fields:
-        raise CommandError(b"ERR Fields arguments are missing: end the command with SCHEMA and the fields")
+        raise CommandError(b"Fields arguments are missing")
     return tuple(fields.values())
 
 
@@ -137,12 +148,12 @@ def _field(options: Options, on: str) -> Field:
         name = options.value(b"AS")
     if not name:
         raise CommandError(b"ERR Bad arguments for SCHEMA: a field has an empty name")
+    if not options:
+        raise CommandError(b"Field `%b` does not have a type" % shown(name))
     if kind := options.accept(b"GEOSHAPE"):
         raise unsupported(kind, NO_GEO)
     if not (kind := options.accept(*_FIELD_OPTIONS)):
-        raise CommandError(
-            b"ERR Invalid field type for field `%b`: use TAG, NUMERIC, TEXT, GEO or VECTOR" % shown(name)
-        )
+        raise CommandError(b"Invalid field type for field `%b`" % shown(name))
     is_single = SOURCES[on].is_single(identifier)
     if kind == b"VECTOR" and not is_single:
         raise unsupported(
@@ -157,7 +168,7 @@ def _field(options: Options, on: str) -> Field:
         elif option == b"PHONETIC":
             raise unsupported(option, NO_STEMMING)
         elif option == b"SEPARATOR" and len(separator := options.value(option)) != 1:
-            raise CommandError(b"ERR Tag separator must be a single character. Got `%b`" % shown(separator))
+            raise CommandError(b"Tag separator must be a single character. Got `%b`" % shown(separator))
     while vectors is None and (option := options.accept(b"SORTABLE", b"NOINDEX")):
         flags |= {option, options.accept(b"UNF") if option == b"SORTABLE" else b""}
     if {b"NOINDEX", b"INDEXMISSING"} <= flags:
@@ -208,6 +219,6 @@ def _vector_space(options: Options) -> VectorSpace:
             raise unsupported(b"the vector attribute " + name, b"vector search is exact, so leave it out")
     if element is None or metric is None or not dimensions:
         raise CommandError(
-            b"ERR Missing mandatory parameter: VECTOR needs TYPE, DISTANCE_METRIC and a DIM of at least 1"
+            b"Missing mandatory parameter: VECTOR needs TYPE, DISTANCE_METRIC and a DIM of at least 1"
         )
     return VectorSpace(algorithm, element, dimensions, metric, tuple(tuning))

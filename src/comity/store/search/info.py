@@ -1,10 +1,10 @@
-"""The reply to FT.INFO. Its names and shapes are those of Redis 8, from which libraries rebuild a schema."""
+"""The reply to FT.INFO. Its names and shapes are those of Redis, from which libraries rebuild a schema."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from comity.formats.resp import array, bulk, double, integer, mapping, null
+from comity.formats.resp import array, bulk, double, integer, mapping
 from comity.store.search.pages import Counts, State
 from comity.store.state.index_definition import Definition, Field, VectorSpace
 from comity.units import MIB
@@ -15,17 +15,22 @@ MAX_UNFINISHED_PROGRESS = 0.99
 _HNSW_OPTIONS = {b"M": 16, b"ef_construction": 200, b"ef_runtime": 10}
 """The options of a graph that Redis reports, with its defaults."""
 
-_NOT_MEASURED = (
-    b"max_doc_id num_terms offset_vectors_sz_mb doc_table_size_mb key_table_size_mb bytes_per_record_avg "
-    b"offsets_per_term_avg offset_bits_per_record_avg"
-).split()
-"""Figures of Redis's own structures, which clients expect to be present."""
+_FIGURES = b"""num_docs max_doc_id num_terms num_records inverted_sz_mb vector_index_sz_mb
+total_inverted_index_blocks offset_vectors_sz_mb doc_table_size_mb sortable_values_size_mb key_table_size_mb
+tag_overhead_sz_mb text_overhead_sz_mb total_index_memory_sz_mb geoshapes_sz_mb records_per_doc_avg
+bytes_per_record_avg offsets_per_term_avg offset_bits_per_record_avg hash_indexing_failures
+total_indexing_time indexing percent_indexed number_of_uses cleaning"""
+"""In Redis's order, because node-redis 4 reads them by position. Those of Redis's own structures are 0."""
+_FLAGS = b"CASESENSITIVE SORTABLE UNF NOSTEM NOINDEX WITHSUFFIXTRIE INDEXEMPTY INDEXMISSING".split()
+"""In Redis's order."""
 
 Pairs = list[tuple[bytes, bytes]]
 """Names, with encoded values."""
 
 
-def info_reply(definition: Definition, counts: Sequence[Counts], protocol: int) -> bytes:
+def info_reply(
+    definition: Definition, counts: Sequence[Counts], protocol: int, aliases: Sequence[bytes] = ()
+) -> bytes:
     """Return the reply for an index whose shards have these counts."""
     is_indexing = any(shard.state is not State.READY for shard in counts)
     progress = 1.0
@@ -43,25 +48,29 @@ def info_reply(definition: Definition, counts: Sequence[Counts], protocol: int) 
     total_bytes = sum(shard.total_bytes for shard in counts)
     vector_bytes = sum(shard.vector_bytes for shard in counts)
     documents, records = sum(shard.documents for shard in counts), sum(shard.records for shard in counts)
+    figures = dict.fromkeys(_FIGURES.split(), integer(0)) | {
+        b"num_docs": integer(documents),
+        b"num_records": integer(records),
+        b"inverted_sz_mb": double((total_bytes - vector_bytes) / MIB, protocol),
+        b"vector_index_sz_mb": double(vector_bytes / MIB, protocol),
+        b"total_index_memory_sz_mb": double(total_bytes / MIB, protocol),
+        b"records_per_doc_avg": double(records / max(1, documents), protocol),
+        b"hash_indexing_failures": integer(failures),
+        b"indexing": integer(int(is_indexing)),
+        b"percent_indexed": double(progress, protocol),
+    }
     pairs = [
         (b"index_name", bulk(definition.name)),
         (b"index_options", array([])),
         (b"index_definition", _encoded(_key_selection(definition, protocol), protocol)),
-        (b"attributes", array([_attribute(field, protocol) for field in definition.fields])),
-        (b"num_docs", integer(documents)),
-        (b"num_records", integer(records)),
-        (b"inverted_sz_mb", double((total_bytes - vector_bytes) / MIB, protocol)),
-        (b"vector_index_sz_mb", double(vector_bytes / MIB, protocol)),
-        (b"total_index_memory_sz_mb", double(total_bytes / MIB, protocol)),
-        (b"records_per_doc_avg", double(records / max(1, documents), protocol)),
-        *((name, null(protocol)) for name in _NOT_MEASURED),
-        (b"hash_indexing_failures", integer(failures)),
-        (b"indexing", integer(int(is_indexing))),
-        (b"percent_indexed", double(progress, protocol)),
+        (b"attributes", array([_attribute(definition, field, protocol) for field in definition.fields])),
+        *figures.items(),
         (b"Index Errors", _encoded(errors, protocol)),
+        (b"analysis", bulk(definition.analysis.encode())),
+        (b"aliases", _strings(aliases)),
         (b"create_arguments", _strings(definition.arguments)),
     ]
-    if definition.stop_words or b"STOPWORDS" in map(bytes.upper, definition.arguments):
+    if b"STOPWORDS" in map(bytes.upper, definition.arguments):
         pairs.append((b"stopwords_list", _strings(definition.stop_words)))
     return _encoded(pairs, protocol)
 
@@ -70,12 +79,17 @@ def _key_selection(definition: Definition, protocol: int) -> Pairs:
     return [
         (b"key_type", bulk(definition.on.encode())),
         (b"prefixes", _strings(definition.prefixes)),
-        (b"default_score", double(1.0, protocol)),
-        (b"indexes_all", bulk(b"false")),
+        *(
+            []
+            if definition.language == "english"
+            else [(b"default_language", bulk(definition.language.encode()))]
+        ),
+        (b"default_score", double(definition.score, protocol)),
+        *([] if definition.analysis == "redis" else [(b"indexes_all", bulk(b"false"))]),
     ]
 
 
-def _attribute(field: Field, protocol: int) -> bytes:
+def _attribute(definition: Definition, field: Field, protocol: int) -> bytes:
     pairs = [
         (b"identifier", bulk(field.identifier)),
         (b"attribute", bulk(field.name)),
@@ -99,6 +113,10 @@ def _attribute(field: Field, protocol: int) -> bytes:
         if is_set
     ]
     flags += field.reported_flags
+    if definition.analysis == "redis":
+        if field.is_sortable and not field.sorts_in_lower_case:
+            flags.append(b"UNF")
+        flags = [flag for flag in _FLAGS if flag in flags]
     if protocol == 2:
         return array([*(part for name, value in pairs for part in (bulk(name), value)), *map(bulk, flags)])
     return _encoded([*pairs, (b"flags", _strings(flags))], protocol)

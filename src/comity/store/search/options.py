@@ -41,6 +41,11 @@ class Options:
     def __bool__(self) -> bool:
         return self._position < len(self._args)
 
+    @property
+    def remaining(self) -> int:
+        """The number of arguments."""
+        return len(self._args) - self._position
+
     def accept(self, *keywords: bytes) -> bytes:
         """Read and return the next argument if it is one of some upper-case keywords, or else return b""."""
         if self and (word := self._args[self._position].upper()) in keywords:
@@ -72,7 +77,7 @@ class Options:
     def values(self, name: bytes, limit: int | None = None) -> Sequence[bytes]:
         """Read a count, and that many arguments."""
         count = self.count(name, limit)
-        if count > len(self._args) - self._position:
+        if count > self.remaining:
             raise CommandError(
                 b"ERR Bad arguments for %b: fewer than %d arguments follow" % (shown(name), count)
             )

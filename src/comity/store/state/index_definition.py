@@ -66,7 +66,9 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     fields: tuple[Field, ...]
     stop_words: tuple[bytes, ...] = ()
     arguments: tuple[bytes, ...] = ()
-    """The arguments of FT.CREATE after the name, with which another server can create the same index."""
+    """The arguments of FT.CREATE after the name, with which another server can create the same index.
+    ANALYSIS can only be the first, and is there unless the rest implies it under the default setting.
+    """
     analysis: Analysis = "plain"
     """With "redis", words are stemmed, parameters are unescaped, and results are ranked by default."""
     language: str = "english"

@@ -294,8 +294,8 @@ def test_definition_has_the_defaults_of_redis():
     ("text", "error"),
     [
         ("SCHEMA", "Fields arguments are missing"),
-        ("ON SET SCHEMA a TAG", "ON takes HASH or JSON"),
-        ("a TAG", "Unknown argument `a` at position 2"),
+        ("ON SET SCHEMA a TAG", "Invalid rule type: SET"),
+        ("a TAG", "Unknown argument `a`"),
         ("PREFIX 9 a SCHEMA a TAG", "Bad arguments for PREFIX"),
         ("LANGUAGE chinese SCHEMA a TEXT", "LANGUAGE chinese is not supported"),
         ("FILTER @a SCHEMA a TEXT", "FILTER is not supported"),
@@ -327,7 +327,7 @@ def damaged(generator, parts, others):
 
 
 def assert_is_a_reply(error):
-    assert re.fullmatch(rb"ERR [^\r\n]{10,250}", error.text), error.text
+    assert re.fullmatch(rb"[A-Z][^\r\n]{10,250}", error.text), error.text
 
 
 @pytest.mark.slow
