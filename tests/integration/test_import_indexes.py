@@ -10,13 +10,15 @@ from tests.support.import_sources import raw_client
 
 import comity
 from comity.cli.import_report import problem_lines
+from comity.formats.resp import as_mapping
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.ops.diff import comparison
 from comity.ops.follow import search_indexes
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
-from comity.ops.importer.indexes.copier import IndexCopier, _read, meaning
+from comity.ops.importer.indexes import IndexSpec
+from comity.ops.importer.indexes.copier import IndexCopier, _read
 from comity.ops.importer.indexes.extras import IndexExtras
 from comity.ops.importer.indexes.info import create_arguments
 from comity.ops.importer.key_copier import KeyCopier
@@ -25,7 +27,7 @@ from comity.ops.transfer.connection import BulkConnection
 from comity.ops.transfer.servers import SourceServers, source_options
 from comity.ops.transfer.target import Target
 from comity.store.rdb.file_reader import FileReader
-from comity.store.rdb.files import SEARCH_INDEXES, RdbFile
+from comity.store.rdb.files import SEARCH_ALIAS, SEARCH_INDEXES, RdbFile
 from comity.store.rdb.skipping import _MODULE_NAME_ALPHABET
 
 BOOKS = (
@@ -56,6 +58,7 @@ def opened(tmp_path_factory):
 def stores(opened):
     for store in opened:
         store("FLUSHALL")
+        store("CONFIG SET comity-search-analysis plain")
     return opened
 
 
@@ -103,6 +106,29 @@ def test_live_import_creates_and_replaces_indexes_and_keeps_the_others(stores):
     assert destination("FT._LIST", database=5) == [b"books"]
 
 
+def described(store):
+    infos = [as_mapping(store(f"FT.INFO {name.decode()}")) for name in store("FT._LIST")]
+    return {each[b"index_name"]: (each[b"analysis"], each[b"aliases"], each[b"attributes"]) for each in infos}
+
+
+@pytest.mark.parametrize("setting", ["plain", "redis"])
+def test_import_keeps_analysis_aliases_and_added_fields_under_any_setting(stores, setting):
+    source, destination = stores
+    destination(f"CONFIG SET comity-search-analysis {setting}")
+    for commands in (
+        "FT.CREATE p SCHEMA t TEXT; CONFIG SET comity-search-analysis redis; FT.CREATE r SCHEMA t TEXT",
+        "FT.ALIASADD a p; FT.ALIASADD b r; FT.ALIASADD c r; FT.ALTER p SCHEMA ADD u TEXT",
+        "FT.ALIASUPDATE a r; FT.ALIASUPDATE b p; FT.ALIASDEL c",
+        "FT.CREATE a PREFIX 1 x ANALYSIS plain SCHEMA n NUMERIC",
+    ):
+        for command in commands.split(";"):
+            source(command)
+        assert run_import(source, destination) == {}
+        assert described(destination) == described(source)
+    found = {name: each[:2] for name, each in described(destination).items()}
+    assert found == {b"p": (b"plain", [b"b"]), b"r": (b"redis", [b"a"]), b"a": (b"plain", [])}
+
+
 def test_follower_drops_what_the_source_lacks_and_reports_what_is_refused(stores):
     source, destination = stores
     source("FT.CREATE first SCHEMA a TAG")
@@ -141,15 +167,15 @@ def test_indexes_that_vanish_in_a_restart_of_the_source_stay_until_the_cutover(s
         assert destination("FT._LIST") == []
 
 
-def test_aliases_and_synonyms_are_rejected_and_what_cannot_be_listed_gets_a_warning(stores):
-    replies = {b"FT.SYNDUMP": [b"movie", [b"1"], b"film", [b"1"]], b"FT.ALIASLIST": [b"live"]}
+def test_synonyms_are_rejected_and_what_cannot_be_listed_gets_a_warning(stores):
+    replies = {b"FT.SYNDUMP": [b"movie", [b"1"], b"film", [b"1"]]}
     module = SimpleNamespace(is_comity=False, masters=[None], call=lambda _, __, words: replies[words[0]])
     with closing(Target(stores[1].options)) as target:
-        extras, indexes = IndexExtras(module, target), {(0, b"v1"): (b"SCHEMA", b"t", b"TEXT")}
+        extras, indexes = IndexExtras(module, target), {(0, b"v1"): IndexSpec((b"SCHEMA", b"t", b"TEXT"))}
         extras.report(indexes)
-        aliases, synonyms, warning = problem_lines(target.report)
-        assert ("live" in aliases, "movie, film" in synonyms, "without phonetic" in warning) == (True,) * 3
-        replies |= {b"FT.SYNDUMP": [], b"FT.ALIASLIST": redis.ResponseError("unknown command")}
+        synonyms, _ = problem_lines(target.report)
+        assert "movie, film" in synonyms
+        replies |= {b"FT.SYNDUMP": []}
         extras.report(indexes)
         assert target.report.is_complete
         assert "without aliases or phonetic" in next(problem_lines(target.report))
@@ -165,10 +191,12 @@ def test_document_of_a_running_source_is_rejected_if_an_integer_would_be_rounded
 
 def test_definition_is_rebuilt_from_the_fields_that_redis_reports(stores):
     source, _ = stores
-    source(f"FT.CREATE books {BOOKS}")
+    source(f"FT.CREATE books LANGUAGE german SCORE 0.5 {BOOKS}")
     info = source("FT.INFO books")
     at = info.index(b"create_arguments")
-    assert meaning(create_arguments(info[:at] + info[at + 2 :])) == meaning(tuple(info[at + 1]))
+    assert IndexSpec(create_arguments(info[:at] + info[at + 2 :])).is_defined_like(
+        IndexSpec(tuple(info[at + 1]))
+    )
 
 
 def test_definition_is_rebuilt_from_the_nested_fields_of_valkey():
@@ -179,7 +207,7 @@ def test_definition_is_rebuilt_from_the_nested_fields_of_valkey():
     ]
     rules = [b"key_type", b"HASH", b"prefixes", [b"p"], b"filter", b"@n>1"]
     assert b" ".join(create_arguments([b"index_definition", rules, b"attributes", attributes])) == (
-        b"ON HASH PREFIX 1 p FILTER @n>1 SCHEMA c AS color TAG SEPARATOR ; "
+        b"ANALYSIS redis ON HASH PREFIX 1 p FILTER @n>1 SCHEMA c AS color TAG SEPARATOR ; "
         b"v AS v VECTOR FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC IP"
     )
     with pytest.raises(ValueError, match="create it yourself"):
@@ -194,20 +222,31 @@ def test_denied_listing_is_not_taken_for_an_empty_one(error, count):
 
 
 def test_indexes_that_redis_lists_in_every_database_belong_to_the_first():
-    replies = {b"FT._LIST": [b"i"], b"FT.INFO": [b"create_arguments", [b"SCHEMA"]]}
-    assert _read(lambda _, name, *__: replies[name], [2], is_comity=False) == {(0, b"i"): (b"SCHEMA",)}
+    replies = {b"FT._LIST": [b"i"], b"FT.INFO": [b"create_arguments", [b"SCHEMA"]], b"FT.ALIASLIST": [b"a"]}
+    assert _read(lambda _, name, *__: replies[name], [2], is_comity=False) == {
+        (0, b"i"): ((b"SCHEMA",), {b"a"})
+    }
 
 
 @pytest.mark.parametrize(
-    ("module", "fields", "is_lost"),
-    [("ft_index0", b"\2\1\5\1i", True), ("ft_index0", b"\2\0", False), ("scdtype00", b"\2\1", False)],
+    ("module", "fields", "lost"),
+    [
+        ("ft_index0", b"\2\1\5\1i", [SEARCH_INDEXES]),
+        (
+            "ft_index0",
+            b"\2\2\5\1i\2\0\2\1\5\3the\2\0\2\1\5\2a\0\5\1j\2\0\2\1\5\2b\0",
+            [SEARCH_INDEXES, SEARCH_ALIAS + b"a", SEARCH_ALIAS + b"b"],
+        ),
+        ("ft_index0", b"\2\0", []),
+        ("scdtype00", b"\2\1", []),
+    ],
 )
-def test_file_with_indexes_reports_them(module, fields, is_lost):
+def test_file_with_indexes_reports_them(module, fields, lost):
     identifier = sum(_MODULE_NAME_ALPHABET.index(each) << 58 - 6 * at for at, each in enumerate(module))
     data = b"REDIS0011\xf7\x81%b\2\1%b\0\xff%b" % (identifier.to_bytes(8, "big"), fields, bytes(8))
     losses = []
     RdbFile(FileReader([data]), lambda *loss: losses.append(loss[1])).verify()
-    assert losses == [SEARCH_INDEXES] * is_lost
+    assert losses == lost
 
 
 @pytest.mark.parametrize("name", [b"FT.CREATE", b"FT._CREATEIFNX", b"_FT._CREATEIFNX"])

@@ -14,6 +14,7 @@ from comity.keyspaces.feeds import named_keyspaces
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
 from comity.store.engines.layout import Cell
+from comity.store.search.definitions import Definition
 from comity.store.types.data_type import replacing
 from comity.store.types.registry import type_of
 
@@ -72,12 +73,12 @@ def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[li
         yield list(map(list, replacing(key, cell[2], type_of(cell[0]).rebuild(key, cell[0]))))
 
 
-def index_commands(image: Image, keyspace: str) -> list[list[bytes]]:
-    """Return the FT.CREATE of each search index that can cover keys of a keyspace."""
+def covering_indexes(image: Image, keyspace: str) -> list[Definition]:
+    """Return the search indexes that can cover keys of a keyspace."""
     named, sources = named_keyspaces(image.catalogue), source_keyspaces(image, keyspace)
     named.update(filter(key_prefix, image.shard_maps))
     return [
-        [b"FT.CREATE", definition.name, *definition.arguments]
+        definition
         for definition, reached in indexes.keyspaces_reached(image.catalogue, named)
         if not reached.keys().isdisjoint(sources)
     ]

@@ -14,18 +14,17 @@ import redis
 
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.backup.restore_online import definition_of, index_commands, restored_cells, restored_siblings
+from comity.backup.restore_online import covering_indexes, definition_of, restored_cells, restored_siblings
 from comity.formats.keyspace_names import database_keyspace, key_prefix
 from comity.keyspaces.catalogue import DestructiveEvent, KeyspaceError, check_name
-from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.backup.common import ProgressBar
 from comity.ops.backup.differences import differing, live_keys, require_no_rejection, write
 from comity.ops.backup.events import interference_text, recorded_events
 from comity.ops.backup.siblings import restore_siblings
 from comity.ops.errors import CommandError
+from comity.ops.importer.indexes import ServerIndexes, specs_of
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
-from comity.ops.transfer.connection import is_error
 from comity.ops.transfer.destination import members_url, open_cluster
 from comity.ops.transfer.payloads import small_value
 from comity.ops.transfer.pins import TargetReplacedError
@@ -166,8 +165,8 @@ class LiveTarget:
         if not self.name:
             return create_indexes(target, image, keyspace)
         return [
-            f"index {_name_in(args)} does not cover the keys under their new names; create another for them"
-            for args in index_commands(image, keyspace)
+            f"index {_shown(name)} does not cover the keys under their new names; create another for them"
+            for name in specs_of(image.catalogue, covering_indexes(image, keyspace))
         ]
 
     def _has_keyspace(self, name: str) -> bool:
@@ -208,15 +207,17 @@ def create_indexes(target: Target, image: Image, keyspace: str) -> list[str]:
     each one that the cluster rejects. Raises `redis.RedisError`.
     """
     notes: list[str] = []
-    for args in index_commands(image, keyspace):
-        reply = target.call(target.only_database, *args)
-        if is_error(reply) and DUPLICATE_INDEX not in str(reply):
-            notes.append(f"index {_name_in(args)} was not restored: {reply}")
+    server = ServerIndexes(target.call, target.only_database)
+    for name, spec in specs_of(image.catalogue, covering_indexes(image, keyspace)).items():
+        try:
+            server.restore(name, spec)
+        except redis.ResponseError as error:
+            notes.append(f"index {_shown(name)} was not restored: {error}")
     return notes
 
 
-def _name_in(args: list[bytes]) -> str:
-    return repr(args[1].decode(errors="backslashreplace"))
+def _shown(name: bytes) -> str:
+    return repr(name.decode(errors="backslashreplace"))
 
 
 @contextmanager

@@ -22,12 +22,12 @@ from comity.backup.before_event import EventImage, replay_before
 from comity.backup.errors import BackupError, format_time
 from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
-from comity.backup.restore_online import definition_of, index_commands, source_keyspaces
+from comity.backup.restore_online import covering_indexes, definition_of, source_keyspaces
 from comity.formats.keyspace_names import key_prefix
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, DestructiveEvent
 from comity.keyspaces.destructive_events import find, index_of, label_of, log_of
-from comity.keyspaces.indexes import UNKNOWN_INDEX, all_indexes
+from comity.keyspaces.indexes import all_indexes
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
@@ -39,10 +39,13 @@ from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.backup.undo_claim import claim_cluster
 from comity.ops.backup.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
 from comity.ops.errors import CommandError
-from comity.ops.importer.indexes import create_arguments, meaning
+from comity.ops.importer.indexes import (
+    IndexSpec,
+    ServerIndexes,
+    specs_of,
+)
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
-from comity.ops.transfer.connection import is_error
 from comity.ops.transfer.destination import members_url
 from comity.ops.transfer.evictions import CLOCK_MARGIN_MS
 from comity.ops.transfer.target import Target
@@ -275,15 +278,19 @@ class Undo:
         self._require_no_new_event(target)
 
     def _restore_indexes(self, part: Part, target: Target) -> None:
+        server, specs = ServerIndexes(target.call, part.database), self._indexes(part)
         for name, is_taken in self._differing_indexes(part, target).items():
             if is_taken and not part.indexes.get(name):
                 continue
             self._require_no_new_event(target)
-            create = [b"FT.CREATE", name, *self._indexes(part)[name]]
-            for args in [[b"FT.DROPINDEX", name], create] if is_taken else [create]:
-                self.changes.append(f"sent {args[0].decode()} {quoted(name)} to database {part.database}")
-                if is_error(reply := target.call(part.database, *args)):
-                    self.changes[-1] += f", which answered: {reply}"
+            try:
+                if is_taken:
+                    self.changes.append(f"sent FT.DROPINDEX {quoted(name)} to database {part.database}")
+                    server.drop(name)
+                self.changes.append(f"sent FT.CREATE {quoted(name)} to database {part.database}")
+                server.restore(name, specs[name])
+            except redis.ResponseError as error:
+                self.changes[-1] += f", which answered: {error}"
 
     def _verify(self, part: Part) -> bool:
         """Compare a part again, and return whether that has found nothing new."""
@@ -347,21 +354,20 @@ class Undo:
             if index is None or is_document(index, key, cell[0], machine.context.now_ms):
                 yield key, cell
 
-    def _indexes(self, part: Part) -> dict[bytes, tuple[bytes, ...]]:
-        if index := self._only_index(part):
-            return {index.name: index.arguments}
-        return {args[1]: tuple(args[2:]) for args in index_commands(self.image, part.keyspace)}
+    def _indexes(self, part: Part) -> dict[bytes, IndexSpec]:
+        index = self._only_index(part)
+        return specs_of(
+            self.image.catalogue, [index] if index else covering_indexes(self.image, part.keyspace)
+        )
 
     def _differing_indexes(self, part: Part, target: Target) -> dict[bytes, bool]:
-        """Return the names of the indexes that the cluster lacks, each with whether another has that name."""
-        found = {}
-        for name, arguments in self._indexes(part).items():
-            if is_error(info := target.call(target.only_database, b"FT.INFO", name)):
-                if UNKNOWN_INDEX not in str(info):
-                    raise info
-                found[name] = False
-            elif meaning(create_arguments(info)) != meaning(arguments):
+        """Return the indexes that are missing or lack an alias, each with whether another has its name."""
+        server, found = ServerIndexes(target.call, target.only_database), {}
+        for name, spec in self._indexes(part).items():
+            if (present := server.read(name)) and not present.is_defined_like(spec):
                 found[name] = True
+            elif present is None or server.free_aliases(spec):
+                found[name] = False
         return found
 
     def _differences(self, part: Part, target: Target) -> Iterator[Difference]:

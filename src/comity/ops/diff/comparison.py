@@ -14,7 +14,12 @@ from contextlib import closing
 from typing import NamedTuple
 
 from comity.ops.diff.side import Reading, Side
-from comity.ops.importer.indexes import UNLISTED, index_label, meaning, source_indexes
+from comity.ops.importer.indexes import (
+    UNLISTED,
+    IndexSpec,
+    index_label,
+    source_indexes,
+)
 from comity.ops.importer.scanner import BATCH_KEYS
 from comity.ops.transfer.connection import Command
 from comity.ops.transfer.spool import temporary_cipher
@@ -108,14 +113,17 @@ class Comparison:
 
     def _index_findings(self) -> Iterator[Finding]:
         in_a, in_b = source_indexes(self._a.servers), source_indexes(self._b.servers)
+        are_comity = self._a.servers.is_comity and self._b.servers.is_comity
         for name in [UNLISTED] if UNLISTED in in_a | in_b else sorted(in_a | in_b):
             a, b = in_a.get(name), in_b.get(name)
             if failures := [f"{side}: {why}" for side, why in (("A", a), ("B", b)) if isinstance(why, str)]:
                 yield Finding(UNKNOWN, None, index_label(name), "; ".join(failures))
-            elif a is None or b is None:
+            elif not (isinstance(a, IndexSpec) and isinstance(b, IndexSpec)):
                 yield Finding("index", None, index_label(name), "only in B" if a is None else "only in A")
-            elif meaning(a) != meaning(b):
+            elif not a.is_defined_like(b, compares_analysis=are_comity):
                 yield Finding("index", None, index_label(name), "the definition differs")
+            elif None not in (a.aliases, b.aliases) and a.aliases != b.aliases:
+                yield Finding("index", None, index_label(name), "the aliases differ")
 
     def _compare_databases(self) -> None:
         cipher = temporary_cipher()

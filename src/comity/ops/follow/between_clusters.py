@@ -7,13 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 
-from comity.keyspaces import databases, indexes
 from comity.keyspaces.catalogue import Catalogue
 from comity.ops.follow.follower import Duties
 from comity.ops.follow.mirror import OWN_USER_STAYS, mirror_keyspaces
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.standby import Standby
-from comity.ops.importer.indexes import IndexCopier, Indexes
+from comity.ops.importer.indexes import IndexCopier, Indexes, indexes_in
 from comity.ops.transfer.target import Target
 
 KEYSPACES_EVERY_S = 5.0
@@ -56,10 +55,7 @@ class ClusterDuties(Duties):
             if not self._target.limits.has_keyspace(name.encode()):
                 self._tell(f"warning: the keys of Byzantine keyspace '{name}' arrive as ordinary keys")
         self._warn_of_siblings()
-        wanted: Indexes = {
-            (databases.database_of(catalogue, home), definition.name): definition.arguments
-            for home, definition in indexes.all_indexes(catalogue)
-        }
+        wanted = indexes_in(catalogue)
         if wanted != self._indexes or time.monotonic() >= self._retry_at_s:
             self._copier.copy(wanted)
             self._indexes, self._retry_at_s = wanted, time.monotonic() + KEYSPACES_EVERY_S

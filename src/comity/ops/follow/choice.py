@@ -58,7 +58,8 @@ def open_follower(
             closing(_open_redis(options, servers, target, tell)) as source,
             closing(SourceServers(TIMEOUTS | reachable_options(options.source), options.master)) as spare,
         ):
-            indexes = IndexDuties(spare, IndexCopier(target, owns_indexes=options.selects_all))
+            aliases = source.seen_aliases if isinstance(source, PsyncSource) else lambda: None
+            indexes = IndexDuties(spare, IndexCopier(target, owns_indexes=options.selects_all), aliases)
             yield Follower(source, target, owns_libraries=options.selects_all, duties=indexes)
         return
     if servers is None:

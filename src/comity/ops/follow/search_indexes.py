@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 import redis
 
 from comity.ops.follow.follower import Duties
-from comity.ops.importer.indexes import UNLISTED, IndexCopier, Indexes, IndexExtras, source_indexes
+from comity.ops.importer.indexes import (
+    UNLISTED,
+    IndexCopier,
+    Indexes,
+    IndexExtras,
+    IndexSpec,
+    ServerIndexes,
+    source_indexes,
+)
 from comity.ops.transfer.servers import SourceServers
 
 READ_EVERY_S = 5.0
@@ -16,8 +25,13 @@ READ_EVERY_S = 5.0
 class IndexDuties(Duties):
     """Asks the source for its definitions, because a snapshot has them only in the module's own format."""
 
-    def __init__(self, servers: SourceServers, copier: IndexCopier) -> None:
-        self._servers, self._copier = servers, copier
+    def __init__(
+        self,
+        servers: SourceServers,
+        copier: IndexCopier,
+        seen_aliases: Callable[[], set[bytes] | None] = lambda: None,
+    ) -> None:
+        self._servers, self._copier, self._seen_aliases = servers, copier, seen_aliases
         self._extras = IndexExtras(servers, copier.target)
         self._read_at_s = 0.0
         self._run_id: object = None
@@ -39,11 +53,30 @@ class IndexDuties(Duties):
         if problem := self._copy(keeps_vanished=False):
             self._copier.copy({UNLISTED: problem})
 
+    def _with_aliases(self, indexes: Indexes) -> Indexes:
+        """Ask a source that cannot list its aliases what the names in its replication stream mean now."""
+        servers, seen = self._servers, self._seen_aliases()
+        unlisted = {
+            name: each
+            for name, each in indexes.items()
+            if isinstance(each, IndexSpec) and each.aliases is None
+        }
+        if seen is None or not unlisted:
+            return indexes
+        server = ServerIndexes(lambda number, *words: servers.call(servers.masters[0], number, words), 0)
+        found: dict[bytes | None, set[bytes]] = {}
+        for alias in seen:
+            if (index := server.resolve(alias)) != alias:
+                found.setdefault(index, set()).add(alias)
+        return indexes | {
+            name: each._replace(aliases=frozenset(found.get(name[1], ()))) for name, each in unlisted.items()
+        }
+
     def _copy(self, keeps_vanished: bool) -> str:
         """Return why the source cannot be asked, or ""."""
         try:
             self._servers.discover()
-            indexes = source_indexes(self._servers)
+            indexes = self._with_aliases(source_indexes(self._servers))
             self._extras.report(indexes)
             run_id = self._servers.connection(self._servers.masters[0]).info(b"server").get("run_id")
         except (OSError, ValueError, redis.RedisError) as error:

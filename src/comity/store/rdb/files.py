@@ -15,10 +15,10 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.runs import FREQ, IDLE, MAX_RUN_VALUE_BYTES, SmallValue, read_expiry, read_run
 from comity.store.rdb.runs import MILLISECONDS as MILLISECONDS  # noqa: PLC0414 - with the other opcodes
+from comity.store.rdb.search_modules import read_search_aliases
 from comity.store.rdb.skipping import (
     MODULE,
     check_type,
-    has_search_indexes,
     module_name,
     skip_module_fields,
     skip_string,
@@ -50,6 +50,8 @@ _BETWEEN_KEYS = -1
 LOST_PRODUCERS = "imported without the IDs by which XADD IDMP recognizes a repeated entry"
 LOST_METADATA = "imported without the metadata that a module has attached"
 SEARCH_INDEXES = b"search indexes"
+SEARCH_ALIAS = b"search alias "
+LOST_ALIAS = "its index is not read from files; repeat its FT.ALIASADD"
 LOST_INDEXES = "they are not read from files; import from the running server, or repeat each FT.CREATE"
 PARTIAL_SLOTS = "the file was saved during a slot migration to its node, and has only part of those slots"
 
@@ -216,8 +218,10 @@ class RdbFile:
         elif opcode == FREQ:
             reader.skip(1)
         elif opcode == MODULE_AUX:
-            if has_search_indexes(reader):
+            if (aliases := read_search_aliases(reader)) is not None:
                 self._report_loss(None, SEARCH_INDEXES, LOST_INDEXES)
+                for alias in aliases:
+                    self._report_loss(None, SEARCH_ALIAS + alias, LOST_ALIAS)
         elif opcode == SLOT_IMPORT:
             skip_string(reader)
             for _ in range(2 * reader.number()):

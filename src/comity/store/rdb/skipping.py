@@ -15,8 +15,6 @@ MODULE, ARRAY = 7, 28
 END, SIGNED, UNSIGNED, FLOAT, DOUBLE, STRING = range(6)
 """The tags of a module's fields."""
 COMPRESSED = 3
-_INDEX_COUNT_POSITIONS = {"ft_index0": 1, "Vk-Search": 2}
-"""Which of their leading numbers counts the indexes, for the search modules of Redis and Valkey."""
 _MODULE_NAME_ALPHABET = ascii_uppercase + ascii_lowercase + digits + "-_"
 
 Skipper = Callable[[FileReader], object]
@@ -52,17 +50,6 @@ def skip_module_value(reader: FileReader) -> None:
     """Skip the identifier and the data of a module."""
     reader.number()
     skip_module_fields(reader)
-
-
-def has_search_indexes(reader: FileReader) -> bool:
-    """Skip what a module has saved apart from keys, and return whether that defines search indexes."""
-    position = _INDEX_COUNT_POSITIONS.get(module_name(reader.number()))
-    numbers: list[int] = []
-    while position is not None and len(numbers) <= position and reader.peek(1)[:1] == bytes((UNSIGNED,)):
-        reader.number()
-        numbers.append(reader.number())
-    skip_module_fields(reader)
-    return position is not None and any(numbers[position:])
 
 
 def module_name(identifier: int) -> str:

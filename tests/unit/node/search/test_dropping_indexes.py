@@ -10,7 +10,7 @@ from tests.support.searching import CREATE, UNKNOWN, cluster_with_index, found, 
 
 from comity.backup.bootstrap import restored_catalogue
 from comity.backup.image import apply_commands
-from comity.backup.restore_online import index_commands
+from comity.backup.restore_online import covering_indexes
 from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.node.dispatch.destructive import DestructiveRecorder
@@ -194,5 +194,5 @@ def test_backup_has_the_documents_and_the_index_from_just_before_the_command(com
         keys(range(5)),
         set(),
     )
-    assert index_commands(image, "default") == [CREATE.encode().split()]
+    assert [each.name for each in covering_indexes(image, "default")] == [b"i"]
     assert indexes.find(restored_catalogue(image, 1, 1 << 40), 0, b"i") is not None

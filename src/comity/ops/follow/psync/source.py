@@ -32,7 +32,7 @@ from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.servers import Address, SourceServers
 from comity.ops.transfer.spool import SpoolError
 from comity.store.errors import StoreError
-from comity.store.rdb.files import SEARCH_INDEXES
+from comity.store.rdb.files import SEARCH_ALIAS, SEARCH_INDEXES
 
 __all__ = ["TIMEOUTS", "PsyncForbiddenError", "PsyncSource"]
 
@@ -85,6 +85,7 @@ class PsyncSource:
         self._has_reported_load = False
         self._changes = Changes()
         self._losses: dict[tuple[int, bytes, str], None] = {}
+        self._aliases: set[bytes] = set()
         self._problem = ""
         self._probe_at = self._discovered_at = float("-inf")
         self._end: dict[Shard, Probe] | None = None
@@ -211,6 +212,10 @@ class PsyncSource:
                 return not self._losses and libraries == self.libraries() and self._has_kept_block()
         return False
 
+    def seen_aliases(self) -> set[bytes] | None:
+        """Return the names that have been search aliases, or None while a snapshot may bring more."""
+        return set(self._aliases) if self._is_complete() else None
+
     def close(self) -> None:
         """Disconnect, and delete the copy."""
         self._resources.close()
@@ -255,7 +260,9 @@ class PsyncSource:
                     each.loaded.close()
 
     def _report_loss(self, database: int | None, name: bytes, reason: str) -> None:
-        if (database, name) != (None, SEARCH_INDEXES):  # `IndexDuties` copies those.
+        if database is None and name.startswith(SEARCH_ALIAS):
+            self._aliases.add(name.removeprefix(SEARCH_ALIAS))
+        elif (database, name) != (None, SEARCH_INDEXES):  # `IndexDuties` copies those.
             self._losses[NO_DATABASE if database is None else database, name, reason] = None
 
     def _work(self, wait_s: float) -> None:

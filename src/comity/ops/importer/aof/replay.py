@@ -16,7 +16,14 @@ from comity.ops.importer.aof.streams import execute_at, release_entries
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.errors import CommandError
-from comity.store.rdb.files import LOST_INDEXES, LOST_PRODUCERS, SEARCH_INDEXES, ReportLoss
+from comity.store.rdb.files import (
+    LOST_ALIAS,
+    LOST_INDEXES,
+    LOST_PRODUCERS,
+    SEARCH_ALIAS,
+    SEARCH_INDEXES,
+    ReportLoss,
+)
 from comity.store.scripts.libraries import decode_dump
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
 from comity.store.types.data_type import Replayer, Words
@@ -104,8 +111,10 @@ class Replay:
         if found := INDEX_COMMAND.fullmatch(args[0]):
             if found[1] in (b"CREATE", b"ALTER"):
                 self._report_loss(None, SEARCH_INDEXES, LOST_INDEXES)
+            elif found[1] == b"ALIAS":
+                self._report_loss(None, SEARCH_ALIAS + b"".join(args[1:2]), LOST_ALIAS)
             elif found[1] != b"DROP":
-                self._report_loss(None, args[0][:50], "search has no aliases, synonyms or dictionaries")
+                self._report_loss(None, args[0][:50], "search has no synonyms or dictionaries")
             return
         reason = (b"replaying %b failed: %b" % (args[0][:50], reply[1:-2])).decode(errors="replace")
         if args[0] == b"SELECT":

@@ -3,32 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-from typing import Any
 
 import redis
-from msgspec.structs import replace
 
 from comity.formats.versions import REQUIRES_FINALIZE
-from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.importer.comity_source import existing_databases
-from comity.ops.importer.indexes.info import create_arguments
+from comity.ops.importer.indexes.server import Call, ServerIndexes, analysis_of
+from comity.ops.importer.indexes.spec import UNLISTED, Indexes, IndexSpec, Name, index_label
 from comity.ops.transfer.connection import is_error, is_unknown_command
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.servers import SourceServers
 from comity.ops.transfer.target import Target
-from comity.store.errors import CommandError
-from comity.store.search.definitions import parse_definition
-
-Name = tuple[int, bytes]
-"""The database of an index, and its name there."""
-Indexes = dict[Name, tuple[bytes, ...] | str]
-"""The arguments of FT.CREATE after each index's name, or why they are unknown."""
-Call = Callable[..., Any]
-"""Takes a database and the words of a command, and returns the reply."""
-
-UNLISTED: Name = 0, b""
-"""Stands for the indexes of a server that does not list them."""
 
 
 def source_indexes(servers: SourceServers, is_selected: Callable[[int], bool] = lambda _: True) -> Indexes:
@@ -43,35 +28,26 @@ def source_indexes(servers: SourceServers, is_selected: Callable[[int], bool] = 
 
 
 def _read(call: Call, databases: Iterable[int], is_comity: bool) -> Indexes:
-    by_database: dict[int, dict[bytes, tuple[bytes, ...] | str]] = {}
+    by_database: dict[int, dict[bytes, IndexSpec | str]] = {}
     for number in sorted({0, *databases}):
         if is_error(names := call(number, b"FT._LIST")):
             has_none = "unknown command" in str(names).lower() or REQUIRES_FINALIZE in str(names)
             return {} if has_none else {UNLISTED: str(names)}
-        found = {name: _definition(call(number, b"FT.INFO", name)) for name in names}
+        found = {name: _spec(ServerIndexes(call, number, is_comity), name) for name in names}
         if is_comity or found != by_database.get(0):  # Redis lists those of database 0 in every database.
             by_database[number] = found
     return {(number, name): each for number, found in by_database.items() for name, each in found.items()}
 
 
-def _definition(info: Any) -> tuple[bytes, ...] | str:
+def _spec(server: ServerIndexes, name: bytes) -> IndexSpec | str:
     try:
-        return str(info) if is_error(info) else create_arguments(info)
-    except ValueError as error:
+        return server.read(name) or "it was dropped while it was being read"
+    except redis.ResponseError as error:
         return str(error)
 
 
-def index_label(name: Name) -> bytes:
-    """Return what messages call an index."""
-    return b"search indexes" if name == UNLISTED else b"search index %b in database %d" % name[::-1]
-
-
-def meaning(arguments: tuple[bytes, ...] | str) -> object:
-    """Return what is equal for two definitions that differ only in their spelling."""
-    if not isinstance(arguments, str):
-        with suppress(CommandError):
-            return replace(parse_definition(0, (b"FT.CREATE", b"", *arguments)), arguments=())
-    return arguments
+def _aliases(spec: IndexSpec | str | None) -> frozenset[bytes]:
+    return (spec.aliases if isinstance(spec, IndexSpec) else None) or frozenset()
 
 
 class IndexCopier:
@@ -82,6 +58,8 @@ class IndexCopier:
         self.target, self._drops_others = target, owns_indexes
         self._copied: Indexes = {}
         self._failed: set[Name] = set()
+        self._given_aliases: dict[Name, frozenset[bytes]] = {}
+        """For a destination that cannot list its aliases."""
 
     def copy(self, indexes: Indexes) -> int:
         """Bring the destination up to date, and return the number of indexes that it has changed."""
@@ -93,10 +71,11 @@ class IndexCopier:
         }
         gone = set() if UNLISTED in wanted else {*self._copied, *self._failed, *self._others()} - {*wanted}
         changed = 0
+        aliases = {(name[0], alias) for name, each in wanted.items() for alias in _aliases(each)}
         for name in (*sorted(gone), *(name for name in wanted if wanted[name] != self._copied.get(name))):
             try:
-                error = self._put(name, wanted.get(name))
-            except redis.ResponseError as refusal:  # The destination lacks the database.
+                error = self._put(name, wanted.get(name), aliases)
+            except redis.ResponseError as refusal:
                 error = str(refusal)
             label = index_label(name)
             self._failed.discard(name)
@@ -130,34 +109,34 @@ class IndexCopier:
             numbers |= existing_databases(keyspaces)
         return _read(target.call, numbers, target.limits.is_comity).keys() - {UNLISTED}
 
-    def _put(self, name: Name, arguments: tuple[bytes, ...] | str | None) -> str:
-        """Make one index match its definition, or drop it if there is none. Return the error, if any."""
-        target, (database, index) = self.target, name
-        if isinstance(arguments, str):
-            return arguments
-        if arguments and not target.limits.is_comity and is_unknown_command(target.call(0, b"FT._LIST")):
-            return "the destination has no search indexes, which need a module"
-        if target.dry_run:
-            return _objection(index, arguments) if arguments and target.limits.is_comity else ""
-        if not is_error(info := target.call(database, b"FT.INFO", index)):
-            if arguments and meaning(_definition(info)) == meaning(arguments):
-                return ""
-            reply = target.call(database, b"FT.DROPINDEX", index)
-            if is_error(reply) and not is_error(target.call(database, b"FT.INFO", index)):
-                return str(reply)
-        elif arguments:
-            if is_error(reply := target.call(database, b"FT._LIST")):
-                return str(reply)
-            if index in reply:
-                return str(info)
-        reply = target.call(database, b"FT.CREATE", index, *arguments) if arguments else None
-        # A command with an unknown outcome is repeated.
-        return str(reply) if is_error(reply) and DUPLICATE_INDEX not in str(reply) else ""
-
-
-def _objection(name: bytes, arguments: tuple[bytes, ...]) -> str:
-    try:
-        parse_definition(0, (b"FT.CREATE", name, *arguments))
-    except CommandError as error:
-        return error.text.decode(errors="replace")
-    return ""
+    def _put(self, name: Name, spec: IndexSpec | str | None, all_aliases: set[Name]) -> str:
+        """Make one index match `spec`, or drop it if that is None. Return or raise the error, if any."""
+        target, (database, index), is_comity = self.target, name, self.target.limits.is_comity
+        if isinstance(spec, str):
+            return spec
+        if not is_comity and is_unknown_command(target.call(0, b"FT._LIST")):
+            return "the destination has no search indexes, which need a module" if spec else ""
+        if spec and is_comity:
+            analysis_of(spec)  # An index that cannot be created must not replace another.
+        if target.dry_run or name == UNLISTED:
+            return ""
+        server = ServerIndexes(target.call, database, is_comity)
+        old = server.read(index)
+        if spec is None:
+            if old:
+                server.drop(index)
+            return ""
+        aliases = _aliases(old) if spec.aliases is None else spec.aliases
+        if old and not (
+            old.is_defined_like(spec, compares_analysis=is_comity) or server.extend(index, old, spec)
+        ):
+            server.drop(index)
+            old = None
+        if old is None:
+            server.create(index, spec)
+        server.move_aliases(aliases - _aliases(old), index)
+        for alias in sorted(_aliases(old).union(self._given_aliases.get(name, ())) - aliases):
+            if (database, alias) not in all_aliases:  # Otherwise it moves, without a gap.
+                server.delete_alias(alias)
+        self._given_aliases[name] = _aliases(spec)
+        return ""

@@ -32,7 +32,7 @@ def create_arguments(reply: Any) -> tuple[bytes, ...]:
 
 def _arguments(info: dict[bytes, Any]) -> Iterator[Any]:
     rules = as_mapping(info[b"index_definition"])
-    yield from (b"ON", rules[b"key_type"])
+    yield from (b"ANALYSIS", b"redis", b"ON", rules[b"key_type"])
     if prefixes := rules.get(b"prefixes"):
         yield from (b"PREFIX", len(prefixes), *prefixes)
     for name, option in _RULES.items():
