@@ -247,7 +247,7 @@ def test_interrupted_block_is_completed_and_a_lost_block_fails_the_end():
         mirror.source.mark_end()
         mirror.run_until(mirror.source.is_at_end)
         lift(port)
-        with pytest.raises(WritesNotBlockedError, match="lost its block"):
+        with pytest.raises(WritesNotBlockedError, match="lost its write block"):
             mirror.source.is_at_end()
 
 

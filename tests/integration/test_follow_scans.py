@@ -141,5 +141,5 @@ def test_block_that_is_lost_during_the_final_scan_fails_the_end():
     with following() as (client, source):
         source.block_writes()
         client.config_set("min-replicas-to-write", 0)
-        with pytest.raises(WritesNotBlockedError, match="lost its block"):
+        with pytest.raises(WritesNotBlockedError, match="lost its write block"):
             drain(source)

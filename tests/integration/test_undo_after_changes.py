@@ -158,7 +158,7 @@ def test_undo_notices_what_happens_while_it_runs(operator):
     assert (undo.parts[0].differing, undo.parts[0].is_restored) == ([b"k"], False)
     with operator.plan(event) as undo:
         run("SWAPDB 5 6")
-        with pytest.raises(CommandError, match="has happened meanwhile; nothing was changed"):
+        with pytest.raises(CommandError, match="happened during the restore; nothing was changed"):
             undo.apply()
     assert run("DBSIZE") == 0
 
@@ -178,7 +178,7 @@ def test_failed_undo_lists_its_changes_and_a_repeat_finishes(operator):
 def test_newer_keyspace_is_replaced_whole_on_request_or_left_alone(operator):
     event = operator.event("SET a:old v", "FLUSHDB")
     operator.run("KEYSPACE CREATE a", "KEYSPACE CREATE b", "SET a:new v", "SET b:new v")
-    assert "'a', which was created since" in operator.undo(event, code=1)
+    assert "'a', which was created later" in operator.undo(event, code=1)
     assert "'b' is newer, and is left alone" in operator.undo(event, "--database", 0)
     assert sorted(operator.run("KEYS *")) == [b"a:old", b"b:new"]
 

@@ -135,7 +135,7 @@ def _force_promotion(url: str, as_json: bool) -> None:
             unfinished = target.unfinished.listed()
     except (redis.RedisError, OSError, ValueError, standby.StandbyError) as error:
         raise CommandError(str(error), 2 if isinstance(error, ValueError) else 1) from None
-    held = f"had caught up to {_utc(as_of_ms)}, and may have parts of later changes"
+    held = f"had caught up to {_utc(as_of_ms)}, and may contain parts of later changes"
     text = f"promoted the standby; it {held if as_of_ms else 'had not finished its first copy'}"
     keys = [{"database": number, "key": key.decode(errors="backslashreplace")} for number, key in unfinished]
     fields = {"as_of_ms": as_of_ms, "incomplete_keys": keys, "rejected": [*map(rejection_fields, rejections)]}

@@ -54,7 +54,7 @@ def import_(
         typer.Option("--all-databases", help="Import every database, even if the source's URL ends in /0."),
     ] = False,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Report what would not arrive, and write nothing.")
+        bool, typer.Option("--dry-run", help="List the keys that cannot be imported, and write nothing.")
     ] = False,
     master: Annotated[str, typer.Option(help="The master to import, if the sentinel monitors several.")] = "",
     url_master: Annotated[str, typer.Option(help="Like --master, for a sentinel in --url.")] = "",

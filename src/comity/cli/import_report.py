@@ -58,7 +58,7 @@ def problem_lines(report: ImportReport) -> Iterator[str]:
     if report.changing:
         yield f"{report.changing:,} keys changed during the last pass; stop the writers and import again"
     if features := " or ".join(report.unlisted_search_features):
-        yield f"warning: search indexes arrive without {features}; the source cannot say whether it uses any"
+        yield f"warning: imported search indexes lack {features}; the source cannot say whether it uses any"
 
 
 def decode_key(key: bytes) -> str:

@@ -54,9 +54,9 @@ def _number_parser(
         if number != number:  # noqa: PLR0124 - NaN; math.isnan overflows on a huge int
             raise typer.BadParameter(f"{value!r} is not a number such as 10{unit}")
         if least is not None and number < least:
-            raise typer.BadParameter(f"{value} is not in the range; the minimum is {least}{unit}")
+            raise typer.BadParameter(f"{value} is out of range; the minimum is {least}{unit}")
         if most is not None and number > most:
-            raise typer.BadParameter(f"{value} is not in the range; the maximum is {most}{unit}")
+            raise typer.BadParameter(f"{value} is out of range; the maximum is {most}{unit}")
         return number
 
     return parse

@@ -160,7 +160,7 @@ class _BaseLease(abc.ABC, Generic[_Client]):
             raise RuntimeError(f"lease {self.name!r} is already acquired by this object; release it first")
         if self._is_acquiring:
             raise RuntimeError(
-                f"this object already waits for lease {self.name!r}; use one object per holder"
+                f"this object is already waiting for lease {self.name!r}; use one object per holder"
             )
         self._is_acquiring = True
         try:

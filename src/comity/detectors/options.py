@@ -55,7 +55,7 @@ class PhiOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True)
                 f"is suspected), not suspect={self.suspect} and dead={self.dead}"
             )
         if self.window < 2:
-            raise ValueError(f"phi option window must be 2 or more to have a deviation, not {self.window}")
+            raise ValueError(f"phi option window must be 2 or more to compute a deviation, not {self.window}")
 
 
 class SwimOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -87,7 +87,7 @@ def _unsupported_reason(catalogue: Catalogue, name: str, protocols: Mapping[str,
     if shards_of(catalogue, name) is None and not is_database_keyspace(name):
         return "unless KEYSPACE CREATE has created it"
     if name.isdigit():
-        return "because COMITY.CHANGES takes its name for a database number"
+        return "because COMITY.CHANGES would read its name as a database number"
     changes = [*catalogue.desired.values(), *(move.desired for move in catalogue.migrations.values())]
     if name == DEFAULT and (catalogue.dropped_with_keys or any(change.keep_keys for change in changes)):
         return "together with a keyspace that is dropped with KEEP"

@@ -9,6 +9,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from comity.observe.drop_reasons import DROP_EXPLANATIONS
+
 MESSAGES = {
     "a command failed by a defect of comity: please report this": "Internal error; please report this bug",
     "a replica has voted twice": "Byzantine replica sent conflicting votes",
@@ -38,7 +40,7 @@ MESSAGES = {
     "destructive command": "Recorded a flush, SWAPDB or keyspace drop",
     "disk full, reserve in use": "Disk is full; using the reserved space",
     "disk has room again": "Disk space is available again",
-    "disk stall ended": "Disk responds again",
+    "disk stall ended": "Disk is responding again",
     "disk stalled": "Disk is stalled",
     "divided anew": "Splitting or merging shards",
     "engine failed": "External backend request failed",
@@ -84,7 +86,7 @@ MESSAGES = {
         "Ignoring the configured member list; this node uses its stored membership"
     ),
     "move begins anew": "Migration restarted",
-    "siblings dropped": "The migration drops the older of concurrent values",
+    "siblings dropped": "Migration dropped the oldest siblings of some keys",
     "move given up": "Migration aborted",
     "move is over": "Migration finished",
     "move opened again": "Migration resumed client commands",
@@ -142,7 +144,7 @@ MESSAGES = {
     "transaction left undecided": "Resolving an in-doubt transaction",
     "user cannot be read, and may do nothing": "Invalid ACL rules; denying all commands to this user",
     "users file is not stored until the upgrade is finalized": (
-        "The users file needs a newer cluster format; until then it applies only on nodes that have it"
+        "The users file needs a newer cluster format; for now it applies only on nodes that have it"
     ),
     "view": "Changing the replica configuration",
 }
@@ -163,6 +165,8 @@ def message_of(event: str, fields: Mapping[str, Any]) -> str:
     if fields.get("planned") and event in PLANNED_EVENT_MESSAGES:
         return PLANNED_EVENT_MESSAGES[event]
     if event.endswith(".dropped"):
+        if explanation := DROP_EXPLANATIONS.get(str(fields.get("reason"))):
+            return f"Dropped a replication message because {explanation}"
         return "Dropped a stale or invalid replication message"
     return MESSAGES.get(event, event)
 

@@ -245,7 +245,7 @@ class _Collector:
 
     def _vector_metrics(self) -> Iterable[Metric]:
         cache = self.host.factory.vector_cache
-        text = "Memory in use of `vector_cache_bytes`."
+        text = "Memory used by the vector cache."
         yield GaugeMetricFamily("comity_vector_cache_bytes", text, value=cache.used_bytes)
         text = "Vectors that large searches read from storage."
         yield CounterMetricFamily("comity_vector_cache_misses", text, value=cache.missed_vectors)
@@ -285,7 +285,7 @@ class _Collector:
         )
         stalled = GaugeMetricFamily(
             "comity_disk_stalled",
-            "1 for each node, this or another, whose disk has stalled in the last two minutes.",
+            "1 for each node in the cluster whose disk has stalled in the last two minutes.",
             labels=["stalled_node", "directory"],
         )
         stalls = host.stalls.recent(STALL_MEMORY_NS)

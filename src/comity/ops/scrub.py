@@ -46,7 +46,9 @@ class ClusterIntegrity:
             else:
                 nodes[each.node] = msgspec.convert(report, IntegrityStatus)
         now = cls(nodes, absent)
-        absent |= dict.fromkeys(now.nodes_with(kinds.REPAIR_WAITS) & absent.keys(), "waits for its repair")
+        absent |= dict.fromkeys(
+            now.nodes_with(kinds.REPAIR_WAITS) & absent.keys(), "is waiting for its repair"
+        )
         absent |= dict.fromkeys(now.nodes_with(kinds.REPAIRING) & absent.keys(), "is being repaired")
         return now
 

@@ -119,7 +119,7 @@ def initial_shards(partition: str, groups: Sequence[int], starts: Sequence[bytes
         starts = (b"", *(first.to_bytes(SLOT_BYTES, "big") for first in firsts[1:]))
         return Shards(partition, starts, tuple(groups))
     if len(groups) != len(starts) + 1:
-        raise ValueError(f"{len(groups)} {partition} shards need as many ranges, not {len(starts) + 1}")
+        raise ValueError(f"{len(groups)} {partition} shards do not match {len(starts) + 1} ranges")
     return Shards(partition, (b"", *starts), tuple(groups))
 
 

@@ -400,7 +400,7 @@ class Backlogs:
             elif not (backlog.is_writable or backlog.is_reading):
                 own = backlog.request_bytes >= self.bounds.connection_input_bytes
                 limit = "bounds.connection_input_bytes" if own else "bounds.input_bytes"
-                cause = f"has reached {limit}" if self._is_authenticated(backlog) else "precedes its login"
+                cause = f"has reached {limit}" if self._is_authenticated(backlog) else "is unauthenticated"
                 self._drop(backlog, f"its pipeline {cause}, and it reads no replies")
 
     def _drop(self, backlog: Backlog, reason: str) -> None:

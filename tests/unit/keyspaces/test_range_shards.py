@@ -28,5 +28,5 @@ def test_key_in_range_falls_in_subrange_of_its_shard(
 
 
 def test_range_shards_without_split_points_raise() -> None:
-    with pytest.raises(ValueError, match="need as many ranges"):
+    with pytest.raises(ValueError, match="shards do not match"):
         initial_shards(RANGE, (1, 2))

@@ -50,6 +50,14 @@ def test_text_shows_the_message_and_no_internal_shard_name() -> None:
     assert shown_subject("keyspace orders:2") == "keyspace orders (shard 2)"
 
 
+def test_a_dropped_message_is_explained_and_keeps_its_released_reason() -> None:
+    fields = {"message_type": "Vote", "reason": "a term ahead of time"}
+    assert "is implausibly high" in line("console", "raft.dropped", **fields)
+    record = json.loads(line("json", "raft.dropped", **fields))
+    assert (record["message"], record["reason"]) == ("Vote", "a term ahead of time")
+    assert "stale or invalid" in line("console", "plugin.dropped", reason="its own reason")
+
+
 def test_a_field_named_level_does_not_break_the_log() -> None:
     """`redis.log` in a script passes a field named `level`."""
     assert json.loads(line("json", "script says", level=3, text="hello"))["text"] == "hello"

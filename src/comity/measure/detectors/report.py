@@ -24,7 +24,7 @@ def markdown(rows: Sequence[Row]) -> str:
             row.detector,
             f"{row.first.median_ms / 1000:.1f}, {row.first.p99_ms / 1000:.1f} s",
             f"{row.everyone.median_ms / 1000:.1f}, {row.everyone.p99_ms / 1000:.1f} s"
-            + (f" ({row.missed} of {row.crashes} not)" if row.missed else ""),
+            + (f" ({row.missed} of {row.crashes} missed)" if row.missed else ""),
             format_number(row.messages),
             format_number(row.size),
             f"{format_number(wrong['loss'].suspicions)}, {format_number(wrong['loss'].deaths)}",

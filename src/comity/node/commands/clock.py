@@ -34,7 +34,7 @@ class ClockCommands(Commands):
     def __post_init__(self) -> None:
         self.declare(
             NodeCommand("COMITY.RESETCLOCK [seconds]", -1, ADMIN_FLAGS, self._reset, "comity", "7.0.0",
-                "Propose a reset of each log clock that is ahead, where this node leads; return the count",
+                "In shards led by this node, propose to reset log clocks that are ahead; return the count",
                 complexity="O(N) in the number of keys that expire within the given seconds"),
         )  # fmt: skip
 

@@ -21,7 +21,7 @@ class ScrubCommands(Commands):
     def __post_init__(self) -> None:
         self.declare(
             NodeCommand("COMITY.SCRUB <START | STATUS>", 2, ADMIN_FLAGS, self._scrub, "comity", "7.0.0",
-                "Start to verify the stored data of all nodes, or return this node's progress as JSON"),
+                "Start verifying the stored data of all nodes, or return this node's progress as JSON"),
         )  # fmt: skip
 
     def _scrub(self, connection: Connection, args: list[bytes]) -> bytes:

@@ -189,7 +189,7 @@ class WriteCommands(Commands):
 
 def _unreachable_error(nodes: list[int]) -> bytes:
     return resp.error(
-        f"ERR a write block needs every member, and has no answer from {_named(nodes)}: nothing was done; "
+        f"ERR a write block needs every member, but got no reply from {_named(nodes)}: nothing was done; "
         "see `comity status`"
     )
 

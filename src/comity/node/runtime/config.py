@@ -192,7 +192,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError(f"node is {self.node}; node IDs start at 1")
         if len(self.cluster.encode()) > MAX_CLUSTER_NAME_BYTES:
             raise ConfigError(
-                f"cluster is {self.cluster!r}; a name has at most {MAX_CLUSTER_NAME_BYTES} bytes"
+                f"cluster is {self.cluster!r}; a name can have at most {MAX_CLUSTER_NAME_BYTES} bytes"
             )
         names = [keyspace.name for keyspace in self.keyspaces]
         if "default" not in names:

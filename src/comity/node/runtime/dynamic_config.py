@@ -555,5 +555,5 @@ def parse_setting(name: str, text: str | None) -> tuple[str, str | None]:
     if setting is None or (colon and not setting.per_keyspace):
         raise SettingError("")
     if text and len(text) > MAX_VALUE_LENGTH:
-        raise SettingError(f"a value has at most {MAX_VALUE_LENGTH} characters")
+        raise SettingError(f"a value can have at most {MAX_VALUE_LENGTH} characters")
     return keyspace + colon + plain, None if text is None else setting.parse(text)

@@ -103,8 +103,8 @@ class Metrics:
     audit_failures: int = counter("Failed audit log writes. Records may be lost; see `comity-audit-failure`.")
     received_bytes: int = counter("Bytes received on client connections that have since closed.")
     sent_bytes: int = counter("Bytes sent on client connections that have since closed.")
-    keyspace_hits: int = counter("Keys that the reads of this node's clients found.")
-    keyspace_misses: int = counter("Keys that the reads of this node's clients did not find.")
+    keyspace_hits: int = counter("Successful key lookups by this node's clients.")
+    keyspace_misses: int = counter("Lookups of missing keys by this node's clients.")
     probe_connections: int = 0
     """How many of the accepted connections came from the consistency probe."""
     latency: dict[str, Histogram] = field(default_factory=dict)

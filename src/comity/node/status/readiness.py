@@ -135,7 +135,7 @@ class Readiness:
         for group in shards:
             if group.frozen:  # That is normally brief, and commands wait instead of failing.
                 if not self.router.default.leader:
-                    return "a migration waits for a majority of the nodes"
+                    return "a migration is waiting for a majority of the nodes"
             elif obstacle := self._group_obstacle(group, writes):
                 return obstacle
         return ""

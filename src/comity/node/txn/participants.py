@@ -17,11 +17,11 @@ BYZANTINE_UNSUPPORTED = (
     b"done; send its commands separately\r\n"
 )
 LOSSY_UNSUPPORTED = (
-    b"-ERR keyspace '%b' (%b) can lose acknowledged writes, so it can be in no transaction with "
+    b"-ERR keyspace '%b' (%b) can lose acknowledged writes, so it takes part in no transaction with "
     b"other keyspaces or shards: nothing was done; send its commands separately\r\n"
 )
 LEADERLESS_UNSUPPORTED = (
-    b"-ERR keyspace '%b' (%b) is leaderless, so it can be in no transaction with other keyspaces or "
+    b"-ERR keyspace '%b' (%b) is leaderless, so it takes part in no transaction with other keyspaces or "
     b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
 )
 NO_TRANSACTIONS = (

@@ -32,7 +32,7 @@ def recorded_events(url: str, target: Target | None = None) -> list[DestructiveE
 
 def interference_text(event: DestructiveEvent, *, has_unpinned_writes: bool) -> str:
     """Say that an event has happened during a restore, and how to revert writes that it may have diverted."""
-    text = f"event {event.number} ({event.command} of {affected_text(event)}) has happened meanwhile"
+    text = f"event {event.number} ({event.command} of {affected_text(event)}) happened during the restore"
     if event.command == "SWAPDB" and has_unpinned_writes:
         text += (
             ", so the last changes may have gone to the other database; "

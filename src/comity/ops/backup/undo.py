@@ -172,7 +172,7 @@ class Undo:
         if later and last_drop > self.event.number:
             reason = f"it was dropped by event {last_drop}"
         elif written := shared.intersection(map(_prefix_of, later)):
-            reason = f"it had keys of keyspace {quoted(min(written)[:-1])}, which was created since"
+            reason = f"it had keys of keyspace {quoted(min(written)[:-1])}, which was created later"
         else:
             return
         advice = "to replace that data, select it with " + (

@@ -53,7 +53,7 @@ class ClusterDuties(Duties):
         for name in sorted(self._source.byzantine_keyspaces() - self._byzantine):
             self._byzantine.add(name)
             if not self._target.limits.has_keyspace(name.encode()):
-                self._tell(f"warning: the keys of Byzantine keyspace '{name}' arrive as ordinary keys")
+                self._tell(f"warning: the keys of Byzantine keyspace '{name}' are copied as ordinary keys")
         self._warn_of_siblings()
         wanted = indexes_in(catalogue)
         if wanted != self._indexes or time.monotonic() >= self._retry_at_s:

@@ -81,9 +81,11 @@ def require_block(servers: SourceServers, addresses: Iterable[Address]) -> None:
         master, _ = find_master(servers, address)
         with closing(_connect(servers, master)) as connection:
             if not is_blocked(connection):
-                raise WritesNotBlockedError(f"{_name(master)} has lost its block, as after a restart")
+                raise WritesNotBlockedError(
+                    f"{_name(master)} has lost its write block, possibly in a restart"
+                )
             if reason := _leak(servers, master, connection):
-                raise WritesNotBlockedError(f"the block does not hold on {_name(master)}: {reason}")
+                raise WritesNotBlockedError(f"the write block has no effect on {_name(master)}: {reason}")
 
 
 def has_kept_block(servers: SourceServers, addresses: Iterable[Address]) -> bool:

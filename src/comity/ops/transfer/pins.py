@@ -27,7 +27,9 @@ class TargetReplacedError(redis.RedisError):
     """A database has been swapped, or a keyspace dropped, during a transfer."""
 
     def __init__(self, database: int, consequence: str = "") -> None:
-        super().__init__(f"the target in database {database} was swapped or dropped meanwhile{consequence}")
+        super().__init__(
+            f"the target in database {database} was swapped or dropped during the copy{consequence}"
+        )
 
 
 class _Layout(NamedTuple):

@@ -334,7 +334,9 @@ def _require_current(connection: BulkConnection) -> None:
     if replication.get("master_link_status") == "down":
         raise ValueError("the server is a replica that has lost its master; use the master")
     if not replication and connection.hello().get(b"role") in (b"replica", b"slave"):
-        raise ValueError("the server is a replica, and only INFO tells whether it is current; use the master")
+        raise ValueError(
+            "the server is a replica, and its lag cannot be checked without INFO; use the master"
+        )
 
 
 def _selectable_databases(connection: BulkConnection) -> Generator[int, None, str]:

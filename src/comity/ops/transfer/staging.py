@@ -28,7 +28,7 @@ from comity.store.state.probe_keys import is_probe_key, make_probe_key
 TTL_MS = b"600000"
 """How long an unfinished value outlives its last part."""
 LABEL = b"comity-unfinished-"
-VANISHED = "TRYAGAIN the unfinished value has vanished"
+VANISHED = "TRYAGAIN the partly written value no longer exists"
 
 _hidden_name = lru_cache(1024)(make_probe_key)
 

@@ -469,7 +469,7 @@ class Target:
         self.flush()
         for keyspace, size in self._bytes_by_keyspace.items():
             if 0 < (limit := self.limits.memory_bytes(keyspace)) < size:
-                reason = f"the data has at least {size:,} bytes, and maxmemory is {limit:,}"
+                reason = f"the data needs at least {size:,} bytes, and maxmemory is {limit:,}"
                 self.report.reject(NO_DATABASE, b"keyspace " + keyspace, reason)
         if self.dry_run:
             return

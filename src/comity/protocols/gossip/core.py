@@ -604,11 +604,11 @@ class GossipCore(RegisterCore):
         """Describe a violated invariant of this replica or its components, or return "" if all hold."""
         metadata = self.metadata
         if metadata.joined and not dominates(self.vector, metadata.stable):
-            return f"stable {metadata.stable} is not covered by what was delivered, {self.vector}"
+            return f"the stable vector {metadata.stable} exceeds the delivered vector {self.vector}"
         if self.incoming.complete():
             return "the state transfer is complete, but the replica is not serving"
         if len(self.requests.waiting_for_session) > self.options.max_waiting:
-            return f"{len(self.requests.waiting_for_session)} operations wait"
+            return f"{len(self.requests.waiting_for_session)} pending operations exceed max_waiting"
         return (
             self.membership.find_violation()
             or self.broadcast.find_violation()

@@ -239,5 +239,5 @@ class Membership:
         if self.must_reset():
             return "this replica was removed and readmitted but has not reset its state"
         if self.peers and list(self.peers) != [node for node in view.everyone() if node != self.node]:
-            return f"peers {list(self.peers)} are not those of the view"
+            return f"peers {list(self.peers)} do not match the view"
         return ""

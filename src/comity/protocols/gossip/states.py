@@ -162,7 +162,7 @@ class States:
         """Take one step of a key's sweep, unless it has to wait. Return the number of tombstones dropped."""
         sweep, state = self.sweeps[key], self.get(key) or b""
         counts = self.semantics.page_counts(state)
-        assert counts is not None, "a sweep has outlived the pages of its key"
+        assert counts is not None, "a sweep is still running for a key that has no pages"
         edits, tombstones = counts
         sweep.is_queued = False
         if sweep.vector is None:

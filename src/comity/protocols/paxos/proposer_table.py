@@ -549,7 +549,7 @@ class ProposerTable:
         """Describe a violated invariant, or return "". Only a sample of the keys is checked."""
         options, counter = self.options, self.counter.value
         if len(self.pending_operations) > options.max_waiting:
-            return f"{len(self.pending_operations)} operations wait"
+            return f"{len(self.pending_operations)} pending operations exceed max_waiting"
         if max(len(self.promise_cache), len(self.acceptors.known_chosen)) > options.max_cached:
             return (
                 f"{len(self.promise_cache)} promises and {len(self.acceptors.known_chosen)} ballots "

@@ -124,7 +124,7 @@ class Slot(msgspec.Struct, eq=False):
         proposer = self.proposer
         under_way = self.phase is PREPARE or self.phase is ACCEPT
         if under_way != (proposer is not None):
-            return f"a proposer is missing or left over in phase {self.phase.name}"
+            return f"a proposer is missing or unexpected in phase {self.phase.name}"
         if under_way and self.deadline_ns < 0:
             return "a round has no deadline"
         if self.running and self.phase is not ACCEPT:

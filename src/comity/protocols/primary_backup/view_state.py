@@ -105,4 +105,4 @@ class ViewState:
                 f"the stored view is {self.written_hard_state}, not "
                 f"{(self.term, self.view, self.required_joiners)}"
             )
-        return "" if epoch_of(self.term) == self.epoch else f"term {self.term} is not of the current epoch"
+        return "" if epoch_of(self.term) == self.epoch else f"term {self.term} is from another epoch"

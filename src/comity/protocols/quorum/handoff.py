@@ -209,5 +209,5 @@ class Handoff:
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         if len(self.number_by_target_and_key) != len(self.inflight_copies):
-            return f"{len(self.inflight_copies)} handovers, {len(self.number_by_target_and_key)} places"
+            return f"{len(self.inflight_copies)} handoffs are in flight, but their index has a different size"
         return ""

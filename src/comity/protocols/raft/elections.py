@@ -480,5 +480,5 @@ class Elections:
         if self.role in {PRE_CANDIDATE, CANDIDATE} and self.leader:
             return "a candidate has a leader"
         if self.role is PRE_CANDIDATE and not self.options.pre_vote:
-            return "a pre-candidate without pre-vote"
+            return "the node is a pre-candidate, but pre-vote is off"
         return ""

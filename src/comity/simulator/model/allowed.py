@@ -77,7 +77,7 @@ REFUSALS = (
     Refusal(b"BUSY comity is busy", (KILLS, LONG_SCRIPTS)),
     Refusal(b"Script killed by user", (KILLS,)),
     Refusal(b"NOSCRIPT ", (RESTARTS,)),
-    Refusal(b"CROSSSLOT a command on all keys can be in no", (UPGRADE,)),
+    Refusal(b"CROSSSLOT a command on all keys is allowed in no", (UPGRADE,)),
     Refusal(b"CROSSSLOT Keys in request", (UPGRADE,)),
     Refusal(b"cannot be in a transaction with CLIENT ONCE", (UPGRADE,)),
     Refusal(b"CLIENT ONCE cannot store a reply that can differ", ()),

@@ -77,7 +77,7 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
     except Undecided:
         obstacle = _obstacle(model, history, actions, RETRY_FACTOR * MAX_STATES)
     if obstacle is not None:
-        return f"no order of the requests fits; in the best one, {obstacle}\n{describe_round(history)}"
+        return f"no order explains the replies; in the closest one, {obstacle}\n{describe_round(history)}"
     for scan, shards in Counter(action.scan for action in actions if action.scan).items():
         result = "empty" if not scan.total else "partial" if scan.has_rejected else "full"
         history.searches.counts.update(["checked", result, *["across shards"] * (shards > 1)])

@@ -113,7 +113,7 @@ class Ledger:
             missed = [write for write in seen if self._replaces(write, source, calls)]
             if not missed:
                 return ""
-        return f"misses {missed[-1]}" if missed else "returns what has expired or was never written"
+        return f"misses {missed[-1]}" if missed else "returns an expired or unwritten value"
 
     def _effects_seen_before(self, read: Call) -> list[Call]:
         calls = [call for call in self.calls if call.key == EFFECT]

@@ -123,7 +123,7 @@ class SessionClient(RespConnection):
         self.cluster.world.trace(data)
         self._replies += [(self.cluster.world.now_ns, reply) for reply in self.parse_replies(data)]
         if len(self._replies) > self._awaited:
-            raise ViolationFound("order", f"a reply came without a command: {data[:300]!r}", self.node)
+            raise ViolationFound("order", f"a reply has no matching command: {data[:300]!r}", self.node)
         if len(self._replies) == self._awaited:
             self._continue()
 

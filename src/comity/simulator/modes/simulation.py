@@ -310,7 +310,7 @@ class ModeSimulation(Simulation):
         first: dict[tuple[str, ...], Call] = {}
         for call in calls:
             if first.setdefault(call.words, call).reply != call.reply and call.key not in unsettled:
-                raise ViolationFound("digest", f"at rest, {first[call.words]}, but {call}")
+                raise ViolationFound("digest", f"final reads differ: {first[call.words]}, but {call}")
 
     # -- the verdict
 

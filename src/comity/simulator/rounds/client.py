@@ -105,7 +105,7 @@ class GeneratedClient(RespConnection):
             if reply[:1] == b">" or not (self.unanswered or self._session.is_checked):
                 continue
             if not self.unanswered:
-                raise ViolationFound("reply", f"a reply came without a command: {reply[:300]!r}", self.node)
+                raise ViolationFound("reply", f"a reply has no matching command: {reply[:300]!r}", self.node)
             exchange = self.unanswered.popleft()
             exchange.reply, exchange.replied_ns = reply, self.cluster.world.now_ns
         if self._awaits_replies and not self.unanswered:

@@ -48,7 +48,7 @@ class Observer:
         if len(hosts) < len(self._cluster.processes):
             return "a node is not running"
         if any(process.is_busy for process in self._cluster.processes.values()):
-            return "a node waits for its disk"
+            return "a node is waiting for its disk"
         if len({(host.metadata_group.catalogue.version, host.context.format) for host in hosts}) > 1:
             return "the nodes have different catalogues"
         catalogue = hosts[0].metadata_group.catalogue
@@ -60,9 +60,9 @@ class Observer:
             if host.disk.problems or host.jobs.disk_full:
                 return f"node {host.context.node} cannot write to its disk"
             if host.long_scripts.running or host.context.script_rejections:
-                return f"node {host.context.node} runs a script or holds writes"
+                return f"node {host.context.node} is running a script or delaying writes"
             if not all(proxy.idle for proxy in host.router.proxies.values()):
-                return f"node {host.context.node} waits for another node's reply"
+                return f"node {host.context.node} is waiting for another node's reply"
         applied = []
         for number, found in self._replicas():
             replicas = [each for each in found if each is not None and each.core.leader and not each.frozen]

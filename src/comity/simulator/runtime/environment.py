@@ -134,7 +134,7 @@ class Environment(ABC):
     def check_damage_was_injected(self, node: int, finding: str) -> None:
         """Raise `ViolationFound` unless a fault has damaged this node. Its repair would hide a bug."""
         if node not in self.damaged_nodes:
-            raise ViolationFound("scrub", f"no fault has damaged the node, but: {finding}", node)
+            raise ViolationFound("scrub", f"the node reports damage that no fault caused: {finding}", node)
 
     def watch_replica(self, node: int, group: Replica) -> None:
         """Attach the safety oracle and the `watchers`, where they apply, to a replica that `node` has just

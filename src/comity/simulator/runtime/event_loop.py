@@ -70,7 +70,7 @@ class EventLoop:
             if event_ns != self.now_ns:
                 self.now_ns, self._count_before_instant = event_ns, self.event_count
             elif self.event_count - self._count_before_instant >= self.max_events_per_instant:
-                raise _endless(f"time stands still for {self.max_events_per_instant} events", action)
+                raise _endless(f"time did not advance in {self.max_events_per_instant} events", action)
             if self.event_count >= self.max_events:
                 raise _endless(f"the run has not ended after {self.max_events} events", action)
             self.event_count += 1

@@ -46,7 +46,7 @@ COMMANDS = (
     ),
     command(
         "COMITY.SETALL key register...", -3, "write internal", set_siblings, "comity", "7.0.0",
-        "Replace a key by concurrent values", key=ONE_KEY, min_format=WITH_SIBLING_CONTEXTS, event="",
+        "Replace a key with concurrent values", key=ONE_KEY, min_format=WITH_SIBLING_CONTEXTS, event="",
     ),
 )
 # fmt: on

@@ -276,7 +276,7 @@ def test_block_that_is_lifted_before_the_last_point_fails_the_end(mirror):
     mirror.source.mark_end()
     mirror.backup.do("COMITY.WRITES", "LIFT")
     mirror.catch_up()
-    with pytest.raises(WritesNotBlockedError, match="lost its block"):
+    with pytest.raises(WritesNotBlockedError, match="lost its write block"):
         mirror.source.is_at_end()
 
 

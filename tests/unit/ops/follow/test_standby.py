@@ -62,7 +62,7 @@ def test_block_that_a_node_does_not_confirm_is_lifted_again():
     with pytest.raises(WritesNotBlockedError, match=f"not confirmed by node {other}"):
         comity_block.block(call)
     admin.cluster.kill(other)
-    with pytest.raises(WritesNotBlockedError, match=f"no answer from node {other}"):
+    with pytest.raises(WritesNotBlockedError, match=f"no reply from node {other}"):
         comity_block.block(call)
     assert admin("SET k 1") == OK
     admin.cluster.start(other)

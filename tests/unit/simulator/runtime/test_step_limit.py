@@ -23,7 +23,7 @@ def violation_with(case: Case, event: Callable[[EventLoop], None]) -> Violation:
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize(("delay_ns", "reason"), [(0, "time stands still"), (1, "has not ended")])
+@pytest.mark.parametrize(("delay_ns", "reason"), [(0, "time did not advance"), (1, "has not ended")])
 def test_endless_events_are_a_violation(case: Case, delay_ns: int, reason: str, monkeypatch) -> None:
     def again(world: EventLoop) -> None:
         world.after(delay_ns, again, world)

@@ -54,7 +54,7 @@ SCRIPTS_NEED_REPLICA = (
     b"done; KEYSPACE INFO lists the replicas\r\n"
 )
 ALL_KEYS_UNSUPPORTED = (
-    b"-CROSSSLOT a command on all keys can be in no transaction that spans keyspaces or shards: "
+    b"-CROSSSLOT a command on all keys is allowed in no transaction that spans keyspaces or shards: "
     b"nothing was done; send it separately\r\n"
 )
 UNSUPPORTED_IN_MULTI = b"-ERR '%b' is not supported in a transaction\r\n"

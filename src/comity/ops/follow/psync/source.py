@@ -48,7 +48,7 @@ TIMEOUTS = {"socket_connect_timeout": 3.0, "socket_timeout": 10.0}
 """These are short, because a server that has failed holds up the search for its successor."""
 UNAVAILABLE = (OSError, ValueError, redis.RedisError)
 COUNTED_AS_REPLICA = (
-    "the source counts this import for min-replicas-to-write, so writes need one real replica fewer"
+    "the source counts this import for min-replicas-to-write, so writes need one fewer real replica"
 )
 
 Holders = tuple[Shard, ...]

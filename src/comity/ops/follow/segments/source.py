@@ -210,7 +210,7 @@ class SegmentSource:
         if not self._is_blocked and self._copy.client_writes != self._writes_at_end:
             raise WritesNotBlockedError("clients are still writing to the source")
         if self._is_blocked and not state_of(self._copy.image.catalogue).is_blocked:
-            raise WritesNotBlockedError("the source has lost its block, as after `comity cutover --lift`")
+            raise WritesNotBlockedError("the source has lost its write block during the cutover")
         return self._is_blocked or self._points_after_end > 0
 
     def close(self) -> None:

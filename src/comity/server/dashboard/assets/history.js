@@ -128,7 +128,7 @@ export class HistorySection {
     const key = (kind, text) => element("span", {}, element("i", { class: `marker ${kind}` }), text);
     patchChildren(
       this.events,
-      element("p", { class: "legend" }, key("problem", "Warning or error"), key("", "Other event"), element("span", {}, "A gap in a line means no sample, or no commands to time.")),
+      element("p", { class: "legend" }, key("problem", "Warning or error"), key("", "Other event"), element("span", {}, "A gap in a line means that no sample was taken, or no commands ran.")),
       element("h2", {}, "Events in this range"),
       table(columns, events.slice(this.#showsAllEvents ? 0 : -SHOWN_EVENTS).reverse()),
       events.length > SHOWN_EVENTS &&

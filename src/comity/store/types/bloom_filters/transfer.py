@@ -253,7 +253,7 @@ async def read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
 
 COPYING = Copying(
     _digest,
-    optional=((b"BF.LOADCHUNK", "Bloom filters that can be loaded, which need Redis's module"),),
+    optional=((b"BF.LOADCHUNK", "BF.LOADCHUNK, which needs Redis's Bloom filter module"),),
     leaderless_objection=_leaderless_objection,
     replay=_replay,
 )
