@@ -156,11 +156,18 @@ def may_begin(catalogue: Catalogue, name: str) -> bool:
         return True
     if len(moves) >= MAX_CONCURRENT_MIGRATIONS:
         return False
-    # Migrating keys out of `default` and replacing the groups of `default` exclude each other.
-    own = name in catalogue.shard_maps()
+    # A group has one worker at a time, that of its latest migration. A cleanup can continue after such an
+    # interruption, but a copy would miss deletions. New groups of `default` must not get the leftover keys.
+    sources = set(source_shards_of(catalogue, name).groups)
     if name == DEFAULT:
-        return all(other in catalogue.shard_maps() for other in moves)
-    return own or DEFAULT not in moves
+        return all(
+            other in catalogue.shard_maps() and sources.isdisjoint(move.sources)
+            for other, move in moves.items()
+        )
+    return name in catalogue.shard_maps() or (
+        DEFAULT not in moves
+        and all(move.stage == CLEARING or sources.isdisjoint(move.sources) for move in moves.values())
+    )
 
 
 def blocks_creation(catalogue: Catalogue, name: str) -> bool:

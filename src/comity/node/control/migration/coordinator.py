@@ -210,11 +210,13 @@ class MigrationCoordinator:
             may_lose_votes = grace_expired and (
                 migration.desired.drop or migration.desired.force or preempted
             )
+            existing = {0, *(group.number for group in catalogue.keyspaces.values())}
             cleared = all(
                 progress[source].done
                 if source in progress
                 else self._can_remove_without_worker(migration, source, may_lose_votes)
                 for source in migration.sources
+                if source in existing  # Before 0.3.0, a change of `default` could remove it meanwhile.
             )
             if cleared and (not self.unconfirmed_nodes(migration.since) or grace_expired):
                 self._log_event(name, "is over")

@@ -650,7 +650,9 @@ class MigrationWorkers:
         for source, (name, migration) in assigned.items():
             group, worker = self.router.replicas.get(source), self.workers.get(source)
             if worker is not None and (
-                worker.source.group is not group or not _is_same_attempt(worker.migration, migration)
+                worker.source.group is not group
+                or worker.keyspace_name != name
+                or not _is_same_attempt(worker.migration, migration)
             ):
                 worker.stop()
                 del self.workers[source]

@@ -1,0 +1,42 @@
+"""Migrations that take keys from the same groups: the creation of keyspaces, and a change of `default`."""
+
+import pytest
+from tests.support.feed_consumer import finish_migrations, run_until
+from tests.support.memory_client import OK, Client, started
+
+from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
+from comity.node.control.migration.worker import MigrationWorker
+
+
+@pytest.mark.parametrize("stage", [COPYING, FROZEN, CLEARING])
+@pytest.mark.parametrize("second", ["CREATE b", "ALTER default SHARDS 3"])
+def test_deleted_keys_stay_deleted_when_a_change_overlaps_a_creation(stage, second, monkeypatch):
+    cluster = started(1)
+    client, metadata = Client(cluster), cluster.hosts[1].metadata_group
+    assert client("KEYSPACE ALTER default SHARDS 2") == OK
+    finish_migrations(cluster)
+    client.pipeline(*(f"SET {name}:{at} 1" for name in "abc" for at in range(5)))
+    step, held = MigrationWorker.step, []
+
+    def slow_step(worker):
+        if worker.migration.stage != stage or (stage == CLEARING and worker.keyspace_name != "a"):
+            return step(worker)
+        if stage != CLEARING:
+            step(worker)
+        worker.stage_done, worker.deadline_ns = False, cluster.now_ns + 10_000_000
+        return held.append(worker)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MigrationWorker, "step", slow_step)
+        Client(cluster).send("KEYSPACE CREATE a")
+        run_until(cluster, lambda: held and (stage != COPYING or len(held) > 200))
+        Client(cluster).send(f"KEYSPACE {second}")
+        cluster.run(600)
+        assert client("DEL a:0") == 1
+        cluster.hosts[1].reconciler.write_drain.jobs.sync_soon()  # A scan also finds unsaved deletions.
+        cluster.run(1000)
+    finish_migrations(cluster)
+    assert (client("GET a:0"), client("DBSIZE"), metadata.catalogue.errors) == (None, 14, {})
+    assert client("KEYSPACE DROP a DELETE") == OK
+    finish_migrations(cluster)
+    assert (client("GET a:1"), client("DBSIZE")) == (None, 10)
