@@ -406,8 +406,8 @@ class MigrationWorker:
         )
 
     def _probe_target(self, number: int) -> None:
-        """Test whether a target group is ready for keys, by deleting the key that consists of just the
-        keyspace's prefix.
+        """Test whether a target group is ready for keys, by deleting a key that no client would choose:
+        other workers may have copied theirs already.
         """
 
         def on_reply(replies: list[bytes]) -> None:
@@ -416,7 +416,8 @@ class MigrationWorker:
             else:
                 self.ready_targets.add(number)
 
-        self._send(number, [[b"DEL", f"{self.keyspace_name}:".encode()]], on_done=on_reply)
+        key = b"%b:\xffcomity-probe-%d" % (self.keyspace_name.encode(), number)
+        self._send(number, [[b"DEL", key]], on_done=on_reply)
 
     def _send_next_sessions(self) -> bool:
         """Send the next part of the deduplication table to the targets, and return whether there was one."""

@@ -1,4 +1,4 @@
-"""Migrations that take keys from the same groups: the creation of keyspaces, and a change of `default`."""
+"""Migrations and their workers that use the same groups."""
 
 import pytest
 from tests.support.feed_consumer import finish_migrations, run_until
@@ -40,3 +40,22 @@ def test_deleted_keys_stay_deleted_when_a_change_overlaps_a_creation(stage, seco
     assert client("KEYSPACE DROP a DELETE") == OK
     finish_migrations(cluster)
     assert (client("GET a:1"), client("DBSIZE")) == (None, 10)
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_worker_that_starts_late_deletes_no_key_that_another_has_copied(late, monkeypatch):
+    cluster = started(1)
+    client, probe = Client(cluster), MigrationWorker._probe_target
+    assert (client("KEYSPACE CREATE a SHARDS 2"), client("SET a: 1")) == (OK, OK)
+    due_ns = cluster.now_ns + 2_000_000_000
+
+    def late_probe(worker, number):
+        if worker.source.group.number % 2 == late and cluster.now_ns < due_ns:
+            worker.probe_retry_ns[number] = due_ns
+        else:
+            probe(worker, number)
+
+    monkeypatch.setattr(MigrationWorker, "_probe_target", late_probe)
+    assert client("KEYSPACE ALTER a SHARDS 1") == OK
+    finish_migrations(cluster)
+    assert client("GET a:") == b"1"
