@@ -94,7 +94,9 @@ def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
     client("SET orders:7 saved")
     client("RPUSH list x")
     client("HSET document n 1")
+    client("CONFIG SET comity-search-analysis redis")
     client("FT.CREATE i SCHEMA n NUMERIC")
+    client("FT.ALIASADD a i")
     backup.moment()
     for name, data in backup.shelf.objects.items():
         (tmp_path / name).write_bytes(data)
@@ -102,6 +104,7 @@ def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
     assert "database 9: 3 keys" in run(node, *words, 3, "--as-database", 9)
     assert in_database(node, 9).get("orders:7") == "saved"
     assert [each.id for each in in_database(node, 9).ft("i").search("@n:[1 1]").docs] == ["document"]
+    assert in_database(node, 9).ft("a").info()["analysis"] == "redis"
     assert len(json.loads(run(node, "keyspace", "info", ":db9"))["shards"]) == 2
     assert "database 1 is not empty" in run(node, *words, 3, "--as-database", 1, code=2)
     assert "out of range" in run(node, *words, 3, "--as-database", 99, code=2)

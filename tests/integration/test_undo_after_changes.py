@@ -107,12 +107,15 @@ def test_undo_of_dd_restores_only_its_index_and_documents(operator):
     schema = "n NUMERIC SORTABLE t AS u TEXT WEIGHT 0.3 NOSTEM g TAG SEPARATOR ; CASESENSITIVE"
     vector = "v VECTOR HNSW 8 m 4 DIM 2 TYPE FLOAT32 DISTANCE_METRIC L2"
     event = operator.event(
-        f"FT.CREATE i PREFIX 1 d: STOPWORDS 2 z A SCHEMA {schema} {vector}", "FT.DROPINDEX i DD"
+        f"FT.CREATE i PREFIX 1 d: STOPWORDS 2 z A SCHEMA {schema} {vector}",
+        "FT.ALTER i SCHEMA ADD w TAG",
+        "FT.ALIASADD a i",
+        "FT.DROPINDEX a DD",
     )
     run("DEL session d:bad", "SET new v", "FT.DROPINDEX other", "FT.CREATE i SCHEMA m TAG")
     assert "later index to replace: 'i'" in operator.undo(event)
     assert (sorted(run("KEYS *")), run("FT._LIST")) == ([b"d:1", b"new"], [b"i"])
-    assert run(["FT.SEARCH", "i", "@n:[1 1]", "NOCONTENT"]) == [1, b"d:1"]
+    assert run(["FT.SEARCH", "a", "@n:[1 1] -@w:{x}", "NOCONTENT"]) == [1, b"d:1"]
 
 
 def test_flush_is_undone_only_after_a_later_swap(operator):

@@ -16,6 +16,7 @@ from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_grou
 from comity.formats.versions import FIRST, WITH_SHARDS
 from comity.placement import RANGE, WHOLE, Layout, Machine, Shards
 from comity.replica import View
+from comity.store.state.definition_decoder import decode_definitions
 from comity.store.state.index_definition import Definition
 
 DEFAULT = "default"
@@ -389,9 +390,12 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class _PartlyDecodedCatalogue(Catalogue, frozen=True, kw_only=True):
-    """A catalogue whose group definitions are still encoded."""
+    """A catalogue whose definitions of groups and indexes are still encoded."""
 
     keyspaces: dict[str, msgspec.Raw] = msgspec.field(name="keyspaces", default={})  # type: ignore[assignment]
+    indexes: dict[str, list[msgspec.Raw]] | msgspec.UnsetType = msgspec.field(  # type: ignore[assignment]
+        name="indexes", default=msgspec.UNSET
+    )
 
 
 _decode = msgspec.msgpack.Decoder(_PartlyDecodedCatalogue).decode
@@ -415,8 +419,11 @@ class CatalogueDecoder:
         fresh = {name: _decode_keyspace(each) for name, each in encoded.items() if before.get(name) != each}
         known = self._keyspaces
         keyspaces = {name: fresh.get(name) or known[name] for name in encoded}
+        fields = {**msgspec.structs.asdict(found), "keyspaces": keyspaces}
+        if found.indexes:
+            fields["indexes"] = {home: tuple(decode_definitions(own)) for home, own in found.indexes.items()}
         self._encoded, self._keyspaces = encoded, keyspaces
-        catalogue = Catalogue(**{**msgspec.structs.asdict(found), "keyspaces": keyspaces})
+        catalogue = Catalogue(**fields)
         return catalogue, list(fresh.values())
 
 

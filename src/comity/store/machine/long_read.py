@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from comity.store.command_table import INTERNAL, INTERNAL_READS_OF_ANY_KEY, TABLE, keys_of
 from comity.store.execution import FailureHandler, ReadAbandoned, read_all
+from comity.store.search.replica import indexes_read_by
 from comity.store.state.context import CommandContext
 from comity.store.state.view import KeysView
 from comity.store.values.rows import ignore_progress
@@ -30,7 +31,9 @@ class LongRead:
         command = TABLE.get(args[0].upper()) or INTERNAL[args[0].upper()]
         self._args, keys = args, keys_of(command, args)
         self._versions = {key: source.version(key)[0] for key in keys}
-        self._view = view = KeysView(source, keys if _ANY_KEY_FLAGS.isdisjoint(command.flags) else None)
+        self._view = view = KeysView(
+            source, keys if _ANY_KEY_FLAGS.isdisjoint(command.flags) else None, indexes=indexes_read_by(args)
+        )
         view.set_protocol(protocol)
         view.random_counter = draw << 32
         self.reply: bytes | None = None

@@ -131,7 +131,8 @@ class _Stage:
         overlay.index = footprint.index or overlay.index  # It seeds the choices of SPOP.
         overlay.now_ms = max(overlay.now_ms, footprint.now_ms)
         self._upkeeps = []
-        for index in below.search_indexes.on_rows(overlay.rows, footprint.keys).values():
+        indexes = below.search_indexes
+        for index in indexes.on_rows(overlay.rows, indexes.numbers_for_any(footprint.keys)).values():
             index.vector_journals = {field: VectorJournal() for field in index.vector_journals}
             self._upkeeps.append(Upkeep(index, lambda _: None))
 
@@ -171,7 +172,8 @@ class LongRehearsal:
         self._footprint = footprint
         self._stored = _RecordingView(source.engine.view(), is_unwanted)
         self._view = KeysView(source, footprint.keys, self._stored)
-        self._view.search_indexes = source.search_indexes.on_rows(self._view.rows, footprint.keys)
+        indexes = source.search_indexes
+        self._view.search_indexes = indexes.on_rows(self._view.rows, indexes.numbers_for_any(footprint.keys))
 
     def run(self) -> None:
         """Run the commands. A failure only ends the rehearsal: the real run will meet it again."""

@@ -6,7 +6,6 @@ Replicas learn of catalogue changes at different times, so each shard adopts the
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 from operator import attrgetter
 
 import msgspec
@@ -17,14 +16,14 @@ from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
+from comity.store.state.definition_decoder import decode_definitions
 from comity.store.state.index_definition import Definition
 from comity.store.values.rows import encode
 
 CONFIGURE = b"COMITY.INDEXES"
 MALFORMED = b"ERR malformed index definitions"
 
-_decode = lru_cache(maxsize=1)(msgspec.msgpack.Decoder(list[Definition]).decode)
-"""The shards of a keyspace get the same definitions at about the same time, and share them."""
+_decode = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def configure_command(catalogue_version: int, definitions: Iterable[Definition]) -> list[bytes]:
@@ -36,7 +35,7 @@ def configure(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.INDEXES version definitions: create and drop indexes at the end of this log entry."""
     version = integer(args[1])
     try:
-        definitions = _decode(args[2])
+        definitions = decode_definitions(_decode(args[2]))
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
     if version < 0 or not all(each.number >= 0 and each.fields for each in definitions):

@@ -43,16 +43,17 @@ class IndexSet(dict[int, ShardIndex]):
             return self._numbers[prefixes[0]]
         return sorted({number for prefix in prefixes for number in self._numbers[prefix]})
 
-    def on_rows(self, view: Rows, keys: Iterable[bytes] | None = None) -> IndexSet:
-        """Return the indexes as they are now, with their nodes read through a view of the shard's rows.
-        With `keys`, it has only their indexes, and must not be asked about other keys.
-        """
+    def numbers_for_any(self, keys: Iterable[bytes]) -> list[int]:
+        """Return the `numbers_for` any of some keys."""
+        return sorted({number for key in keys for number in self.numbers_for(key)}) if self else []
+
+    def on_rows(self, view: Rows, numbers: Iterable[int] | None = None) -> IndexSet:
+        """Return all or some indexes as they are now, with their nodes read through a view of the rows."""
         copy = IndexSet(view)
-        copy.version, copy._numbers = self.version, self._numbers
-        numbers = (
-            self if keys is None or not self else {each for key in keys for each in self.numbers_for(key)}
-        )
-        copy.update({number: self[number].on_rows(view) for number in sorted(numbers)})
+        copy.version = self.version
+        for number in self if numbers is None else filter(self.__contains__, numbers):
+            copy[number] = self[number].on_rows(view)
+        copy.map_prefixes()
         return copy
 
     def begin_flush(self) -> list[tuple[bytes, bytes | None]]:

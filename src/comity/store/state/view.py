@@ -20,9 +20,15 @@ class KeysView(CommandContext):
     __slots__ = ("_rows_view", "_scanned", "_stored")
 
     def __init__(
-        self, source: CommandContext, keys: Sequence[bytes] | None, stored: EngineView | None = None
+        self,
+        source: CommandContext,
+        keys: Sequence[bytes] | None,
+        stored: EngineView | None = None,
+        indexes: Sequence[int] | None = None,
     ) -> None:
-        """`keys` are the only keys that will be read. None allows any, and copies the unflushed records."""
+        """`keys` are the only keys that will be read. None allows any, and copies the unflushed records.
+        `indexes` then has the numbers of the only search indexes that will be read.
+        """
         super().__init__(MemoryEngine(), source.prefix, source.cache_bytes, source.clients)
         self._stored = stored or source.engine.view()
         # A lookup would disturb a scan of the same view.
@@ -31,7 +37,7 @@ class KeysView(CommandContext):
         if keys is None:
             self.flushing = source.flushing | source.dirty
             self.created_keys = source.created_keys.joined(source.flushing_created)
-            self.search_indexes = source.search_indexes.on_rows(self.rows)
+            self.search_indexes = source.search_indexes.on_rows(self.rows, indexes)
         else:
             self.flushing = {key: source.dirty.get(key) or source.load(key) for key in keys}
         self.keys, self.now_ms, self.index = source.keys, source.now_ms, source.index

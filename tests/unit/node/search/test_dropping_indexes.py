@@ -185,7 +185,7 @@ def test_flush_keeps_the_indexes_of_the_keyspaces_that_it_spares():
 @pytest.mark.parametrize("command", ["FLUSHDB", "FT.DROPINDEX i DD"])
 @pytest.mark.parametrize("setup", [[], ["KEYSPACE ALTER default SHARDS 2"]])
 def test_backup_has_the_documents_and_the_index_from_just_before_the_command(command, setup):
-    backup, client = backed_up(*setup, CREATE)
+    backup, client = backed_up(*setup, CREATE, "FT.ALIASADD a i")
     write_documents(client, range(5))
     assert client(command) == OK
     write_documents(client, [9])
@@ -195,4 +195,4 @@ def test_backup_has_the_documents_and_the_index_from_just_before_the_command(com
         set(),
     )
     assert [each.name for each in covering_indexes(image, "default")] == [b"i"]
-    assert indexes.find(restored_catalogue(image, 1, 1 << 40), 0, b"i") is not None
+    assert indexes.resolve(restored_catalogue(image, 1, 1 << 40), 0, b"a") is not None
