@@ -224,7 +224,7 @@ class BlockedClients(Commands):
             if not self._spans_groups(group):
                 request.finish = partial(self._on_pop_ended, waiter, group.number, finish)
             if isinstance(group, LogReplicaBase):
-                group.submit_pop(request, waiter.blocked)
+                group.submit_pop(request)
                 return
         if self._spans_groups(group):
             keys = keys_of(request.info.command, waiter.args)

@@ -293,10 +293,8 @@ class LogReplicaBase(LocalReplica):
         """
 
     @abc.abstractmethod
-    def submit_pop(self, request: ClientRequest, is_woken: bool) -> None:
-        """Submit a blocking pop, whose reply must survive a snapshot that skips its entry. `is_woken`
-        means that its client was already blocked.
-        """
+    def submit_pop(self, request: ClientRequest) -> None:
+        """Submit a blocking pop, whose reply must survive a snapshot that skips its entry."""
         self.submit(request)
 
     def advance_commit(self, command: list[bytes]) -> None:

@@ -60,10 +60,3 @@ def test_clients_that_never_return_delay_few_batches():
             delayed += 1
             linger.tick(linger.until_ns, 0)
     assert 0 < delayed < 25
-
-
-def test_pops_of_woken_workers_wait_for_the_answered_producers():
-    linger = after_answering(4)
-    for _ in range(4):
-        linger.on_woken()
-    assert batch_size(linger, [4, 1, 1, 1, 1]) == 8

@@ -94,12 +94,6 @@ class BatchLinger:
         self._seen_commands, self._all_commands = waiting, waiting + self._answered_commands
         self.until_ns = now_ns + min(max(now_ns - arrived_ns, MIN_LINGER_NS), max_ns)
 
-    def on_woken(self) -> None:
-        """Record a command of a client that was blocked, which is no sign that the answered ones are back."""
-        self.enough_commands += 1
-        self._seen_commands += 1
-        self._all_commands += 1
-
     def is_lingering(self, waiting: int) -> bool:
         """Return whether a batch with `waiting` commands should keep lingering."""
         return self.until_ns != NEVER and waiting < self.enough_commands

@@ -525,9 +525,7 @@ class LogReplica(LogReplicaBase):
     def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entry_tracer.on_wal_write(records)
 
-    def submit_pop(self, request: ClientRequest, is_woken: bool) -> None:
-        if is_woken:
-            self.writes.linger.on_woken()
+    def submit_pop(self, request: ClientRequest) -> None:
         if self.context.format >= WITH_TICKETS and isinstance(self.core, LoggedCore):  # Not Byzantine.
             self._pop_tickets.submit(request, self.writes.queue.builders[request.protocol])
         else:
