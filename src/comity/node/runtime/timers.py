@@ -67,6 +67,7 @@ class TimerId(IntEnum):
     WRITE_DRAIN = auto()
     INDEX_ACTIVATION = auto()
     SEARCHES = auto()
+    SEARCH_CURSORS = auto()
 
 
 class Timer:

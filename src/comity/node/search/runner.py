@@ -28,11 +28,12 @@ from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.errors import HELD, INTERNAL_ERROR, OVERLOADED, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.node.search.scope import Rejected, Scope, Scopes, Shard
-from comity.node.search.steps import Answer, Round, Steps
+from comity.node.search.steps import SLICE, Answer, Round, Steps
 from comity.node.txn.retries import MISROUTED
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError
+from comity.store.search.aggregation.batches import Batch
 from comity.store.search.pages import Counts, Page, State
 from comity.store.search.search_syntax import NO_TIMEOUT
 from comity.store.state.txn_table import TxnId
@@ -44,10 +45,13 @@ MAX_LOCK_GENERATIONS = 2
 """A read waits this many times for all the transactions that a shard has prepared."""
 LONG_QUERY_BYTES = 2 << 10
 """Queries over this length are parsed one per run of the timer, so that heartbeats go out in between."""
+MAX_SLICES_PER_TURN = 4
+"""The commands that may compute a `SLICE` between two runs of the timer."""
 TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
 TIMED_OUT = (
     b"-ERR Timeout limit was reached; returning partial results is not supported, so raise TIMEOUT\r\n"
 )
+_QUERIES = "ft.search", "ft.aggregate", "ft.cursor"
 
 
 @dataclass(eq=False, slots=True)
@@ -60,6 +64,8 @@ class Run:
     """Receives the reply."""
     level: str
     """The client's consistency level. Under COMITY.AT, the connection has it only while the handler runs."""
+    args: list[bytes]
+    """The command, with the name of the index as its first argument."""
     cancel_ns: int = NEVER
     """The time at which the client's TIMEOUT ends the command, whatever it is waiting for."""
     give_up_ns: int = 0
@@ -94,14 +100,15 @@ class Runner(Commands):
     """By connection number."""
     _buffered_bytes: int = 0
     _has_parsed_long_query: bool = False
+    _slices: int = 0
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.SEARCHES, self._on_timer)
 
     @property
     def search_count(self) -> int:
-        """The number of FT.SEARCH commands in progress."""
-        return sum(run.request.info.name == "ft.search" for run in self._runs.values())
+        """The number of searches and aggregations in progress."""
+        return sum(run.request.info.name in _QUERIES for run in self._runs.values())
 
     def run(
         self,
@@ -110,12 +117,14 @@ class Runner(Commands):
         start: Callable[[Scope], Steps],
         on_end: Callable[[Run, bytes], None] | None = None,
         timeout_ms: int = NO_TIMEOUT,
+        index: bytes | None = None,
     ) -> None:
-        """Execute the steps for the index that a command names. Their reply or error goes to `on_end`, or
-        else to the client.
+        """Execute the steps for `index`, or else for the one that the command names. Their reply or error
+        goes to `on_end`, or else to the client.
         """
         request = self.clients.reply_later(connection, args)
-        run = Run(request, start, on_end or self.deliver, connection.session.level)
+        named = args if index is None else [args[0], index, *args[2:]]
+        run = Run(request, start, on_end or self.deliver, connection.session.level, named)
         run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
         if timeout_ms != NO_TIMEOUT:
             run.cancel_ns = min(self.context.now_ns + timeout_ms * MILLISECOND_NS, NEVER)
@@ -141,7 +150,7 @@ class Runner(Commands):
 
     def _accepts_old_catalogue(self, run: Run) -> bool:
         """Return whether a command is a weak read of an index that this node knows, which needs no quorum."""
-        connection, args = run.request.connection, run.request.commands[0]
+        connection, args = run.request.connection, run.args
         if run.level == LINEARIZABLE or "write" in run.request.info.command.flags:
             return False
         groups = self.scopes.known_groups(connection.database, args[1])
@@ -173,7 +182,7 @@ class Runner(Commands):
             self._end(run, INTERNAL_ERROR)
 
     def _ask_all(self, run: Run) -> None:
-        scope = self.scopes.find(run.request.connection, run.request.commands[0])
+        scope = self.scopes.find(run.request.connection, run.args)
         if scope != run.scope or run.round is None:
             if not self._may_parse(run):
                 self._schedule(run, self.context.now_ns + MIN_PAUSE_NS)
@@ -181,17 +190,29 @@ class Runner(Commands):
             run.scope, run.steps = scope, run.start(scope)
             self._discard_answers(run)
             run.round = next(run.steps)
+        if run.round is SLICE and not self._may_compute(run):
+            self._schedule(run, self.context.now_ns)
+            return
         run.version = self.context.catalogue_version
         run.unasked = [shard for shard in reversed(run.round.shards) if shard.number not in run.answers]
         self._continue(run)
 
     def _may_parse(self, run: Run) -> bool:
         """Return whether a command's steps may start now. If they parse a long query, the next must wait."""
-        args = run.request.commands[0]
+        args = run.args
         if len(args) < 3 or len(args[2]) <= LONG_QUERY_BYTES:
             return True
         is_first, self._has_parsed_long_query = not self._has_parsed_long_query, True
         return is_first
+
+    def _may_compute(self, run: Run) -> bool:
+        """Return whether a command may compute a slice now. If so, it goes to the end of the line."""
+        if self._slices >= MAX_SLICES_PER_TURN:
+            return False
+        self._slices += 1
+        number = run.request.connection.number
+        self._runs[number] = self._runs.pop(number)
+        return True
 
     def _continue(self, run: Run) -> None:
         """Ask more shards. Once all have replied, start the next round or try the missing ones again."""
@@ -228,7 +249,7 @@ class Runner(Commands):
 
     def _on_timer(self) -> None:
         self._timer.set(NEVER)
-        self._has_parsed_long_query = False
+        self._has_parsed_long_query, self._slices = False, 0
         for run in list(self._runs.values()):
             if min(run.wake_ns, run.cancel_ns) <= self.context.now_ns:
                 self._guarded(run, self._attempt, run)
@@ -294,7 +315,7 @@ class Runner(Commands):
             may_wait = run.round.awaits_indexing and self.context.now_ns + MAX_PAUSE_NS < run.give_up_ns
             if answer.state is State.UNKNOWN:
                 self.scopes.activation.repeat(shard.number)
-            elif isinstance(answer, Page | Counts) and answer.state is State.LOCKED:
+            elif isinstance(answer, Page | Counts | Batch) and answer.state is State.LOCKED:
                 self._await(run.awaited.setdefault(shard.number, []), answer.transactions)
             elif answer.state is State.READY or not may_wait:
                 self._buffer(run, len(reply))

@@ -8,6 +8,7 @@ from comity.node.control.index_activation import IndexActivation
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.local import Commands
+from comity.node.search.aggregate_commands import AggregateCommands
 from comity.node.search.aliases import AliasCommands
 from comity.node.search.commands import SearchCommands
 from comity.node.search.edits import Editor
@@ -32,6 +33,7 @@ class Search(Commands):
         editor = Editor(*common, self.activation.metadata, self.lease)
         self.modules: tuple[Commands, ...] = (
             SearchCommands(*common, editor, runner, self.recorder),
+            AggregateCommands(*common, runner),
             AliasCommands(*common, runner.scopes, editor),
         )
 

@@ -39,6 +39,9 @@ class Round(NamedTuple):
 
 Steps = Generator[Round, list[Answer], bytes]
 
+SLICE = Round((), lambda *_: [], decode_page)
+"""Asks no shard. Steps yield it before a few milliseconds of work, for which commands take turns."""
+
 
 def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
     """Execute FT.SEARCH. See `comity.store.search.results` for the windows."""
@@ -64,9 +67,14 @@ def _pages(
         )
 
     pages = cast("list[Page]", (yield Round(scope.shards, command, decode_page)))
-    if any(page.state is not State.READY for page in pages):
-        raise _still_indexing(scope, (yield from _counts(scope, awaits_indexing=False)))
+    yield from check_ready(scope, pages)
     return pages
+
+
+def check_ready(scope: Scope, answers: Sequence[Answer]) -> Generator[Round, list[Answer], None]:
+    """Raise `Rejected`, with the progress of the index, if a shard is still building it."""
+    if any(each.state is not State.READY for each in answers):
+        raise _still_indexing(scope, (yield from _counts(scope, awaits_indexing=False)))
 
 
 def _counts(scope: Scope, awaits_indexing: bool) -> Generator[Round, list[Answer], list[Counts]]:

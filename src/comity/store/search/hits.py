@@ -112,12 +112,12 @@ class ShardSearch:
         if (order := self._field_order()) is not None:
             page.sort_keys = list(map(order.sort_key_of, page.keys))
         else:
-            distances = self._distances(search.sort_by, page, range(len(found)))
+            distances = self.distances(search.sort_by, page, range(len(found)))
             page.sort_keys = [sort_key(distances.get(key), search.is_descending) for key in page.keys]
 
     # -- content
 
-    def _distances(self, name: bytes, page: Page, positions: range) -> dict[bytes, float]:
+    def distances(self, name: bytes, page: Page, positions: range) -> dict[bytes, float]:
         """Return the distances with a name, for some hits."""
         nearest = self._search.nearest
         if nearest is not None and name == nearest.distance_name:
@@ -132,7 +132,7 @@ class ShardSearch:
             names = {
                 item.name: item.source for item in search.returned if item.source in search.distance_names
             }
-        distances = {source: self._distances(source, page, positions) for source in set(names.values())}
+        distances = {source: self.distances(source, page, positions) for source in set(names.values())}
         self._effort.expect(LOOKUP * len(positions))
         for at in positions:
             key = page.keys[at]

@@ -48,15 +48,19 @@ class FieldOrder:
 
     def sort_key_of(self, key: bytes, indexed: Indexed | None = None) -> bytes:
         """Return the sort key of a match."""
+        return sort_key(self.value_of(key, indexed), self._is_descending)
+
+    def value_of(self, key: bytes, indexed: Indexed | None = None) -> SortValue:
+        """Return the value by which a match is sorted."""
         if (changed := self._visible.changed.get(key)) is not None:
-            return sort_key(changed.sort_values[self._field], self._is_descending)
+            return changed.sort_values[self._field]
         value = (indexed or self._selector.record(key)).sort_values[self._field]
         if value is True:
             extracted = self._visible.extracted(key)
             assert extracted is not None
             value = extracted.sort_values[self._field]
             self._effort.hold(len(value) // BYTES_PER_HELD_KEY if isinstance(value, bytes) else 0)
-        return sort_key(value, self._is_descending)
+        return value
 
     def first(self, keys: KeySet, count: int) -> list[Hit]:
         """Return the first `count` matches."""

@@ -17,7 +17,7 @@ from comity.store.search.pages import Page
 from comity.store.search.query import Search
 from comity.store.state.index_definition import Definition
 
-__all__ = ["first_window", "info_reply", "merge", "missing_windows"]
+__all__ = ["first_window", "info_reply", "merge", "missing_windows", "results_map"]
 
 MAX_WASTED_CONTENTS = 100
 """Up to this offset, the content of the skipped hits costs less than a second round."""
@@ -70,10 +70,15 @@ def merge(definition: Definition, search: Search, pages: Sequence[Page], protoco
     hits = [_hit(pages[page], at, search.has_content, protocol) for page, at in _chosen(search, pages)]
     if protocol == 2:
         return b"".join([b"*%d\r\n:%d\r\n" % (1 + len(hits) * (1 + search.has_content), total), *hits])
+    return results_map(len(hits), hits, total)
+
+
+def results_map(count: int, encoded: Sequence[bytes | bytearray], total: int) -> bytes:
+    """Return the RESP3 reply that has `count` results."""
     return b"".join(
         [
-            b"%%5\r\n+attributes\r\n*0\r\n+format\r\n+STRING\r\n+results\r\n*%d\r\n" % len(hits),
-            *hits,
+            b"%%5\r\n+attributes\r\n*0\r\n+format\r\n+STRING\r\n+results\r\n*%d\r\n" % count,
+            *encoded,
             b"+total_results\r\n:%d\r\n+warning\r\n*0\r\n" % total,
         ]
     )

@@ -70,7 +70,8 @@ def info_command(
     return [INFO, _encode(Scope(number, tuple(skipped_prefixes), version, ignores_locks))]
 
 
-def _scope_of(ctx: CommandContext, args: list[bytes]) -> Scope:
+def scope_of(ctx: CommandContext, args: list[bytes]) -> Scope:
+    """Decode the first argument of a read. Raise `CommandError` if the shard has given up keys since."""
     try:
         scope = _decode_scope(args[1])
     except msgspec.MsgspecError:
@@ -80,7 +81,7 @@ def _scope_of(ctx: CommandContext, args: list[bytes]) -> Scope:
     return scope
 
 
-def _locking(ctx: CommandContext, scope: Scope, index: ShardIndex) -> list[TxnId]:
+def locking(ctx: CommandContext, scope: Scope, index: ShardIndex) -> list[TxnId]:
     """Return the prepared transactions that a read has to wait for."""
     if scope.ignores_locks:
         return []
@@ -92,11 +93,11 @@ def _locking(ctx: CommandContext, scope: Scope, index: ShardIndex) -> list[TxnId
 
 def search(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.SEARCH scope FT.SEARCH index query ...: return this shard's page."""
-    scope = _scope_of(ctx, args)
+    scope = scope_of(ctx, args)
     index = ctx.search_indexes.get(scope.number)
     if index is None or not index.is_complete:
         return encode_reply(Page(State.UNKNOWN if index is None else State.INDEXING))
-    if transactions := _locking(ctx, scope, index):
+    if transactions := locking(ctx, scope, index):
         return encode_reply(Page(State.LOCKED, transactions=transactions))
     effort = Effort(ctx)
     try:
@@ -110,10 +111,10 @@ def search(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def count(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.INDEXINFO scope: return this shard's counts."""
-    scope = _scope_of(ctx, args)
+    scope = scope_of(ctx, args)
     if (index := ctx.search_indexes.get(scope.number)) is None:
         return encode_reply(Counts(State.UNKNOWN))
-    if transactions := _locking(ctx, scope, index):
+    if transactions := locking(ctx, scope, index):
         return encode_reply(Counts(State.LOCKED, transactions=transactions))
     effort, failed = Effort(ctx), index.failed
     visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)

@@ -13,7 +13,7 @@ from comity.store.types.hashes.searchable import all_fields, field_value
 from comity.store.types.json import documents, paths, stored
 from comity.store.values.value import Kind, Value
 
-_DIALECT_WITH_ALL_MATCHES = 3
+DIALECT_WITH_ALL_MATCHES = 3
 """From this dialect on, a result shows a JSON array of all matches of a path, not the first one."""
 
 
@@ -96,14 +96,14 @@ class _Json:
     def returned(self, identifier: bytes, dialect: int) -> list[bytes | None]:
         if not identifier.startswith(b"$"):
             return []
-        if dialect < _DIALECT_WITH_ALL_MATCHES:
+        if dialect < DIALECT_WITH_ALL_MATCHES:
             return list(map(_as_text, self.select(identifier)[:1]))
         found = paths.parse(identifier).values(self._document(), self._charge)
         return [documents.render(found)] if found and found[0] != [] else []
 
     def whole(self, dialect: int) -> list[tuple[bytes, bytes]]:
         text = stored.text_of(self._value)
-        return [(b"$", text if dialect < _DIALECT_WITH_ALL_MATCHES else b"[%b]" % text)]
+        return [(b"$", text if dialect < DIALECT_WITH_ALL_MATCHES else b"[%b]" % text)]
 
 
 def _as_text(found: Any) -> bytes | None:

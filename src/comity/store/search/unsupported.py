@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 _NAMES_BY_ADVICE = {
-    "use FT.SEARCH, and group or combine its results in the application": "AGGREGATE CURSOR HYBRID TAGVALS",
+    "use FT.AGGREGATE": "HYBRID TAGVALS",
     "FT.INFO lists the aliases": "ALIASLIST",
     "use FT.DROPINDEX": "DROP",
     "write and read documents with the hash and JSON commands": "ADD DEL GET MGET",

@@ -120,7 +120,7 @@ def test_timeout_ends_every_wait(obstacle, monkeypatch):
         monkeypatch.setattr(ShardIndex, "is_complete", False)
         monkeypatch.setattr(StateMachine, "is_indexing", False)
     elif obstacle == "locks":
-        monkeypatch.setattr("comity.store.search.shard_search._locking", lambda *_: [(1, 1, 1)])
+        monkeypatch.setattr("comity.store.search.shard_search.locking", lambda *_: [(1, 1, 1)])
     elif obstacle == "lease":
         isolate(cluster, node)
     else:

@@ -1,0 +1,53 @@
+"""Divides an aggregation's work into slices, and limits its memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import Enum, auto
+
+from comity.store.errors import LimitError
+from comity.store.search.expressions.values import Row
+
+MAX_HELD_BYTES = 256 << 20
+"""The estimated memory of one aggregation: its batches, groups, sorted rows and reply."""
+SLICE_WORK = 2048
+"""The unit is the handling of one short value, which takes about a microsecond."""
+BYTES_PER_WORK = 128
+
+TOO_LARGE = b"ERR this aggregation would hold more than %d bytes: use fewer groups, a LIMIT or a cursor"
+
+
+class Wait(Enum):
+    """What a stream yields in place of a row. Every stage passes it on."""
+
+    TURN = auto()
+    """The slice has ended."""
+    ROWS = auto()
+    """The feed needs batches from shards."""
+
+
+Stream = Iterator[Row | Wait]
+
+
+class Budget:
+    """What the stages of one aggregation count together."""
+
+    def __init__(self) -> None:
+        self.held_bytes = 0
+        self.total = 0
+        """The number in Redis's reply: the documents that were read for it, or else the groups."""
+        self._work = 0
+
+    def ends_slice(self, work: int, size: int = 0) -> bool:
+        """Count work on `size` bytes, and return whether the caller must yield `Wait.TURN`."""
+        self._work += work + size // BYTES_PER_WORK
+        if self._work < SLICE_WORK:
+            return False
+        self._work = 0
+        return True
+
+    def hold(self, size: int) -> None:
+        """Count memory, which has been freed if `size` is negative. Raise `LimitError` at the limit."""
+        self.held_bytes += size
+        if self.held_bytes > MAX_HELD_BYTES:
+            raise LimitError(TOO_LARGE % MAX_HELD_BYTES)

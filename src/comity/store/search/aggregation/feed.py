@@ -1,0 +1,90 @@
+"""Merges the shards' batches into one stream of rows.
+
+Shards keep no state between batches. The place in the stream is a key, which means the same however the keys
+are divided, so a migration neither repeats nor skips a row. A shard evaluates the query for each batch. So
+batches grow: a small LIMIT reads little, and a large result needs few.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from heapq import heappop, heappush
+
+import msgspec
+
+from comity.store.search.aggregation.batches import Batch, Column, Wanted
+from comity.store.search.aggregation.budget import Budget, Stream, Wait
+from comity.store.search.expressions.values import Row
+
+FIRST_ROWS = 256
+GROWTH = 8
+MAX_ROWS = 1 << 16
+MAX_BUFFERED_BYTES = 16 << 20
+"""The size of one batch from each shard together."""
+
+_decode_row = msgspec.msgpack.Decoder(Row).decode
+
+
+class Feed:
+    """The rows of one aggregation. Shards are numbered by their positions in the last call of `wanted`."""
+
+    def __init__(self, columns: list[Column], nearest: int | None, budget: Budget) -> None:
+        self._columns, self._nearest, self._budget = columns, nearest, budget
+        self._shards: Sequence[Hashable] | None = None
+        self._first_key = b""
+        """All lower keys have been yielded."""
+        self._drained: dict[int, int] = {}
+        """For each shard that must be asked, the number of rows."""
+        self._batches: dict[int, Batch] = {}
+        self._heads: list[tuple[float, bytes, int, int]] = []
+        """A heap with the next row of each batch: its distance, key, shard and position."""
+
+    @property
+    def needs_rows(self) -> bool:
+        """Whether the stream cannot continue without further batches."""
+        return self._shards is None or bool(self._drained)
+
+    def wanted(self, shards: Sequence[Hashable]) -> dict[int, Wanted]:
+        """Return what to ask of which shards. If they have changed, all read again from the current place."""
+        if shards != self._shards:
+            self._budget.hold(-sum(batch.size_bytes for batch in self._batches.values()))
+            self._shards, self._batches, self._heads = shards, {}, []
+            self._drained = dict.fromkeys(range(len(shards)), FIRST_ROWS)
+        return {
+            at: Wanted(self._columns, self._first_key, count, MAX_BUFFERED_BYTES // len(shards))
+            for at, count in self._drained.items()
+        }
+
+    def add(self, shard: int, batch: Batch) -> None:
+        """Take a batch that was `wanted`."""
+        self._budget.hold(batch.size_bytes)
+        del self._drained[shard]
+        self._batches[shard] = batch
+        self._advance(shard, 0)
+
+    def rows(self) -> Stream:
+        """Yield the rows of all shards in order."""
+        budget, count = self._budget, 0
+        while count != self._nearest:
+            while self.needs_rows:
+                yield Wait.ROWS
+            if not self._heads:
+                return
+            _, key, shard, at = heappop(self._heads)
+            encoded, self._first_key = self._batches[shard].rows[at], key + b"\0"
+            count += 1
+            budget.total += 1
+            yield _decode_row(encoded)
+            if budget.ends_slice(2 + len(self._columns), len(encoded)):
+                yield Wait.TURN
+            self._advance(shard, at + 1)
+
+    def _advance(self, shard: int, at: int) -> None:
+        batch = self._batches[shard]
+        if at < len(batch.keys):
+            distance = batch.distances[at] if batch.distances else 0.0
+            heappush(self._heads, (distance, batch.keys[at], shard, at))
+            return
+        self._budget.hold(-self._batches.pop(shard).size_bytes)
+        if batch.has_more:
+            self._drained[shard] = min(GROWTH * at, MAX_ROWS)

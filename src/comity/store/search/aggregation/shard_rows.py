@@ -1,0 +1,114 @@
+"""The internal read with which a node gets a batch of rows from a shard."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import islice
+
+import msgspec
+
+from comity.formats.versions import WITH_FULL_TEXT
+from comity.store.command import command
+from comity.store.compat.replies import bulk
+from comity.store.errors import CommandError
+from comity.store.search.aggregation.batches import Batch, Column, Origin, Wanted
+from comity.store.search.aggregation.loading import Loader, check_size
+from comity.store.search.effort import LOOKUP, Effort
+from comity.store.search.expressions.values import VALUE_BYTES, Row, size_of
+from comity.store.search.hits import ShardSearch
+from comity.store.search.key_sets import KeySet, Run, keys_in, lowest
+from comity.store.search.pages import Page, State
+from comity.store.search.query import Search
+from comity.store.search.search_syntax import parse_search
+from comity.store.search.selection import Selector
+from comity.store.search.shard_search import Scope, locking, scope_of
+from comity.store.search.visibility import Visible
+from comity.store.state.context import CommandContext
+
+ROWS = b"COMITY.ROWS"
+ROW_EFFORT = LOOKUP // 4
+
+_encode = msgspec.msgpack.encode
+_decode_wanted = msgspec.msgpack.Decoder(Wanted).decode
+
+
+def rows_command(scope: Scope, wanted: Wanted, search_words: Sequence[bytes]) -> list[bytes]:
+    """Return the read that gives a shard's `Batch` of the documents that an FT.SEARCH matches."""
+    return [ROWS, _encode(scope), _encode(wanted), *search_words]
+
+
+def read_rows(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.ROWS scope wanted FT.SEARCH index query ...: return a batch."""
+    scope = scope_of(ctx, args)
+    try:
+        wanted = _decode_wanted(args[2])
+    except msgspec.MsgspecError:
+        raise CommandError(b"ERR malformed request for rows") from None
+    index = ctx.search_indexes.get(scope.number)
+    if index is None or not index.is_complete:
+        return bulk(_encode(Batch(State.UNKNOWN if index is None else State.INDEXING)))
+    if transactions := locking(ctx, scope, index):
+        return bulk(_encode(Batch(State.LOCKED, transactions=transactions)))
+    effort = Effort(ctx)
+    try:
+        effort.spend(len(args[5]) + len(args))
+        search = parse_search(index.definition, args[3:])
+        visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
+        return bulk(_encode(_batch(visible, search, wanted)))
+    finally:
+        effort.charge()
+
+
+def _batch(visible: Visible, search: Search, wanted: Wanted) -> Batch:
+    effort, nearest = visible.selector.effort, search.nearest
+    hits = ShardSearch(visible, search._replace(count=nearest.count if nearest else 0, has_content=False))
+    if nearest is None:
+        matching = visible.matching(search.condition, search.only_keys)
+        page = Page(State.READY, keys=_keys_from(matching, wanted.first_key, wanted.max_rows + 1, effort))
+    else:
+        page = hits.page(None)
+    effort.expect(ROW_EFFORT * len(page.keys))
+    measured = [each for each in wanted.columns if each.origin in (Origin.DISTANCE, Origin.SCORE)]
+    measures = {each.slot: _measure(hits, page, each) for each in measured}
+    loader = Loader(visible, wanted.columns, search.dialect)
+    batch = Batch(State.READY, distances=page.distances)
+    for key in page.keys:
+        if nearest is None and (len(batch.keys) == wanted.max_rows or batch.size_bytes >= wanted.max_bytes):
+            batch.has_more = True
+            break
+        effort.spend(ROW_EFFORT + len(wanted.columns))
+        batch.size_bytes += VALUE_BYTES * len(measures) + size_of(key)
+        row: Row = {slot: found[key] for slot, found in measures.items() if key in found}
+        for slot, value in loader.values(key):
+            row[slot] = value
+            batch.size_bytes += size_of(value)
+            check_size(visible, batch.size_bytes)
+        batch.keys.append(key)
+        batch.rows.append(_encode(row))
+        effort.spend_on_bytes(len(batch.rows[-1]))
+    return batch
+
+
+def _measure(hits: ShardSearch, page: Page, column: Column) -> Mapping[bytes, float]:
+    return hits.distances(column.name, page, range(len(page.keys)))
+
+
+def _keys_from(keys: KeySet, first_key: bytes, count: int, effort: Effort) -> list[bytes]:
+    """Return the `count` lowest keys from `first_key` on, in order."""
+    if not first_key:
+        return keys.first(count)
+    if isinstance(keys, Run):
+        return list(islice(keys_in(keys.between(keys.rank(first_key), len(keys))), count))
+    effort.spend(len(keys))
+    return lowest(filter(first_key.__le__, keys_in(keys.chunks())), count)
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.ROWS scope wanted name index query [option ...]", -6, "readonly internal reads_any_key",
+        read_rows, "comity", "7.0.0", "Return the next rows of an aggregation in a group",
+        min_format=WITH_FULL_TEXT,
+    ),
+)
+# fmt: on
