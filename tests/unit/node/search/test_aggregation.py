@@ -50,7 +50,7 @@ def read_all(client, first):
 REPLIES = {
     "LOAD 4 __key @n AS x LIMIT 0 2": "1 (__key o:0 x 1.5) (__key o:1 x 10)",
     "LOAD * GROUPBY 1 @n SORTBY 1 @n": "4 (n 1.50) (n 10) (n 2) (n 4)",
-    "LIMIT 0 0": "4",
+    "SCORER TFIDF LIMIT 0 0": "4",
     "SORTBY 3 @t @n DESC": "4 (t fox n 2) (t fox n 1.5) (t owl n 10) (n 4)",
     "SORTBY 1 @t MAX 1 LOAD 1 t": "4 (t Fox)",
     "SORTBY 1 @n FILTER @n>2 LIMIT 1 2": "4 (n 4)",

@@ -50,6 +50,8 @@ class Reducer(NamedTuple):
     """Whether a missing value is added as a null."""
     opens_lists: bool = False
     """Whether the values of a list are added one by one."""
+    by: int = NO_SLOT
+    """Another slot that it reads."""
 
 
 @dataclass(slots=True)
@@ -213,7 +215,7 @@ def parse_reducer(name: bytes, words: Options, read_slot: Callable[[], int], dra
         case b"FIRST_VALUE":
             slot, by = read_slot(), read_slot() if words.accept(b"BY") else NO_SLOT
             start = partial(_First, by, by != NO_SLOT and words.accept(b"ASC", b"DESC") == b"DESC")
-            return Reducer(start, slot, size_bytes=160, takes_missing=by == NO_SLOT)
+            return Reducer(start, slot, size_bytes=160, takes_missing=by == NO_SLOT, by=by)
         case b"RANDOM_SAMPLE":
             slot = read_slot()
             return Reducer(partial(_Sample, words.count(name, MAX_SAMPLE), draws), slot, size_bytes=160)

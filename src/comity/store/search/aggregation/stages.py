@@ -143,6 +143,8 @@ class GroupBy:
             if not reducer.takes_missing and reducer.slot not in row:
                 continue
             value = row.get(reducer.slot)
+            if reducer.by in row and budget.ends_slice(4, size_of(row[reducer.by])):
+                yield Wait.TURN
             for each in value.values if reducer.opens_lists and isinstance(value, Items) else (value,):
                 if growth := accumulator.add(each, row):
                     group.size_bytes += growth

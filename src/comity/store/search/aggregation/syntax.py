@@ -20,7 +20,7 @@ MAX_IDLE_MS = 300_000
 DEFAULT_CURSOR_ROWS = 1000
 
 _QUERY_FLAGS = b"VERBATIM", b"NOSTOPWORDS", b"INORDER", b"WITHOUTCOUNT"
-_QUERY_VALUES = b"DIALECT", b"SCORER", b"LANGUAGE", b"SLOP", b"EXPANDER", b"FORMAT"
+_QUERY_VALUES = b"DIALECT", b"LANGUAGE", b"SLOP", b"EXPANDER", b"FORMAT"
 _QUERY_LISTS = b"PARAMS", b"INFIELDS", b"INKEYS"
 _UNSUPPORTED = b"WITHCOUNT", b"WITHSCHEMA", b"WITHSCORES", b"WITHSORTKEYS", b"WITHPAYLOADS", b"NOCONTENT"
 
@@ -79,6 +79,7 @@ class Request:
         self.max_idle_ms = MAX_IDLE_MS
         self.size_bytes = sum(map(len, args))
         self._options = Options(args, 3)
+        self._scorer_words: list[bytes] = []
         self._last_window: Window | None = None
         self._reducer_count = self._expression_bytes = 0
         for _ in range(MAX_OPTIONS):
@@ -86,6 +87,8 @@ class Request:
                 self._read_clause(self._options.value(b"FT.AGGREGATE").upper())
         if self._options:
             raise over_limit(b"the number of options", MAX_OPTIONS)
+        if self.adds_scores:  # redis-py always names a scorer, also for an index that cannot rank.
+            self.search_words += b"WITHSCORES", *self._scorer_words
 
     def _read_clause(self, name: bytes) -> None:
         options = self._options
@@ -116,7 +119,8 @@ class Request:
             self.timeout_ms = options.count(name)
         elif name == b"ADDSCORES":
             self.adds_scores = True
-            self.search_words.append(b"WITHSCORES")
+        elif name == b"SCORER":
+            self._scorer_words = [name, options.value(name)]
         elif name in _QUERY_FLAGS:
             self.search_words.append(name)
         elif name in _QUERY_VALUES:
