@@ -43,6 +43,7 @@ from comity.server.process_info import LocalProcess
 from comity.server.repair_files import RepairFiles
 from comity.server.resources import resource_reader
 from comity.server.start_files import UnchangingFile
+from comity.server.stemmer import load_stemmer
 from comity.server.stored_files import DataDirectoryFiles
 from comity.server.tls import CERTIFICATE_FILE, Tls
 from comity.server.tracing import Exporter
@@ -103,6 +104,7 @@ class Node:
 
         Raises `StartError`.
         """
+        load_stemmer()  # Any log entry may need it, so fail before touching the data.
         settings = self.settings
         if settings.engine != "memory":
             settings = settings.with_bootstrap(read_bootstrap(settings.data, settings.node))

@@ -20,8 +20,8 @@ from comity.store.search.limits import (
 )
 from comity.store.search.options import (
     NO_GEO,
+    NO_PHONETICS,
     NO_RANKING,
-    NO_STEMMING,
     Options,
     over_limit,
     shown,
@@ -166,7 +166,7 @@ def _field(options: Options, on: str) -> Field:
         if option == b"WEIGHT":
             weight = options.number(option)
         elif option == b"PHONETIC":
-            raise unsupported(option, NO_STEMMING)
+            raise unsupported(option, NO_PHONETICS)
         elif option == b"SEPARATOR" and len(separator := options.value(option)) != 1:
             raise CommandError(b"Tag separator must be a single character. Got `%b`" % shown(separator))
     while vectors is None and (option := options.accept(b"SORTABLE", b"NOINDEX")):

@@ -22,6 +22,10 @@ MAX_DOCUMENT_KEY_BYTES = 32 << 20
 """The length of a document's key times the number of those terms, each of which is stored with the key."""
 MAX_TERM_BYTES = 256 << 10
 """The length of one tag or word. An inner node of a B-tree may hold hundreds of copies."""
+MAX_DOCUMENT_STEMMED_BYTES = 256 << 10
+"""The distinct words that one index stems in one document. Like the next, it is in the cluster format."""
+MAX_STEMMED_WORD_BYTES = 128
+"""A longer word is its own stem."""
 
 MAX_QUERY_BYTES = 1 << 20
 """The length of a query, including the parameters that it uses as words and tags."""
@@ -33,6 +37,12 @@ MAX_QUERY_DEPTH = 64
 """The depth of a parsed query, in which a run of the same operator is one level."""
 MAX_QUERY_NESTING = 1024
 """The parentheses and operators that are open at one point of a query."""
+MAX_QUERY_STEMMED_BYTES = 8 << 10
+"""The distinct words that a query stems, which a node does on its event loop."""
+MAX_QUERY_PATTERNS = 128
+"""The fuzzy words, and the wildcards with `?` or an inner `*`."""
+MAX_PATTERN_BYTES = 128
+"""The length of one of those."""
 MAX_VECTOR_RANGES = 16
 MAX_OPTIONS = 128
 MAX_RETURNED = 1024

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,20 +16,18 @@ from comity.store.search.query import (
     Or,
     Pattern,
     Phrase,
+    Proximity,
     Range,
     Term,
     Within,
 )
+from comity.store.search.text.patterns import fits
+from comity.store.search.text.proximity import Positions
+from comity.store.search.text.stems import STEM_MARK
 
+__all__ = ["fits", "matches"]
 
-def fits(pattern: Pattern, term: bytes) -> bool:
-    """Return whether a tag or a word matches a pattern."""
-    text, part = pattern
-    if part == "whole":
-        return term == text
-    if part == "prefix":
-        return term.startswith(text)
-    return term.endswith(text) if part == "suffix" else text in term
+_replace_stems = re.compile(rb"\x00%b[^\x00]*" % STEM_MARK).sub
 
 
 def _has_term(found: list[Any], pattern: Pattern) -> bool:
@@ -41,7 +40,7 @@ def _has_term(found: list[Any], pattern: Pattern) -> bool:
 
 def _has_phrase(texts: list[list[bytes]], phrase: tuple[bytes, ...]) -> bool:
     wanted = b"\0%b\0" % b"\0".join(phrase)  # No word contains a control character.
-    return any(wanted in b"\0%b\0" % b"\0".join(words) for words in texts)
+    return any(wanted in _replace_stems(b"", b"\0%b\0" % b"\0".join(words)) for words in texts)
 
 
 def matches(condition: Condition, values: Sequence[Any], is_near: Callable[[Near], bool]) -> bool:
@@ -66,6 +65,9 @@ def matches(condition: Condition, values: Sequence[Any], is_near: Callable[[Near
             return not matches(condition.part, values, is_near)
         case Phrase():
             return _has_phrase(values[condition.field] or [], condition.words)
+        case Proximity():
+            positions = Positions(values, lambda part: matches(part, values, is_near))
+            return positions.of_all(condition.parts, condition.spacing) is not None
         case Within():
             return any(circles.contains(condition, point) for point in values[condition.field] or ())
         case Missing():

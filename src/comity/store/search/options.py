@@ -10,7 +10,7 @@ from comity.store.errors import CommandError
 from comity.store.search.tokens import number_of
 
 NO_RANKING = b"results are not ranked, so order them with SORTBY"
-NO_STEMMING = b"words match only as they are written"
+NO_PHONETICS = b"use stemming or fuzzy words"
 NO_GEO = b"keep points in a GEO field, and search by radius"
 
 _MAX_SHOWN_BYTES = 64

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-Part = Literal["whole", "prefix", "suffix", "infix"]
+Part = Literal["whole", "prefix", "suffix", "infix", "wildcard", "fuzzy1", "fuzzy2", "fuzzy3"]
+"""A wildcard keeps its backslashes. The digit of a fuzzy word is the number of edits that it allows."""
 
 
 class Pattern(NamedTuple):
@@ -87,6 +88,25 @@ class Near:
     distance_name: bytes = b""
 
 
+class Spacing(NamedTuple):
+    """SLOP, which is how many other words may lie between some words, and INORDER."""
+
+    slop: int | None = None
+    is_ordered: bool = False
+
+
+ANY_SPACING = Spacing()
+
+
+@dataclass(frozen=True, slots=True)
+class Proximity:
+    """Matches if all parts do, with their words so spaced. `unspaced` is the same without the spacing."""
+
+    unspaced: Condition
+    parts: tuple[Clause, ...]
+    spacing: Spacing
+
+
 @dataclass(frozen=True, slots=True)
 class Clause:
     """A part of a query as it was written, which scores and the distances between words depend on.
@@ -106,9 +126,10 @@ class Clause:
     parts: tuple[Clause, ...] = ()
     terms: tuple[Term, ...] = ()
     weight: float = 1.0
+    spacing: Spacing = ANY_SPACING
 
 
-Condition = And | Or | Not | Term | Phrase | Range | Within | Missing | Near
+Condition = And | Or | Not | Term | Phrase | Proximity | Range | Within | Missing | Near
 
 EVERYTHING = And(())
 NOTHING = Or(())

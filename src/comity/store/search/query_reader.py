@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from comity.store.errors import CommandError
 from comity.store.search.limits import MAX_QUERY_BYTES
@@ -18,9 +18,8 @@ class QueryReader:
     def __init__(
         self, definition: Definition, query: bytes, dialect: int, parameters: Mapping[bytes, bytes]
     ) -> None:
-        self.fields = definition.fields
+        self.definition, self.fields = definition, definition.fields
         self.dialect = dialect
-        self._query = query
         self._tokens = tokens_of(query, dialect)
         self._tokens += self._tokens[-1:] * 2  # The parser looks a little past the end.
         self._position = 0
@@ -55,9 +54,21 @@ class QueryReader:
         return self.next()
 
     def error(self, token: Token, problem: bytes = b"Syntax error") -> CommandError:
-        """Return an error that points at a token."""
-        near = shown(self._query[token.offset : token.offset + 24]) or b"the end"
-        return CommandError(b"ERR %b at offset %d near %b" % (problem, token.offset, near))
+        """Return an error that points at a token. As in Redis, it quotes the last word up to there."""
+        read = [each for each in self._tokens if each.offset <= token.offset and each.kind != "end"]
+        near = next((each.text for each in reversed(read) if each.kind.isalpha()), b"")
+        offset = read[-1].offset if read else 0
+        return CommandError(b"%b at offset %d near %b" % (problem, offset, shown(near)))
+
+    def attributes(self) -> Iterator[Token]:
+        """Read `{$name: value; ...}`. Yield each name, whose value the caller reads."""
+        self.expect("{")
+        while not self.accept("}"):
+            name = self.expect("parameter")
+            self.expect(":")
+            yield name
+            if not self.is_at("}"):
+                self.expect(";")
 
     def field(self, token: Token, kind: FieldKind | None = None) -> int:
         """Return the position of the field that a token names."""
@@ -72,7 +83,7 @@ class QueryReader:
         if self.dialect == 1:
             raise self.error(token, b"Syntax error: a parameter needs DIALECT 2")
         if token.text not in self._parameters:
-            raise self.error(token, b"No such parameter `%b`" % shown(token.text))
+            raise CommandError(b"No such parameter `%b`" % shown(token.text))
         return self._parameters[token.text]
 
     def text(self, token: Token) -> bytes:
@@ -83,7 +94,7 @@ class QueryReader:
         self._remaining_bytes -= len(value)
         if self._remaining_bytes < 0:
             raise over_limit(b"the length of the query with its parameters in bytes", MAX_QUERY_BYTES)
-        return value
+        return unescaped(value) if self.definition.analysis == "redis" else value
 
     def value(self) -> bytes:
         """Read a word, a number, a quoted text or a parameter."""

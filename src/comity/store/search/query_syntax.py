@@ -9,100 +9,71 @@ Pending operators are kept on a list, because client libraries nest one pair of 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from comity.store.search.limits import MAX_QUERY_DEPTH, MAX_QUERY_NESTING
-from comity.store.search.options import NO_RANKING, NO_STEMMING, over_limit, unsupported
-from comity.store.search.query import EVERYTHING, NOTHING, And, Condition, Near, Nearest, Not, Or
+from comity.store.search.limits import MAX_QUERY_NESTING
+from comity.store.search.options import over_limit
+from comity.store.search.query import EVERYTHING, NOTHING, Clause, Condition, Near, Nearest
 from comity.store.search.query_reader import QueryReader
 from comity.store.search.query_terms import TermClauses
 from comity.store.search.query_vectors import VectorClauses
+from comity.store.search.text.operands import Operand
+from comity.store.search.text.query_options import TextOptions
+from comity.store.search.text.words import Scope, WordClauses
 
-_RANKS_1 = {'"': 1, "-": 2, "other": 3, "field": 4, "scope": 4, "and": 5, "|": 6, "=>": 7}
-_RANKS_2 = {"|": 1, "-": 2, "other": 2, "and": 3, "=>": 4, "scope": 5}
-_RANKS_2 |= dict.fromkeys(("number", "parameter", "wildcard", "affix"), 6)
+_RANKS_1 = {"~": 1, '"': 2, "-": 3, "other": 4, "field": 5, "scope": 5, "and": 6, "|": 7, "=>": 8}
+_RANKS_2 = {"|": 1, "-": 2, "~": 2, "other": 2, "and": 3, "=>": 4, "scope": 5}
+_RANKS_2 |= dict.fromkeys(("number", "parameter", "wildcard", "affix", "%"), 6)
 """A pending operator is applied before a token whose rank is not higher. "scope" is `@field:`."""
 
 
 class Query(NamedTuple):
     """A parsed query."""
 
-    condition: Condition
+    clause: Clause
     nearest: Nearest | None
     distance_names: frozenset[bytes]
 
 
-@dataclass(slots=True)
-class _Operand:
-    """One condition, or several that `operator` joins. Without any, it consisted of stop words."""
-
-    parts: list[Condition]
-    operator: str = ""
-    depth: int = 0
-
-    def condition(self) -> Condition:
-        if not self.operator:
-            return self.parts[0]
-        return And(tuple(self.parts)) if self.operator == "and" else Or(tuple(self.parts))
-
-
 class _Pending(NamedTuple):
-    """An operator that lacks its right operand: "(", "-", "scope", "and" or "|"."""
+    """An operator that lacks its right operand: "(", "-", "~", "scope", "and" or "|"."""
 
     operator: str
-    left: _Operand
-    outer_scope: Sequence[int]
+    left: Operand
+    outer_scope: Scope
 
 
-def _single(condition: Condition | None) -> _Operand:
-    if isinstance(condition, Or) and condition.parts:
-        return _Operand(list(condition.parts), "|", 1)
-    return _Operand([] if condition is None else [condition])
+def _single(clause: Clause | None) -> Operand:
+    return Operand([] if clause is None else [clause])
 
 
-def _checked(depth: int) -> int:
-    if depth > MAX_QUERY_DEPTH:
-        raise over_limit(b"the depth of the query", MAX_QUERY_DEPTH)
-    return depth
-
-
-def _joined(operator: str, left: _Operand, right: _Operand) -> _Operand:
-    if not left.parts or not right.parts:
-        return left if left.parts else right
-    if left.operator != operator:
-        left = _Operand([left.condition()], operator, left.depth + 1)
-    is_same = right.operator == operator
-    left.parts += right.parts if is_same else [right.condition()]
-    left.depth = _checked(max(left.depth, right.depth + (not is_same)))
-    return left
-
-
-def _negated(operand: _Operand) -> _Operand:
-    return _Operand([Not(operand.condition())], "", _checked(operand.depth + 1)) if operand.parts else operand
+def _other(condition: Condition) -> Operand:
+    return _single(Clause("other", condition))
 
 
 class _Parser:
-    def __init__(self, reader: QueryReader, scope: Sequence[int], stop_words: Collection[bytes]) -> None:
+    def __init__(self, reader: QueryReader, scope: Sequence[int], options: TextOptions) -> None:
         self._reader = reader
-        self._scope = scope
+        self._scope = Scope(scope)
+        self._spacing = options.spacing
         self._ranks = _RANKS_1 if reader.dialect == 1 else _RANKS_2
-        self._terms = TermClauses(reader, stop_words)
+        self._terms = TermClauses(reader, options.ignores_stop_words)
+        self._text = WordClauses(reader, self._terms, options.stemming_language(reader.definition))
         self._vectors = VectorClauses(reader)
         self._pending: list[_Pending] = []
 
     def query(self) -> Query:
         reader, nearest = self._reader, None
         if reader.is_at("end"):
-            return Query(NOTHING, None, frozenset())
-        operand = _single(EVERYTHING) if self._accept_star() else self._expression()
+            return Query(Clause("other", NOTHING), None, frozenset())
+        operand = _other(EVERYTHING) if self._accept_star() else self._expression()
         if reader.accept("=>"):
             reader.expect("[")
             nearest = self._vectors.nearest()
         reader.expect("end")
-        condition = operand.condition() if operand.parts else EVERYTHING if nearest else NOTHING
-        return Query(condition, nearest, frozenset(self._vectors.distance_names))
+        clause = operand.clause() if operand.parts else Clause("other", EVERYTHING if nearest else NOTHING)
+        return Query(clause, nearest, frozenset(self._vectors.distance_names))
 
     def _accept_star(self) -> bool:
         """Read `*` and the parentheses around it. It cannot be combined with other conditions."""
@@ -115,21 +86,22 @@ class _Parser:
             reader.expect(kind)
         return True
 
-    def _push(self, operator: str, left: _Operand | None = None) -> None:
+    def _push(self, operator: str, left: Operand | None = None) -> None:
         if len(self._pending) == MAX_QUERY_NESTING:
             raise over_limit(b"the nesting of the query", MAX_QUERY_NESTING)
-        self._pending.append(_Pending(operator, left or _Operand([]), self._scope))
+        self._pending.append(_Pending(operator, left or Operand([]), self._scope))
 
-    def _apply_last(self, operand: _Operand) -> _Operand:
+    def _apply_last(self, operand: Operand) -> Operand:
         operator, left, self._scope = self._pending.pop()
         if operator in {"and", "|"}:
-            return _joined(operator, left, operand)
-        return _negated(operand) if operator == "-" else operand
+            return left.joined(operator, operand, self._spacing, self._reader.dialect)
+        operand.is_scoped |= operator == "scope"
+        return operand.prefixed(operator) if operator in {"-", "~"} else operand
 
     def _last_operator(self) -> str:
         return self._pending[-1].operator if self._pending else ""
 
-    def _expression(self) -> _Operand:
+    def _expression(self) -> Operand:
         """Read up to the end, or up to the arrow of KNN."""
         reader, ranks = self._reader, self._ranks
         operand = self._operand()
@@ -156,22 +128,23 @@ class _Parser:
                 self._push(operator, operand)
                 operand = self._operand()
 
-    def _read_attributes(self, operand: _Operand) -> None:
-        if len(operand.parts) == 1 and isinstance(near := operand.parts[0], Near):
-            operand.parts[0] = self._vectors.with_attributes(near)
+    def _read_attributes(self, operand: Operand) -> None:
+        if len(operand.parts) == 1 and isinstance(near := operand.parts[0].condition, Near):
+            operand.parts[0] = Clause("other", self._vectors.with_attributes(near))
         else:
-            self._vectors.reject_attributes()
+            for name in self._reader.attributes():
+                operand.set_attribute(name.text, self._reader.value())
 
-    def _operand(self) -> _Operand:
+    def _operand(self) -> Operand:
         """Read one clause, and leave the operators before it pending."""
         reader = self._reader
         while True:
-            if reader.is_at("(", "-"):
+            if reader.is_at("(", "-", "~"):
                 self._push(reader.next().kind)
             elif not reader.is_at("field"):
                 return self._words()
             elif (clause := self._field_clause()) is not None:
-                return _single(clause)
+                return _other(clause)
 
     def _field_clause(self) -> Condition | None:
         """Read a clause that begins with a field. For TEXT fields, only begin their scope."""
@@ -192,31 +165,30 @@ class _Parser:
             return self._vectors.within(name)
         self._push("scope")
         fields = {reader.field(each, "TEXT") for each in names}
-        self._scope = sorted(fields.intersection(self._scope))
+        self._scope = Scope(sorted(fields.intersection(self._scope.fields)), is_named=True)
         return None
 
-    def _words(self) -> _Operand:
-        reader, terms = self._reader, self._terms
+    def _words(self) -> Operand:
+        reader, terms, text = self._reader, self._terms, self._text
         token = reader.peek()
-        if token.kind == "~":
-            raise unsupported(b"the optional operator ~", NO_RANKING)
         if token.kind == "%":
-            raise unsupported(b"fuzzy matching with %", NO_STEMMING)
+            return _single(text.fuzzy(self._scope))
         if reader.dialect > 1:
             if reader.is_at("word") and token.text.lower() == b"ismissing" and reader.is_at("(", ahead=1):
                 reader.next()
-                return _single(terms.missing())
-            return _single(terms.word(self._scope))
+                return _other(terms.missing())
+            return _single(text.word(self._scope))
         if reader.accept('"'):
-            return _single(terms.phrase(self._scope))
+            return _single(text.phrase(self._scope))
         # In dialect 1, a run of plain words is one operand. Only its first two may be numbers.
         is_run = reader.is_at("word", "number") and not terms.is_stop_word(token)
-        operand, kinds = _single(terms.word(self._scope)), ["word", "number"]
+        operand, kinds = _single(text.word(self._scope)), ["word", "number"]
         while is_run and reader.is_at(*kinds) and not terms.is_stop_word(reader.peek()):
-            operand, kinds = _joined("and", operand, _single(terms.word(self._scope))), ["word"]
+            word = _single(text.word(self._scope))
+            operand, kinds = operand.joined("and", word, self._spacing, reader.dialect), ["word"]
         return operand
 
 
-def parse_query(reader: QueryReader, scope: Sequence[int], stop_words: Collection[bytes]) -> Query:
+def parse_query(reader: QueryReader, scope: Sequence[int], options: TextOptions) -> Query:
     """Parse a whole query, whose words are searched in the fields `scope`. Raise `CommandError`."""
-    return _Parser(reader, scope, stop_words).query()
+    return _Parser(reader, scope, options).query()

@@ -6,19 +6,11 @@ from dataclasses import replace
 
 from comity.store.errors import CommandError
 from comity.store.search.limits import MAX_RESULTS, MAX_VECTOR_RANGES
-from comity.store.search.options import NO_RANKING, NO_STEMMING, Options, over_limit, shown, unsupported
+from comity.store.search.options import Options, over_limit, shown
 from comity.store.search.query import Near, Nearest
 from comity.store.search.query_lexer import Token
 from comity.store.search.query_reader import QueryReader
 
-NO_PROXIMITY = b"put a phrase in quotes"
-
-_UNSUPPORTED_ATTRIBUTES = {
-    b"WEIGHT": NO_RANKING,
-    b"PHONETIC": NO_STEMMING,
-    b"SLOP": NO_PROXIMITY,
-    b"INORDER": NO_PROXIMITY,
-}
 _TUNING = frozenset({b"EF_RUNTIME", b"BATCH_SIZE", b"EPSILON", b"SHARD_K_RATIO", b"HYBRID_POLICY"})
 """These trade accuracy for speed in Redis. Here they have no effect, because the search is exact."""
 
@@ -69,34 +61,17 @@ class VectorClauses:
         """Read the `{$name: value; ...}` that follows a vector range."""
         return replace(near, distance_name=self._attributes(near.distance_name))
 
-    def reject_attributes(self) -> None:
-        """Read the braces that follow any other condition. None of its attributes is supported."""
-        self._reader.expect("{")
-        if not self._reader.accept("}"):
-            raise self._attribute_error(self._reader.expect("parameter"))
-
     def _attributes(self, name: bytes) -> bytes:
-        reader = self._reader
-        reader.expect("{")
-        while not reader.accept("}"):
-            token = reader.expect("parameter")
-            reader.expect(":")
+        for token in self._reader.attributes():
             if token.text.upper() == b"YIELD_DISTANCE_AS":
                 name = self._name(token, name)
             else:
                 self._tuning(token)
-            if not reader.is_at("}"):
-                reader.expect(";")
         return name
-
-    def _attribute_error(self, token: Token) -> CommandError:
-        if advice := _UNSUPPORTED_ATTRIBUTES.get(token.text.upper()):
-            return unsupported(b"$" + token.text, advice)
-        return self._reader.error(token, b"Invalid attribute: it is not supported here")
 
     def _tuning(self, token: Token) -> None:
         if (name := token.text.upper()) not in _TUNING:
-            raise self._attribute_error(token)
+            raise self._reader.error(token, b"Invalid attribute: it is not supported for vectors")
         value = Options([self._reader.value()])
         if not (
             value.accept(b"BATCHES", b"ADHOC_BF") if name == b"HYBRID_POLICY" else value.number(name) > 0

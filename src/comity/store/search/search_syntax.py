@@ -20,8 +20,8 @@ from comity.store.search.limits import (
     MAX_RETURNED_PATH_BYTES,
 )
 from comity.store.search.options import (
+    NO_PHONETICS,
     NO_RANKING,
-    NO_STEMMING,
     Options,
     over_limit,
     shown,
@@ -31,8 +31,8 @@ from comity.store.search.query import EVERYTHING, NOTHING, And, Condition, Retur
 from comity.store.search.query_reader import QueryReader
 from comity.store.search.query_syntax import parse_query
 from comity.store.search.query_terms import between
-from comity.store.search.query_vectors import NO_PROXIMITY
 from comity.store.search.sources import SOURCES
+from comity.store.search.text.query_options import TEXT_OPTIONS, TextOptions
 from comity.store.state.index_definition import Definition, FieldKind
 
 DEFAULT_DIALECT = 1
@@ -40,13 +40,12 @@ NO_TIMEOUT = 0
 
 _UNSUPPORTED = {
     **dict.fromkeys((b"WITHSCORES", b"ADDSCORES", b"SCORER", b"EXPLAINSCORE", b"PAYLOAD"), NO_RANKING),
-    **dict.fromkeys((b"LANGUAGE", b"EXPANDER"), NO_STEMMING),
-    **dict.fromkeys((b"SLOP", b"INORDER"), NO_PROXIMITY),
+    b"EXPANDER": NO_PHONETICS,
     **dict.fromkeys((b"HIGHLIGHT", b"SUMMARIZE", b"WITHPAYLOADS", b"WITHSORTKEYS"), b"use RETURN"),
     b"WITHCURSOR": b"page with LIMIT",
 }
-_WITHOUT_EFFECT = frozenset({b"VERBATIM", b"WITHCOUNT", b"WITHOUTCOUNT"})
-"""Words are never stemmed, and the count is always exact."""
+_WITHOUT_EFFECT = frozenset({b"WITHCOUNT", b"WITHOUTCOUNT"})
+"""The count is always exact."""
 
 
 class _Filter(NamedTuple):
@@ -78,7 +77,7 @@ class _Request:
     timeout_ms: int = NO_TIMEOUT
     only_keys: frozenset[bytes] | None = None
     only_fields: Sequence[bytes] = ()
-    ignores_stop_words: bool = True
+    text: TextOptions = field(default_factory=TextOptions)
     parameters: dict[bytes, bytes] = field(default_factory=dict)
     filters: list[_Filter] = field(default_factory=list)
     circles: list[tuple[bytes, Circle]] = field(default_factory=list)
@@ -109,8 +108,8 @@ class _Request:
                 self.only_keys = frozenset(options.values(name, MAX_OFFSET))
             case b"INFIELDS":
                 self.only_fields = options.values(name, MAX_FIELDS)
-            case b"NOSTOPWORDS":
-                self.ignores_stop_words = False
+            case _ if name in TEXT_OPTIONS:
+                self.text.read(name, options)
             case b"FILTER":
                 self._read_filter(options)
             case b"GEOFILTER":
@@ -204,9 +203,9 @@ def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
         for position, each in enumerate(definition.fields)
         if each.kind == "TEXT" and each.is_searchable and (not only_fields or position in only_fields)
     ]
-    stop_words = frozenset(definition.stop_words if request.ignores_stop_words else ())
     reader = QueryReader(definition, args[2], request.dialect, request.parameters)
-    condition, nearest, distance_names = parse_query(reader, scope, stop_words)
+    clause, nearest, distance_names = parse_query(reader, scope, request.text)
+    condition = clause.condition
     if filters:
         condition = And((*filters, *(() if condition == EVERYTHING else (condition,))))
     return Search(
@@ -221,4 +220,5 @@ def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
         request.dialect,
         request.only_keys,
         distance_names,
+        clause,
     )

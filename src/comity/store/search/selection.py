@@ -34,10 +34,14 @@ from comity.store.search.query import (
     Or,
     Pattern,
     Phrase,
+    Proximity,
     Range,
     Term,
     Within,
 )
+from comity.store.search.text.cost import TextCost
+from comity.store.search.text.expansions import keys_fitting
+from comity.store.search.text.patterns import COMPLEX_PARTS
 from comity.store.state.context import CommandContext
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.types.large_sort import large_sorted
@@ -86,7 +90,7 @@ class Selector:
             case Not(part):
                 run = self._run(part)
                 return count if run is None else min(count, (count - len(run)) * EXCEPTION_EFFORT)
-            case Phrase():
+            case Phrase() | Proximity():
                 return LOOKUP * self._cost(_words_of(condition))
             case Within():
                 cells = map(self.positions, circles.spans_around(condition))
@@ -135,7 +139,7 @@ class Selector:
                 return self._union(parts)
             case Not(part):
                 return without(self.documents, self.select(part), self.effort)
-            case Phrase():
+            case Phrase() | Proximity():
                 return self._tested(self.select(_words_of(condition)), condition)
             case Within():
                 self.effort.expect(self._cost(condition))
@@ -166,7 +170,7 @@ class Selector:
                 return keys
             case Not(part):
                 return without(keys, self.narrow(keys, part), self.effort)
-            case Phrase():
+            case Phrase() | Proximity():
                 return self._tested(self.narrow(keys, _words_of(condition)), condition)
             case Near():
                 return collected(in_chunks(self.distances(condition, keys)), self.effort)
@@ -183,7 +187,9 @@ class Selector:
         found, size = Listed(), size_of(condition)
         self.effort.expect(size * len(keys))
         measured = [leaf.field for leaf in leaves_of(condition) if isinstance(leaf, Within)]
+        text_cost = TextCost(condition, self.effort)
         for key, indexed in self.records(keys, size):
+            text_cost.spend(indexed.values)
             for field in measured:
                 self.effort.spend(circles.POINT_EFFORT * len(indexed.values[field] or ()))
             if matches(condition, indexed.values, _unreachable):
@@ -198,6 +204,9 @@ class Selector:
         if not isinstance(condition, Term):
             effort.expect(stop - start)
             yield from tails(tree, start, stop, terms.NUMBER_PREFIX_BYTES, effort)
+            return
+        if condition.pattern.part in COMPLEX_PARTS:
+            yield from keys_fitting(condition, tree, start, stop, effort)
             return
         while start < stop:
             for entries in tails(tree, start, stop, 0, effort):
@@ -271,7 +280,9 @@ def _unreachable(near: Near) -> bool:
     raise AssertionError("indexed values have no vectors")
 
 
-def _words_of(phrase: Phrase) -> Condition:
+def _words_of(phrase: Phrase | Proximity) -> Condition:
+    if isinstance(phrase, Proximity):
+        return phrase.unspaced
     return And(tuple(Term(phrase.field, Pattern(word)) for word in phrase.words))
 
 
@@ -282,7 +293,7 @@ def leaves_of(condition: Condition) -> Iterator[Condition]:
         match pending.pop():
             case And(parts) | Or(parts):
                 pending += reversed(parts)
-            case Not(part):
+            case Not(part) | Proximity(part):
                 pending.append(part)
             case leaf:
                 yield leaf
@@ -307,6 +318,8 @@ def simplified(condition: Condition) -> Condition:
             return Or(tuple(map(simplified, parts)))
         case Not(part):
             return _negated(simplified(part))
+        case Proximity(unspaced, clauses, spacing):
+            return Proximity(simplified(unspaced), clauses, spacing)
         case _:
             return condition
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from struct import Struct
 
 from comity.store.search.query import Missing, Pattern, Range, Term
+from comity.store.search.text.patterns import literal_start
 from comity.store.state.index_definition import Definition
 from comity.store.state.shard_index import Indexed
 
@@ -120,6 +121,8 @@ def span_of(condition: Term | Range | Missing) -> Span:
             return span_from(text_prefix(field, text))
         case Term(field, Pattern(text, "prefix")):
             return span_from(text_prefix(field, text).removesuffix(_END_OF_TEXT))
+        case Term(field, Pattern(text, "wildcard")):
+            return span_of(Term(field, Pattern(literal_start(text), "prefix")))
         case Range(field, low, high):
             start = number_prefix(field, low)
             return start, max(start, span_from(number_prefix(field, high))[1])

@@ -21,6 +21,7 @@ from comity.store.values.value import Value
 
 VISITS_PER_TEXT_BYTE = 2
 """This suits the worst case, a text of short and distinct words."""
+STEMMING_FACTOR = 2
 MAX_TERM_VISITS = 2_000_000
 """The most that the terms of one document count, because `MAX_DOCUMENT_TERMS` limits their number."""
 
@@ -34,7 +35,7 @@ def indexing_visits(definition: Definition, key: bytes, value: bytes | Value | N
         for field in definition.fields:
             selected = source.select(field.identifier)
             if field.kind != "VECTOR" and field.is_searchable and term_visits < MAX_TERM_VISITS:
-                term_visits += _term_visits(selected)
+                term_visits += _term_visits(selected) * (STEMMING_FACTOR if definition.stems(field) else 1)
     term_visits += term_visits * (len(key) // BYTES_PER_VISIT) // TERM_VISITS  # Each term repeats the key.
     read_bytes = value.rows.content_bytes if definition.on == "JSON" else source.selected_bytes
     reading = len(definition.fields) + read_bytes // BYTES_PER_VISIT + source.visits // PATH_VISITS_PER_VISIT

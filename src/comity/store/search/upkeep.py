@@ -36,6 +36,7 @@ DOCUMENT_VISITS = 16
 TERM_VISITS = 4
 BYTES_PER_VISIT = 32
 PATH_VISITS_PER_VISIT = 8
+VISITS_PER_STEMMED_BYTE = 1
 
 MAX_PENDING_TERMS = 20_000
 """More changed entries than this are written before the end of the log entry, to bound their memory."""
@@ -51,7 +52,15 @@ _NO_PREFIXES: frozenset[bytes] = frozenset()
 class Upkeep:
     """Updates an index. Its terms are current only after `finish`."""
 
-    __slots__ = ("_added", "_charged_weight", "_is_hidden", "_on_failure", "_removed", "index")
+    __slots__ = (
+        "_added",
+        "_charged_weight",
+        "_is_hidden",
+        "_on_failure",
+        "_removed",
+        "_stemmed_bytes",
+        "index",
+    )
 
     def __init__(
         self,
@@ -65,6 +74,7 @@ class Upkeep:
         self._added: set[bytes] = set()
         self._removed: set[bytes] = set()
         self._charged_weight = index.weight
+        self._stemmed_bytes = 0
 
     def update(self, key: bytes, cell: Cell, before: bytes | Value | None) -> int:
         """Make the index agree with a key's record, and return the work done. `before` is a value of the type
@@ -109,6 +119,8 @@ class Upkeep:
             (read_bytes + len(record)) // BYTES_PER_VISIT,
             source.selected_bytes // BYTES_PER_VISIT + source.visits // PATH_VISITS_PER_VISIT,
         )
+        work += self._stemmed_bytes * VISITS_PER_STEMMED_BYTE
+        self._stemmed_bytes = 0
         if record != old_record:
             prefixes = prefixes_of(definition, indexed)
             if (
@@ -134,12 +146,18 @@ class Upkeep:
             size = sum([len(data) for field in definition.fields for data in select(field.identifier)])
         self._announce(size)
         try:
-            return extract_from(definition, source)
+            return extract_from(definition, source, self._count_stemming)
+        except ImportError:
+            raise  # The document is sound, and other replicas index it.
         except msgspec.DecodeError:
             return None  # A migration or a transaction stores a large document in parts.
         except Exception as error:  # noqa: BLE001 - a document that stopped one replica would stop all
             self._on_failure(error)
             return None
+
+    def _count_stemming(self, size: int) -> None:
+        self._stemmed_bytes += size
+        self._announce(size * BYTES_PER_ELEMENT)
 
     def _announce(self, size: int) -> None:
         """Report in advance the work on `size` bytes, so that other nodes do not take it for a failure."""

@@ -24,8 +24,9 @@ from comity.store.search.key_sets import (
     without,
 )
 from comity.store.search.matching import matches
-from comity.store.search.query import EVERYTHING, And, Condition, Missing, Near, Nearest, Not, Or
+from comity.store.search.query import EVERYTHING, And, Condition, Missing, Near, Nearest, Not, Or, Proximity
 from comity.store.search.selection import Selector, simplified, size_of
+from comity.store.search.text.cost import EFFORT_PER_STEMMED_BYTE, TextCost
 from comity.store.types.large_sort import large_sorted
 from comity.store.values.field_ttl import has_expired
 from comity.store.values.value import Value
@@ -93,10 +94,13 @@ class Visible:
 
     def _read_again(self, condition: Condition, keys: Listed) -> None:
         """Add those hashes to `changed` that match without their expired fields."""
-        size = size_of(condition)
+        size, text_cost = size_of(condition), TextCost(condition, self._effort)
         for key in keys:
             self._effort.spend(size)
-            if (now := self.extracted(key)) and matches(condition, now.values, partial(self._is_near, now)):
+            if (now := self.extracted(key)) is None:
+                continue
+            text_cost.spend(now.values)
+            if matches(condition, now.values, partial(self._is_near, now)):
                 self._effort.hold(len(now.values))
                 self.changed[key] = now
 
@@ -136,7 +140,16 @@ class Visible:
             return None
         fields = len(self._index.definition.fields)
         self._effort.spend(LOOKUP * fields // 4 + value.rows.content_bytes // EXTRACTED_BYTES_PER_EFFORT)
-        return extract(self._index.definition, value, self._ctx.now_ms)
+        stemming = 0
+
+        def on_stemming(size: int) -> None:
+            nonlocal stemming
+            stemming += size * EFFORT_PER_STEMMED_BYTE
+            self._effort.expect(stemming)
+
+        found = extract(self._index.definition, value, self._ctx.now_ms, on_stemming)
+        self._effort.spend(stemming)  # Raises again what `extract` took for an unsuitable document.
+        return found
 
 
 def _outermost(prefixes: Sequence[bytes]) -> tuple[bytes, ...]:
@@ -155,6 +168,8 @@ def _relaxed(condition: Condition) -> Condition:
             return And(tuple(map(_relaxed, parts)))
         case Or(parts):
             return Or(tuple(map(_relaxed, parts)))
+        case Proximity(unspaced):
+            return _relaxed(unspaced)
         case Not() | Missing():
             return EVERYTHING
         case _:

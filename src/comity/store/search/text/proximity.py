@@ -1,0 +1,92 @@
+"""SLOP and INORDER.
+
+As in Redis, the TEXT fields of a document count as one text. A word has to occur in a field that the query
+names, but then all its positions count.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from heapq import heapify, heapreplace
+from math import inf
+from typing import Any
+
+from comity.store.search.query import ANY_SPACING, Clause, Condition, Spacing
+from comity.store.search.text.patterns import fits
+from comity.store.search.text.stems import is_stem
+
+TEXT_GAP = 100
+"""The distance between the texts of one JSON field."""
+
+
+def texts_by_field(values: Sequence[Any]) -> list[list[list[bytes]]]:
+    """Return the values of a document's TEXT fields."""
+    return [found for found in values if found and found[0].__class__ is list]
+
+
+class Positions:
+    """Where the words of one document are. `matches` tests a condition on that document."""
+
+    def __init__(self, values: Sequence[Any], matches: Callable[[Condition], bool]) -> None:
+        self._values, self._matches = values, matches
+        self._by_term: dict[bytes, list[int]] = {}
+        position = 0
+        for texts in texts_by_field(values):
+            for number, terms in enumerate(texts):
+                position += TEXT_GAP - 1 if number else 0
+                for term in terms:
+                    position += not is_stem(term)
+                    self._by_term.setdefault(term, []).append(position)
+
+    def of_all(self, parts: Sequence[Clause], spacing: Spacing) -> list[int] | None:
+        """Return the sorted positions of the words of some clauses, or None unless all match so spaced."""
+        found = list(map(self._of, parts))
+        lists = list(filter(None, found))
+        return _merged(lists) if None not in found and _are_spaced(lists, spacing) else None
+
+    def _of(self, clause: Clause) -> list[int] | None:
+        if clause.kind == "all":
+            return self.of_all(clause.parts, clause.spacing)
+        if clause.kind in {"any", "optional"}:
+            found = [each for each in map(self._of, clause.parts) if each is not None]
+            return _merged(found) if found or clause.kind == "optional" else None
+        if not clause.terms:
+            return [] if self._matches(clause.condition) else None
+        pattern = clause.terms[0].pattern
+        present = set().union(*(text for term in clause.terms for text in self._values[term.field] or ()))
+        if pattern.part == "whole":
+            present &= {pattern.text}
+        return _merged([self._by_term[term] for term in present if fits(pattern, term)]) or None
+
+
+def _merged(lists: list[list[int]]) -> list[int]:
+    return sorted(set().union(*lists))
+
+
+def _are_spaced(lists: list[list[int]], spacing: Spacing) -> bool:
+    if len(lists) < 2 or spacing == ANY_SPACING:
+        return True
+    slop = inf if spacing.slop is None else spacing.slop
+    if spacing.is_ordered:
+        return any(_follow(first, lists[1:], slop) for first in lists[0])
+    # A window over one position of each list. One word alone does not stand for all.
+    window = [(each[0], number, 1) for number, each in enumerate(lists)]
+    heapify(window)
+    last = max(window)[0]
+    while not 0 < last - window[0][0] < slop + len(lists):
+        _, number, following = window[0]
+        if following == len(lists[number]):
+            return False
+        last = max(last, lists[number][following])
+        heapreplace(window, (lists[number][following], number, following + 1))
+    return True
+
+
+def _follow(first: int, lists: list[list[int]], slop: float) -> bool:
+    position = first
+    for count, each in enumerate(lists, 1):
+        if (at := bisect_left(each, position)) == len(each) or each[at] - first - count > slop:
+            return False
+        position = each[at]
+    return True
