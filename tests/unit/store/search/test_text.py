@@ -1,0 +1,100 @@
+"""Stems, stop words, fuzzy words, wildcards and spacing."""
+
+import random
+from fnmatch import fnmatchcase
+from functools import cache
+
+import msgspec
+import pytest
+from tests.support.search_shards import Shards, search_words
+
+from comity.store.errors import CommandError
+from comity.store.search import limits
+from comity.store.search.create_syntax import parse_definition
+from comity.store.search.search_syntax import parse_search
+from comity.store.search.text.languages import LANGUAGES
+from comity.store.search.text.stems import stem_of
+
+
+def found(shards, query, options=""):
+    return sorted(shards.search(search_words(query, f"NOCONTENT LIMIT 0 1000 {options}"))[1:])
+
+
+@cache
+def shop(analysis):
+    shards = Shards(f"ANALYSIS {analysis} SCHEMA t TEXT w TEXT NOSTEM g TAG", 2)
+    texts = [b"red bikes", b"biking in the red hills", b"bike with old red bell"]
+    shards.write([[b"HSET", b"%d" % n, b"t", text] for n, text in enumerate(texts)])
+    shards.write([[b"HSET", b"3", b"w", b"bike"], [b"HSET", b"4", b"w", b"bikes", b"g", b"a@b"]])
+    return shards
+
+
+@pytest.mark.parametrize(
+    ("query", "options", "plain", "redis"),
+    [
+        ("bike", "", b"23", b"0123"),
+        ("bikes", "", b"04", b"01234"),
+        ("bikes", "VERBATIM", b"04", b"04"),
+        ("@w:bikes", "", b"4", b"4"),
+        ("red -bike", "", b"01", b""),
+        ('"biking red"', "", b"", b"1"),
+        ('"red bike"', "", b"", b""),
+        ("the red", "", b"1", b"012"),
+        ("the red", "NOSTOPWORDS", b"1", b""),
+        ("red ~bell", "", b"012", b"012"),
+        ("bike red", "SLOP 0", b"", b"01"),
+        ("bike red", "INORDER", b"2", b"12"),
+        ("(bike red)=>{$slop: 0; $inorder: true}", "", b"", b"1"),
+        ("@g:{$p}", r"PARAMS 2 p a\@b", b"", b"4"),
+        ("$p", "PARAMS 2 p red|bike", b"", b""),
+        ("$p", "PARAMS 2 p \x01bike", b"", b""),
+    ],
+)
+def test_words_match_by_the_analysis_of_the_index(query, options, plain, redis):
+    assert [b"".join(found(shop(each), query, options)) for each in ("plain", "redis")] == [plain, redis]
+
+
+def test_stop_word_at_the_start_of_a_phrase_is_an_error_in_dialect_1():
+    with pytest.raises(CommandError, match=r"^Syntax error at offset 4 near the$"):
+        parse_search(shop("redis").definition, [b"FT.SEARCH", b"idx", b'@t:"the red"'])
+
+
+def test_every_language_stems_any_bytes():
+    assert stem_of("german", "häuser".encode()) == b"haus"
+    assert all(b"\xff" in stem_of(language, b"ab\xffing") for language in LANGUAGES)
+
+
+@cache
+def distance(one, other):
+    if not one or not other:
+        return len(one + other)
+    replaced = distance(one[1:], other[1:]) + (one[0] != other[0])
+    return min(replaced, distance(one[1:], other) + 1, distance(one, other[1:]) + 1)
+
+
+def test_patterns_find_what_a_scan_finds():
+    rng, shards = random.Random(1), Shards("SCHEMA t TEXT")
+    words = {b"%03d" % n: "".join(rng.choices("abé", k=rng.randint(1, 6))) for n in range(600)}
+    shards.write([[b"HSET", key, b"t", word.encode()] for key, word in words.items()])
+    for edits in [1, 2, 3] * 4:
+        wanted, wildcard = ("".join(rng.choices(letters, k=4)) for letters in ("abé", "aé*?"))
+        near = [key for key, word in words.items() if distance(word, wanted) <= edits]
+        assert found(shards, "%" * edits + wanted + "%" * edits) == near
+        assert found(shards, f"w'{wildcard}'") == [key for key in words if fnmatchcase(words[key], wildcard)]
+
+
+def test_text_beyond_a_limit_is_rejected():
+    shards = Shards("LANGUAGE english SCHEMA t TEXT")
+    words = [f"w{n:099}" for n in range(limits.MAX_DOCUMENT_STEMMED_BYTES // 100 + 1)]
+    shards.write([[b"HSET", b"k", b"t", " ".join(words).encode()]])
+    assert shards.info()[b"hash_indexing_failures"] == 1
+    for query in (" ".join(words[:82]), "%x% " * 129, f"w'{'?' * 129}'"):
+        with pytest.raises(CommandError, match="exceeds the maximum"):
+            found(shards, query)
+
+
+def test_format_10_has_no_stems_and_no_new_fields():
+    definition = parse_definition(1, b"FT.CREATE i SCHEMA t TEXT".split(), 10)
+    assert definition.stored_form() == msgspec.structs.astuple(definition)[:7]
+    with pytest.raises(CommandError, match="upgrade finalize"):
+        parse_definition(1, b"FT.CREATE i LANGUAGE german SCHEMA t TEXT".split(), 10)
