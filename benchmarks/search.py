@@ -2,6 +2,7 @@
 
   selective  The CPU time of all nodes for a query that matches ten documents, as one data set grows. Each
              query asks for other documents, so a large index does not fit into the caches.
+  ranked     The same for the ten best of 1,000 matches, which are spread evenly over all keys.
   knn        The time of a search for the ten nearest vectors, beside a matrix product and a partition in
              plain NumPy. They take turns, first on idle nodes and then while vectors are written.
 
@@ -20,6 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from statistics import median
 from urllib.request import urlopen
 
@@ -41,6 +43,8 @@ SELECTIVE_QUERIES = {
     "Tag and a tag of half the documents": "@half:{{h{half}}} @owner:{{u{owner}}}",
 }
 QUERIES_PER_ROUND = 200
+RANKED_MATCHES = 1000
+RANKED_PER_ROUND = 10
 KNN_PER_ROUND = 10
 BLAS_SPIN_S = 0.3
 """The threads of this process's NumPy keep the CPUs busy for less than this after a product."""
@@ -120,7 +124,7 @@ def selective(options: argparse.Namespace) -> list[str]:
     """Print the table of selective queries, and return the missed goals."""
     sizes, rng = sorted(options.sizes), random.Random(0)
     costs: dict[str, list[float]] = {title: [] for title in SELECTIVE_QUERIES}
-    with comity(THIS_BUILD, options.base_port) as server:
+    with comity(THIS_BUILD, options.base_port, options.nodes) as server:
         schema = ("owner", "TAG", "half", "TAG", "position", "NUMERIC")
         wait_for(
             lambda: server.admin("FT.CREATE", "docs", "PREFIX", 1, "doc:", "SCHEMA", *schema), "an index"
@@ -133,11 +137,54 @@ def selective(options: argparse.Namespace) -> list[str]:
             ]
             for each, measured in zip(costs.values(), zip(*rounds, strict=True), strict=True):
                 each.append(median(measured))
+    return report_growth(sizes, costs)
+
+
+def report_growth(sizes: list[int], costs: dict[str, list[float]]) -> list[str]:
+    """Print the cost of each query at each size, and return the missed goals."""
     print("| Query | " + " | ".join(f"{size:,} documents" for size in sizes) + " | Ratio |")
     print("|---" + "|--:" * (len(sizes) + 1) + "|")
     for title, each in costs.items():
         print(f"| {title} | " + " | ".join(f"{us:,.0f} µs" for us in each) + f" | {each[-1] / each[0]:.2f} |")
     return [f"{title}: the cost grows" for title, each in costs.items() if each[-1] > MAX_RATIO * each[0]]
+
+
+# -- ranked queries
+
+
+def article(words: int, number: int) -> Command:
+    """Return the write of a document that has one of `words` words. A few have it twice, and are the best."""
+    is_best = (number // words + 1) % (RANKED_MATCHES // MATCHES) == 0
+    return "HSET", f"doc:{number:08}", "body", f"w{number % words} " * (1 + is_best)
+
+
+def ranked_cpu_us(server: Server, words: int, rng: random.Random) -> float:
+    """Return the CPU time for each query of one round."""
+    step = RANKED_MATCHES // MATCHES
+    with closing(server.connect()) as connection:
+        before_us = sum(server.cpu_us())
+        for word in rng.choices(range(words), k=RANKED_PER_ROUND):
+            reply = connection("FT.SEARCH", "docs", f"w{word}", "SCORER", "BM25STD", "WITHSCORES")
+            best = [
+                article(words, word + words * n)[1].encode() for n in range(step - 1, RANKED_MATCHES, step)
+            ]
+            if reply[0] != RANKED_MATCHES or reply[1::3] != best:
+                sys.exit(f"w{word} has returned {reply}")
+        return (sum(server.cpu_us()) - before_us) / RANKED_PER_ROUND
+
+
+def ranked(options: argparse.Namespace) -> list[str]:
+    """Print the row of ranked queries, and return the missed goals."""
+    vocabularies, rng = [max(1, size // RANKED_MATCHES) for size in sorted(options.sizes)], random.Random(0)
+    costs = []
+    for words in vocabularies:
+        with comity(THIS_BUILD, options.base_port, options.nodes) as server:
+            create = ("FT.CREATE", "docs", "PREFIX", 1, "doc:", "SCHEMA", "body", "TEXT")
+            wait_for(partial(server.admin, *create), "an index")
+            load(server, range(words * RANKED_MATCHES), partial(article, words))
+            costs.append(median(ranked_cpu_us(server, words, rng) for _ in range(options.rounds)))
+    sizes = [words * RANKED_MATCHES for words in vocabularies]
+    return report_growth(sizes, {"Ten best of 1,000 matches": costs})
 
 
 # -- nearest neighbors
@@ -203,7 +250,7 @@ def knn(options: argparse.Namespace) -> list[str]:
     """Print the table of vector searches, and return the missed goals."""
     vectors, cache_bytes = Vectors(options.vectors, options.dimensions), options.cache_mib * MIB
     with comity(
-        ("env", f"COMITY_VECTOR_CACHE_BYTES={cache_bytes}", *THIS_BUILD), options.base_port
+        ("env", f"COMITY_VECTOR_CACHE_BYTES={cache_bytes}", *THIS_BUILD), options.base_port, options.nodes
     ) as server:
         space = ("TYPE", "FLOAT32", "DIM", options.dimensions, "DISTANCE_METRIC", options.metric)
         schema = ("SCHEMA", "v", "VECTOR", "FLAT", len(space), *space)
@@ -235,7 +282,7 @@ def knn(options: argparse.Namespace) -> list[str]:
     return missed
 
 
-PARTS = {"selective": selective, "knn": knn}
+PARTS = {"selective": selective, "ranked": ranked, "knn": knn}
 
 
 def main() -> int:
@@ -245,6 +292,7 @@ def main() -> int:
     )
     parser.add_argument("--only", choices=PARTS, help="run one part")
     parser.add_argument("--sizes", type=int, nargs="+", default=[100_000, 1_000_000], help="documents")
+    parser.add_argument("--nodes", type=int, default=3, help="one node loads the documents sooner")
     parser.add_argument("--vectors", type=int, default=100_000)
     parser.add_argument("--dimensions", type=int, default=384)
     parser.add_argument("--metric", choices=["COSINE", "IP", "L2"], default="COSINE")

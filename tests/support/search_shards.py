@@ -9,6 +9,8 @@ from comity.store.search import results
 from comity.store.search.activation import configure_command
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.pages import decode_counts, decode_page
+from comity.store.search.ranking.clauses import needs_statistics
+from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.shard_search import info_command, search_command
 
@@ -32,19 +34,25 @@ class Shards:
             own = [args for args in commands if zlib.crc32(args[1]) % len(self.replicas) == number]
             assert [reply.startswith(b"-") for reply in replica.run(*own)] == [False] * len(own)
 
-    def _pages(self, args, skipped, windows):
+    def _pages(self, args, skipped, windows, **options):
         pages = []
         for replica, window in zip(self.replicas, windows, strict=True):
-            (reply,) = replica.machine.read([search_command(1, args, skipped, window)], 2)
+            (reply,) = replica.machine.read([search_command(1, args, skipped, window, **options)], 2)
             assert reply.startswith(b"$"), (reply, replica.machine.last_command_exception, args)
             pages.append(decode_page(reply))
         return pages
 
     def search(self, args, skipped=(), protocol=2):
         search, count = parse_search(self.definition, args), len(self.replicas)
-        pages = self._pages(args, skipped, [results.first_window(search, count)] * count)
+        totals = None
+        if count > 1 and needs_statistics(self.definition, search):
+            shares = self._pages(args, skipped, [None] * count, wants_statistics=True)
+            totals = Statistics()
+            for page in shares:
+                totals.add(page.statistics)
+        pages = self._pages(args, skipped, [results.first_window(search, count)] * count, statistics=totals)
         if windows := results.missing_windows(search, pages):
-            pages = self._pages(args, skipped, windows)
+            pages = self._pages(args, skipped, windows, statistics=totals)
         assert results.missing_windows(search, pages) is None
         return parse_reply(results.merge(self.definition, search, pages, protocol))
 

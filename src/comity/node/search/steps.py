@@ -15,6 +15,8 @@ from comity.node.dispatch.local import printable
 from comity.node.search.scope import Rejected, Scope, Shard
 from comity.store.search import deletion, results
 from comity.store.search.pages import Counts, Page, State, decode_counts, decode_page
+from comity.store.search.ranking.clauses import needs_statistics
+from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.shard_search import info_command, search_command
 
@@ -41,29 +43,57 @@ Steps = Generator[Round, list[Answer], bytes]
 
 SLICE = Round((), lambda *_: [], decode_page)
 """Asks no shard. Steps yield it before a few milliseconds of work, for which commands take turns."""
+COUNTS_PER_SLICE = 8192
 
 
 def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
     """Execute FT.SEARCH. See `comity.store.search.results` for the windows."""
     query = parse_search(scope.definition, args)
     windows: Sequence[range | None] = [results.first_window(query, len(scope.shards))] * len(scope.shards)
-    pages = yield from _pages(scope, args, windows)
+    totals = None
+    if len(scope.shards) > 1 and query.count and needs_statistics(scope.definition, query):
+        totals = yield from statistics(scope, args)
+    pages = yield from _pages(scope, args, windows, totals)
     if (missing := results.missing_windows(query, pages)) is not None:
-        pages = yield from _pages(scope, args, missing)
+        pages = yield from _pages(scope, args, missing, totals)
         if results.missing_windows(query, pages) is not None:
-            pages = yield from _pages(scope, args, [None] * len(pages))
+            pages = yield from _pages(scope, args, [None] * len(pages), totals)
     return results.merge(scope.definition, query, pages, protocol)
 
 
+def statistics(scope: Scope, args: list[bytes]) -> Generator[Round, list[Answer], Statistics]:
+    """Return the statistics of all shards for the words of an FT.SEARCH."""
+    pages = yield from _pages(scope, args, [None] * len(scope.shards), None, wants_statistics=True)
+    totals, added = Statistics(), 0
+    for page in pages:
+        assert page.statistics is not None
+        if (added := added + len(page.statistics.entries)) > COUNTS_PER_SLICE:
+            added = 0
+            yield SLICE
+        totals.add(page.statistics)
+    return totals
+
+
 def _pages(
-    scope: Scope, args: list[bytes], windows: Sequence[range | None]
+    scope: Scope,
+    args: list[bytes],
+    windows: Sequence[range | None],
+    totals: Statistics | None,
+    wants_statistics: bool = False,
 ) -> Generator[Round, list[Answer], list[Page]]:
     window_of = {shard.number: window for shard, window in zip(scope.shards, windows, strict=True)}
 
     def command(shard: Shard, version: int) -> list[bytes]:
         number = scope.definition.number
         return search_command(
-            number, args, shard.skipped_prefixes, window_of[shard.number], version, shard.ignores_locks
+            number,
+            args,
+            shard.skipped_prefixes,
+            window_of[shard.number],
+            version,
+            shard.ignores_locks,
+            statistics=totals,
+            wants_statistics=wants_statistics,
         )
 
     pages = cast("list[Page]", (yield Round(scope.shards, command, decode_page)))

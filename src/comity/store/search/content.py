@@ -41,4 +41,6 @@ def content_of(
         if charge is not None:
             charge(len(value.trees[0]), value.rows.content_bytes)
         content.update(pair for pair in source.whole(search.dialect) if pair[0] not in search.distance_names)
+    if definition.score_field:  # Redis never returns it under its own name.
+        content.pop(definition.score_field, None)
     return list(content.items())

@@ -21,7 +21,6 @@ from comity.store.search.limits import (
 from comity.store.search.options import (
     NO_GEO,
     NO_PHONETICS,
-    NO_RANKING,
     Options,
     over_limit,
     shown,
@@ -38,7 +37,6 @@ _UNSUPPORTED = {
     b"NOFIELDS": b"leave it out",
     b"NOOFFSETS": b"leave it out",
     b"PAYLOAD_FIELD": b"use RETURN",
-    b"SCORE_FIELD": NO_RANKING,
     b"SKIPINITIALSCAN": b"an index always includes the existing keys",
     b"TEMPORARY": b"remove the index with FT.DROPINDEX",
 }
@@ -72,7 +70,7 @@ def parse_definition(
     implied: Analysis = "plain"
     chosen: Analysis | None = None
     arguments = list(args[2:])
-    language, score = "english", 1.0
+    language, score, score_field = "english", 1.0, b""
     while options and (name := options.value(b"FT.CREATE").upper()) != b"SCHEMA":
         if name == b"ON":
             if (found := options.value(name).upper().decode("latin-1")) not in SOURCES:
@@ -84,6 +82,8 @@ def parse_definition(
             stop_words = options.values(name, MAX_STOP_WORDS)
         elif name == b"SCORE":
             score = options.number(name)
+        elif name == b"SCORE_FIELD":
+            score_field = options.value(name)
         elif name == b"LANGUAGE":
             language = language_of(options.value(name), b"Invalid language")
             implied = analysis = "redis"
@@ -109,7 +109,10 @@ def parse_definition(
         _schema(options, on),
         tuple(sorted(set(map(fold, stop_words)))),
         tuple(arguments),
+        score_field=score_field,
     )
+    if score_field:
+        SOURCES[on].is_single(score_field)  # Rejects a malformed path.
     if cluster_format < WITH_FULL_TEXT:
         _check_format(definition, analysis, cluster_format)
         return definition
@@ -122,6 +125,8 @@ def parse_definition(
 
 
 def _check_format(definition: Definition, analysis: Analysis, cluster_format: int) -> None:
+    if definition.score_field:
+        raise CommandError(b"ERR SCORE_FIELD " + REQUIRES_FINALIZE.encode())
     if analysis == "redis":
         raise CommandError(b"ERR an index with stemming " + REQUIRES_FINALIZE.encode())
     for field in definition.fields:

@@ -169,7 +169,16 @@ def _extract(definition: Definition, source: Source, on_stemming: OnStemming) ->
             raise _UnsuitableError
         values.append(found)
         sort_values.append(first)
+    if definition.score_field:
+        sort_values.append(_score(select(definition.score_field)))
     return Extracted(values, sort_values)
+
+
+def _score(selected: list[Any]) -> float | None:
+    first: Any = selected[0] if selected else None
+    if isinstance(first, bytes):
+        return number_of(first)
+    return float(first) if type(first) in _NUMBER_TYPES else None
 
 
 def extract(

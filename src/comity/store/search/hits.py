@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from itertools import chain
 
 from comity.formats import resp
@@ -14,6 +15,8 @@ from comity.store.search.key_sets import KeySet, Listed, keys_in, listed, lowest
 from comity.store.search.ordering import FieldOrder, Hit, sort_key
 from comity.store.search.pages import Page, State
 from comity.store.search.query import Near, Nearest, Search
+from comity.store.search.ranking.ranker import Ranker
+from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.results import is_reordered
 from comity.store.search.selection import leaves_of
 from comity.store.search.visibility import Visible
@@ -29,7 +32,8 @@ _NULL = resp.null(2)
 class ShardSearch:
     """One search of one shard."""
 
-    def __init__(self, visible: Visible, search: Search) -> None:
+    def __init__(self, visible: Visible, search: Search, statistics: Statistics | None = None) -> None:
+        self._statistics = statistics
         self._visible, self._selector, self._search = visible, visible.selector, search
         self._ctx, self._index = visible.selector.ctx, visible.selector.index
         self._effort = visible.selector.effort
@@ -48,11 +52,13 @@ class ShardSearch:
         page = Page(State.READY, len(matching))
         if search.nearest is not None:
             self._add_nearest(page, matching, search.nearest)
-        elif count and search.sort_by:
+        elif count and (search.sort_by or search.is_ranked):
             hits = self._sorted(matching, count)
             page.sort_keys, page.keys = [order for order, _ in hits], [key for _, key in hits]
         elif count:
             page.keys = matching.first(count)
+        if search.with_scores and search.count and page.keys:
+            page.scores = list(map(self._ranker.score, page.keys))
         self._charge(0, sum(map(len, chain(page.keys, page.sort_keys))))
         if search.has_content and search.count:
             page.window_start, stop = window or (0, len(page.keys))
@@ -69,15 +75,21 @@ class ShardSearch:
 
     # -- order
 
-    def _field_order(self) -> FieldOrder | None:
-        """Return the order of SORTBY, unless it names a distance."""
+    @cached_property
+    def _ranker(self) -> Ranker:
+        return Ranker(self._visible, self._search, self._statistics)
+
+    def _order(self) -> FieldOrder | Ranker | None:
+        """Return the order of the hits, unless it is by a distance."""
+        if self._search.is_ranked:
+            return self._ranker
         if self._search.sort_by in self._search.distance_names:
             return None
         names = [field.name for field in self._index.definition.fields]
         return FieldOrder(self._visible, names.index(self._search.sort_by), self._search.is_descending)
 
     def _sorted(self, keys: KeySet, count: int) -> list[Hit]:
-        if (order := self._field_order()) is not None:
+        if (order := self._order()) is not None:
             return order.first(keys, count)
         distances = self._range_distances(self._search.sort_by, keys)
         self._effort.spend(len(keys))
@@ -109,7 +121,7 @@ class ShardSearch:
         page.distances, page.keys = [distance for distance, _ in found], [key for _, key in found]
         if not is_reordered(search):
             return
-        if (order := self._field_order()) is not None:
+        if (order := self._order()) is not None:
             page.sort_keys = list(map(order.sort_key_of, page.keys))
         else:
             distances = self.distances(search.sort_by, page, range(len(found)))

@@ -85,6 +85,7 @@ def _key_selection(definition: Definition, protocol: int) -> Pairs:
             else [(b"default_language", bulk(definition.language.encode()))]
         ),
         (b"default_score", double(definition.score, protocol)),
+        *([(b"score_field", bulk(definition.score_field))] if definition.score_field else []),
         *([] if definition.analysis == "redis" else [(b"indexes_all", bulk(b"false"))]),
     ]
 

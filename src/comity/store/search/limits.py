@@ -33,6 +33,8 @@ MAX_QUERY_TOKENS = 32_768
 """The words, numbers, operators and stray punctuation marks in a query."""
 MAX_QUERY_TERMS = 16_384
 """The tags, words and ranges in a query. A word counts once for each field in which it is searched."""
+MAX_SCORED_TERMS = 32_768
+"""The existing words and tags that a ranked query stands for. A word counts up to twice for each field."""
 MAX_QUERY_DEPTH = 64
 """The depth of a parsed query, in which a run of the same operator is one level."""
 MAX_QUERY_NESTING = 1024

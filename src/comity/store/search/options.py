@@ -9,7 +9,6 @@ from comity.store.compat.arguments import integer_at_least
 from comity.store.errors import CommandError
 from comity.store.search.tokens import number_of
 
-NO_RANKING = b"results are not ranked, so order them with SORTBY"
 NO_PHONETICS = b"use stemming or fuzzy words"
 NO_GEO = b"keep points in a GEO field, and search by radius"
 

@@ -7,6 +7,7 @@ from enum import IntEnum
 import msgspec
 
 from comity.store.compat.replies import bulk
+from comity.store.search.ranking.statistics import Statistics
 from comity.store.state.txn_table import TxnId
 
 
@@ -32,7 +33,7 @@ class Page(msgspec.Struct, array_like=True):
     """The number of all matches."""
     keys: list[bytes] = []
     sort_keys: list[bytes] = []
-    """Byte strings in the order that SORTBY asks for. Empty without SORTBY."""
+    """Byte strings in the order of SORTBY or of the scores. Empty if neither applies."""
     distances: list[float] = []
     """Empty unless the query is KNN."""
     window_start: int = 0
@@ -41,6 +42,10 @@ class Page(msgspec.Struct, array_like=True):
     """For the hits from there on, the number of returned fields, and their names and values in RESP2."""
     transactions: list[TxnId] = []
     """Those that have made the state LOCKED."""
+    scores: list[float] = []
+    """Empty without WITHSCORES."""
+    statistics: Statistics | None = None
+    """Takes the place of the hits if the node has asked for it."""
 
 
 class Counts(msgspec.Struct, array_like=True):

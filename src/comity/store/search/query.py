@@ -173,3 +173,9 @@ class Search(NamedTuple):
     """The names that the query gives to distances."""
     clause: Clause = Clause("other", EVERYTHING)
     """The query without FILTER and GEOFILTER."""
+    filters: tuple[Condition, ...] = ()
+    """FILTER and GEOFILTER, which `condition` includes."""
+    scorer: bytes = b"TFIDF"
+    with_scores: bool = False
+    is_ranked: bool = False
+    """Whether the hits are ordered by score. That is unnecessary if all scores are equal."""

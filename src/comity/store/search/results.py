@@ -16,6 +16,7 @@ from comity.store.search.info import info_reply
 from comity.store.search.pages import Page
 from comity.store.search.query import Search
 from comity.store.state.index_definition import Definition
+from comity.store.types.elements import format_double
 
 __all__ = ["first_window", "info_reply", "merge", "missing_windows", "results_map"]
 
@@ -32,7 +33,9 @@ def is_reordered(search: Search) -> bool:
     """Return whether the hits of a KNN query are returned in another order than nearest first."""
     nearest = search.nearest
     return nearest is not None and (
-        search.sort_by not in (b"", nearest.distance_name) or (search.is_descending and bool(search.sort_by))
+        search.is_ranked
+        or search.sort_by not in (b"", nearest.distance_name)
+        or (search.is_descending and bool(search.sort_by))
     )
 
 
@@ -67,9 +70,14 @@ def merge(definition: Definition, search: Search, pages: Sequence[Page], protoco
     total = sum(page.total for page in pages)
     if search.nearest is not None:
         total = min(total, search.nearest.count)
-    hits = [_hit(pages[page], at, search.has_content, protocol) for page, at in _chosen(search, pages)]
+    hits = [_hit(pages[page], at, search, protocol) for page, at in _chosen(search, pages)]
     if protocol == 2:
-        return b"".join([b"*%d\r\n:%d\r\n" % (1 + len(hits) * (1 + search.has_content), total), *hits])
+        return b"".join(
+            [
+                b"*%d\r\n:%d\r\n" % (1 + len(hits) * (1 + search.with_scores + search.has_content), total),
+                *hits,
+            ]
+        )
     return results_map(len(hits), hits, total)
 
 
@@ -84,17 +92,21 @@ def results_map(count: int, encoded: Sequence[bytes | bytearray], total: int) ->
     )
 
 
-def _hit(page: Page, at: int, has_content: bool, protocol: int) -> bytes:
+def _hit(page: Page, at: int, search: Search, protocol: int) -> bytes:
     key = resp.bulk(page.keys[at])
-    if not has_content:
-        return key if protocol == 2 else b"%%2\r\n+id\r\n%b+values\r\n*0\r\n" % key
+    if search.with_scores:
+        score = format_double(page.scores[at])
+        key += resp.bulk(score) if protocol == 2 else b"+score\r\n,%b\r\n" % score
+    size = 2 + search.with_scores + search.has_content
+    if not search.has_content:
+        return key if protocol == 2 else b"%%%d\r\n+id\r\n%b+values\r\n*0\r\n" % (size, key)
     assert at >= page.window_start
     count, fields = page.contents[at - page.window_start]
     if protocol == 2:
         return b"%b*%d\r\n%b" % (key, 2 * count, fields)
     if resp.null(2) in fields:
         fields = translate_nulls(fields, protocol)
-    return b"%%3\r\n+id\r\n%b+extra_attributes\r\n%%%d\r\n%b+values\r\n*0\r\n" % (key, count, fields)
+    return b"%%%d\r\n+id\r\n%b+extra_attributes\r\n%%%d\r\n%b+values\r\n*0\r\n" % (size, key, count, fields)
 
 
 def _chosen(search: Search, pages: Sequence[Page]) -> list[Place]:
@@ -103,7 +115,9 @@ def _chosen(search: Search, pages: Sequence[Page]) -> list[Place]:
     if search.nearest is None:
         return _between(pages, start, stop)
     places = _between(pages, 0, search.nearest.count)
-    if is_reordered(search):
+    if search.is_ranked:  # Among equal scores, the nearest stays first.
+        places.sort(key=lambda place: pages[place[0]].sort_keys[place[1]])
+    elif is_reordered(search):
         places.sort(key=lambda place: (pages[place[0]].sort_keys[place[1]], pages[place[0]].keys[place[1]]))
     return places[start:stop]
 

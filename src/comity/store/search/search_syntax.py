@@ -21,7 +21,6 @@ from comity.store.search.limits import (
 )
 from comity.store.search.options import (
     NO_PHONETICS,
-    NO_RANKING,
     Options,
     over_limit,
     shown,
@@ -31,6 +30,8 @@ from comity.store.search.query import EVERYTHING, NOTHING, And, Condition, Retur
 from comity.store.search.query_reader import QueryReader
 from comity.store.search.query_syntax import parse_query
 from comity.store.search.query_terms import between
+from comity.store.search.ranking.clauses import with_ranking
+from comity.store.search.ranking.scorers import checked_scorer
 from comity.store.search.sources import SOURCES
 from comity.store.search.text.query_options import TEXT_OPTIONS, TextOptions
 from comity.store.state.index_definition import Definition, FieldKind
@@ -39,7 +40,8 @@ DEFAULT_DIALECT = 1
 NO_TIMEOUT = 0
 
 _UNSUPPORTED = {
-    **dict.fromkeys((b"WITHSCORES", b"ADDSCORES", b"SCORER", b"EXPLAINSCORE", b"PAYLOAD"), NO_RANKING),
+    **dict.fromkeys((b"ADDSCORES", b"EXPLAINSCORE"), b"use WITHSCORES"),
+    b"PAYLOAD": b"use another SCORER than HAMMING",
     b"EXPANDER": NO_PHONETICS,
     **dict.fromkeys((b"HIGHLIGHT", b"SUMMARIZE", b"WITHPAYLOADS", b"WITHSORTKEYS"), b"use RETURN"),
     b"WITHCURSOR": b"page with LIMIT",
@@ -73,6 +75,8 @@ class _Request:
     is_descending: bool = False
     returned: tuple[Returned, ...] | None = None
     has_content: bool = True
+    scorer: bytes | None = None
+    with_scores: bool = False
     dialect: int = DEFAULT_DIALECT
     timeout_ms: int = NO_TIMEOUT
     only_keys: frozenset[bytes] | None = None
@@ -98,6 +102,10 @@ class _Request:
                 self._read_returned(Options(options.values(name, 3 * MAX_RETURNED)))
             case b"NOCONTENT":
                 self.has_content = False
+            case b"SCORER":
+                self.scorer = checked_scorer(options.value(name))
+            case b"WITHSCORES":
+                self.with_scores = True
             case b"PARAMS":
                 self._read_parameters(options.values(name, 2 * MAX_QUERY_TERMS))
             case b"DIALECT":
@@ -208,7 +216,7 @@ def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
     condition = clause.condition
     if filters:
         condition = And((*filters, *(() if condition == EVERYTHING else (condition,))))
-    return Search(
+    search = Search(
         condition,
         nearest,
         request.offset,
@@ -221,4 +229,6 @@ def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
         request.only_keys,
         distance_names,
         clause,
+        tuple(filters),
     )
+    return with_ranking(definition, search, request.scorer, request.with_scores)

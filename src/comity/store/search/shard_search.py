@@ -14,8 +14,11 @@ from comity.store.search.hits import ShardSearch
 from comity.store.search.key_sets import keys_in, positions_of, tails
 from comity.store.search.pages import Counts, Page, State, encode_reply
 from comity.store.search.query import EVERYTHING
+from comity.store.search.ranking.census import Census
+from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.selection import Selector
+from comity.store.search.terms import RANKING_SPAN
 from comity.store.search.visibility import Visible
 from comity.store.state.context import CommandContext
 from comity.store.state.shard_index import ShardIndex
@@ -41,6 +44,10 @@ class Scope(msgspec.Struct, array_like=True):
     """Whether the shard answers although it is LOCKED."""
     window: tuple[int, int] | None = None
     """The positions [start, stop) of the hits that get content, or None for all; see `results`."""
+    statistics: Statistics | None = None
+    """Those of all shards, if there are several and the scores need them."""
+    wants_statistics: bool = False
+    """Whether the shard returns its share of them instead of hits."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -54,10 +61,16 @@ def search_command(
     window: range | None = None,
     version: int | None = None,
     ignores_locks: bool = False,
+    *,
+    statistics: Statistics | None = None,
+    wants_statistics: bool = False,
 ) -> list[bytes]:
     """Return the read that gives a shard's `Page` for the words of an FT.SEARCH; see `Scope`."""
     bounds = None if window is None else (window.start, window.stop)
-    return [SEARCH, _encode(Scope(number, tuple(skipped_prefixes), version, ignores_locks, bounds)), *args]
+    scope = Scope(
+        number, tuple(skipped_prefixes), version, ignores_locks, bounds, statistics, wants_statistics
+    )
+    return [SEARCH, _encode(scope), *args]
 
 
 def info_command(
@@ -104,7 +117,9 @@ def search(ctx: CommandContext, args: list[bytes]) -> bytes:
         effort.spend(len(args[4]) + len(args))
         parsed = parse_search(index.definition, args[2:])
         visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
-        return encode_reply(ShardSearch(visible, parsed).page(scope.window))
+        if scope.wants_statistics:
+            return encode_reply(Page(State.READY, statistics=Census(visible).statistics(parsed)))
+        return encode_reply(ShardSearch(visible, parsed, scope.statistics).page(scope.window))
     finally:
         effort.charge()
 
@@ -121,10 +136,11 @@ def count(ctx: CommandContext, args: list[bytes]) -> bytes:
     skipped = [positions_of(failed, prefix, effort) for prefix in visible.skipped_prefixes]
     examples = keys_in(tails(failed, 0, MAX_EXAMINED_FAILURES, 0, effort))
     fields = index.definition.fields
+    ranking_start, ranking_stop = visible.selector.positions(RANKING_SPAN)
     counts = Counts(
         State.READY if index.is_complete else State.INDEXING,
         len(visible.matching(EVERYTHING)),
-        len(index.terms),
+        len(index.terms) - (ranking_stop - ranking_start),
         len(failed) - sum(stop - start for start, stop in skipped),
         next((key for key in examples if visible.value(key) is not None), None),
         index.progress,

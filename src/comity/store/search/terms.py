@@ -2,6 +2,8 @@
 
 field u16 | escaped tag or word | 00 00 | key      once for each distinct tag or word of the field
 field u16 | number, 8 bytes | key                  once for each distinct number or geohash
+4000 + field u16 | escaped word | 00 00 | key      for ranking, if an earlier field has the word too
+7FFF | number, 8 bytes | key                       for ranking, the frequency of the commonest word
 8000 + field u16 | key                             if the document lacks a field that has INDEXMISSING
 FFFD, FFFE or FFFF | time u64 | key                if something in it expires; see the constants
 
@@ -31,6 +33,10 @@ FIELD_BYTES = 2
 NUMBER_PREFIX_BYTES = FIELD_BYTES + 8
 """The length of the prefix of an entry for a number or a time."""
 
+PEAK_FIELD = 0x7FFF
+RANKING_SPAN = b"\x40", b"\x80"
+
+_REPEAT_FLAG = 0x4000
 _MISSING_FLAG = 0x8000
 _END_OF_TEXT = b"\0\0"
 _SIGN_BIT, _ALL_BITS = 1 << 63, (1 << 64) - 1
@@ -40,6 +46,11 @@ _pack_field, _pack_numbered, _double = Struct(">H").pack, Struct(">HQ").pack, St
 def text_prefix(field: int, text: bytes) -> bytes:
     """Return the prefix of the entries for a tag or a word."""
     return _pack_field(field) + text.replace(b"\0", b"\0\1") + _END_OF_TEXT
+
+
+def repeat_prefix(field: int, word: bytes) -> bytes:
+    """Return the prefix of the entries that keep a document from counting twice for a word."""
+    return text_prefix(_REPEAT_FLAG + field, word)
 
 
 def number_prefix(field: int, number: float) -> bytes:

@@ -32,6 +32,8 @@ def indexing_visits(definition: Definition, key: bytes, value: bytes | Value | N
         return 0
     source, term_visits = source_of(definition, value, 0), 0
     with suppress(CommandError, msgspec.DecodeError):  # Indexing gives up at the same point.
+        if definition.score_field:
+            source.select(definition.score_field)
         for field in definition.fields:
             selected = source.select(field.identifier)
             if field.kind != "VECTOR" and field.is_searchable and term_visits < MAX_TERM_VISITS:

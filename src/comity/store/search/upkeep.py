@@ -21,6 +21,7 @@ from comity.store.search.limits import (
     MAX_INDEXED_BYTES,
     MAX_TERM_BYTES,
 )
+from comity.store.search.ranking.frequencies import frequencies_of, text_weights
 from comity.store.search.sources import Source, source_of
 from comity.store.search.terms import prefixes_of, split_text
 from comity.store.state.probe_keys import is_probe_key
@@ -59,6 +60,7 @@ class Upkeep:
         "_on_failure",
         "_removed",
         "_stemmed_bytes",
+        "_weights",
         "index",
     )
 
@@ -75,6 +77,7 @@ class Upkeep:
         self._removed: set[bytes] = set()
         self._charged_weight = index.weight
         self._stemmed_bytes = 0
+        self._weights = text_weights(index.definition)
 
     def update(self, key: bytes, cell: Cell, before: bytes | Value | None) -> int:
         """Make the index agree with a key's record, and return the work done. `before` is a value of the type
@@ -134,6 +137,8 @@ class Upkeep:
             if old_tree is not None and old_record is not None and old_tree is not tree:
                 old_tree.drop(key)
             tree.put(key, record)
+            if self._weights:
+                prefixes |= self._count_words(indexed, 1)
             work += self._replace_terms(key, old_record, prefixes)
         for field, vector in vectors.items():
             self._set_vector(field, key, vector)
@@ -166,6 +171,12 @@ class Upkeep:
         else:
             self.index.nodes.rows.step()
 
+    def _count_words(self, indexed: Indexed, sign: int) -> set[bytes]:
+        """Add or subtract a document's length, and return the prefixes of its entries for ranking."""
+        frequencies = frequencies_of(self._weights, indexed.values)
+        self.index.total_length += sign * frequencies.length
+        return frequencies.prefixes()
+
     def _set_vector(self, field: int, key: bytes, vector: bytes | None) -> None:
         index = self.index
         tree = index.vectors[field]
@@ -185,7 +196,9 @@ class Upkeep:
         work = 0
         if old_record is not None:
             self._announce(len(old_record))
-            old_prefixes = prefixes_of(self.index.definition, decode_indexed(old_record))
+            old_prefixes = prefixes_of(self.index.definition, old := decode_indexed(old_record))
+            if self._weights:
+                old_prefixes |= self._count_words(old, -1)
             gone, prefixes = old_prefixes - prefixes, prefixes - old_prefixes
             _note(self._removed, self._added, {prefix + key for prefix in gone})
             work = len(old_record) // BYTES_PER_VISIT + TERM_VISITS * len(gone) + 1

@@ -57,18 +57,19 @@ class Visible:
         found = without(found, self._hidden_among(found), effort)
         if not self._has_expired_fields():
             return found
-        stale = collected(self._due(terms.FIELD_EXPIRY), effort)
+        stale = collected(self.due(terms.FIELD_EXPIRY), effort)
         stale = collected(selector.narrow(stale, _relaxed(condition)).chunks(), effort)
-        suspects = collected(chain(stale.chunks(), self._due(terms.FAILED_FIELD_EXPIRY)), effort)
+        suspects = collected(chain(stale.chunks(), self.due(terms.FAILED_FIELD_EXPIRY)), effort)
         self._read_again(condition, Listed(key for key in suspects if only_keys is None or key in only_keys))
         return Amended(found, intersection(found, stale, effort), Listed(self.changed))
 
     def _has_expired_fields(self) -> bool:
         start, stop = self.selector.positions((terms.FAILED_FIELD_EXPIRY, terms.EXPIRY))
         listings = terms.FIELD_EXPIRY, terms.FAILED_FIELD_EXPIRY
-        return start < stop and any(next(self._due(listing), None) for listing in listings)
+        return start < stop and any(next(self.due(listing), None) for listing in listings)
 
-    def _due(self, listing: bytes) -> Iterator[list[bytes]]:
+    def due(self, listing: bytes) -> Iterator[list[bytes]]:
+        """Yield the keys whose time has come in a `listing` such as `terms.EXPIRY`."""
         start, stop = self.selector.positions(terms.due_span(listing, self._ctx.now_ms))
         return tails(self._index.terms, start, stop, terms.NUMBER_PREFIX_BYTES, self._effort)
 
@@ -89,7 +90,7 @@ class Visible:
                 if 0 < indexed.expires_ms <= now_ms or key.startswith(self.skipped_prefixes)
             )
         effort.expect(count)
-        chunks = chain(self._due(terms.EXPIRY), *(tails(documents, *span, 0, effort) for span in skipped))
+        chunks = chain(self.due(terms.EXPIRY), *(tails(documents, *span, 0, effort) for span in skipped))
         return intersection(keys, collected(chunks, effort), effort)
 
     def _read_again(self, condition: Condition, keys: Listed) -> None:

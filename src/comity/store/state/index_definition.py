@@ -76,7 +76,9 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     keeps_statistics: bool = False
     """Whether results can be scored. This is true of exactly the indexes created in format 11 or later."""
     score: float = 1.0
-    """The SCORE of every document."""
+    """The SCORE of the documents that have none of their own."""
+    score_field: bytes = b""
+    """The field of a hash, or the JSON path, that has a document's own score."""
 
     def stored_form(self) -> tuple[object, ...]:
         """Return what a shard encodes. An index of format 10 has the same bytes in every release."""

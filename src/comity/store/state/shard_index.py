@@ -29,7 +29,9 @@ class Indexed(msgspec.Struct, array_like=True, gc=False):
     values: list[Any]
     """The `Values` of the document, in which `b""` stands for each vector."""
     sort_values: list[float | bytes | bool | None]
-    """For each field, the value to sort by, None if it has none, or True if it is too long to store."""
+    """For each field, the value to sort by, None if it has none, or True if it is too long to store.
+    The value of the index's SCORE_FIELD follows, if it has one.
+    """
 
 
 decode_indexed = msgspec.msgpack.Decoder(Indexed).decode
@@ -44,6 +46,8 @@ class _Record(msgspec.Struct, array_like=True):
     last_row: int
     content_bytes: int
     roots: list[Packed]
+    total_length: int = 0
+    """An index of format 10 is stored without it."""
 
 
 _decode = msgspec.msgpack.Decoder(_Record).decode
@@ -60,6 +64,7 @@ class ShardIndex:
         "next_position",
         "nodes",
         "terms",
+        "total_length",
         "trees",
         "vector_journals",
         "vectors",
@@ -83,6 +88,8 @@ class ShardIndex:
         """For each vector field, the vector of each key that has one."""
         self.trees = (self.terms, self.documents, self.failed, *self.vectors.values())
         self.vector_journals = {at: VectorJournal() for at in self.vectors}
+        self.total_length = 0
+        """The sum of the documents' lengths; see `search.ranking.frequencies`."""
         self.is_unflushed = False
         """Whether `record` has changed since the last flush began."""
 
@@ -100,19 +107,23 @@ class ShardIndex:
         found = _decode(record)
         nodes = ValueRows(rows, found.collection_id, found.last_row, found.content_bytes)
         roots = (unpack_node(root, found.collection_id) for root in found.roots)
-        return cls(found.definition, found.next_position, nodes, roots)
+        index = cls(found.definition, found.next_position, nodes, roots)
+        index.total_length = found.total_length
+        return index
 
     def record(self) -> bytes:
         """Return the stored form."""
         nodes, roots = self.nodes, [pack_node(tree.root) for tree in self.trees]
         numbers = nodes.collection_id, nodes.last_row, nodes.content_bytes
         definition = cast("Definition", self.definition.stored_form())
-        return encode(_Record(definition, self.next_position, *numbers, roots))
+        record = _Record(definition, self.next_position, *numbers, roots, self.total_length)
+        return encode(record if self.definition.keeps_statistics else msgspec.structs.astuple(record)[:-1])
 
     def on_rows(self, view: Rows) -> ShardIndex:
         """Return the index as it is now, with its nodes read through a view of the shard's rows."""
         nodes = ValueRows(view, self.nodes.collection_id, self.nodes.last_row, self.nodes.content_bytes)
         index = ShardIndex(self.definition, self.next_position, nodes, (tree.root for tree in self.trees))
+        index.total_length = self.total_length
         index.vector_journals = {at: journal.view() for at, journal in self.vector_journals.items()}
         return index
 

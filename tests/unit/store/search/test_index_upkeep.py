@@ -19,6 +19,7 @@ from comity.store.machine.stored_digest import StoredDigest
 from comity.store.search import upkeep
 from comity.store.search.activation import configure_command
 from comity.store.search.extraction import covers, extract
+from comity.store.search.ranking.frequencies import frequencies_of, text_weights
 from comity.store.search.terms import prefixes_of
 from comity.store.state.change_feed import ChangeFeed
 from comity.store.state.index_definition import Definition, Field, VectorSpace
@@ -144,6 +145,7 @@ def contents(index):
 def built_from_scratch(context, index):
     """Return the `contents` that the keys call for. An incomplete index may lack those it has not reached."""
     terms, documents, failed, vectors = [], {}, {}, {}
+    length = 0
     for place, (value, _, expires_ms) in context.walk():
         key = place[layout.HASH_BYTES :]
         is_reached = index.is_complete or int.from_bytes(place[: layout.HASH_BYTES]) < index.next_position
@@ -162,6 +164,10 @@ def built_from_scratch(context, index):
                 vectors[key] = vector
         (documents if found else failed)[key] = indexed
         terms += [prefix + key for prefix in prefixes_of(index.definition, indexed)]
+        frequencies = frequencies_of(text_weights(index.definition), indexed.values)
+        terms += [prefix + key for prefix in frequencies.prefixes()]
+        length += frequencies.length
+    assert index.total_length == length
     return sorted(terms), documents, failed, vectors
 
 

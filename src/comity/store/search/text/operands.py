@@ -85,6 +85,8 @@ class Operand:
             found = _all_clause(self.parts, self.spacing)
         else:
             found = any_clause(self.parts) if self.operator else self.parts[0]
+        if self.weight != 1 and not self.operator and found.kind == "any":  # Redis does not weigh the stems.
+            return replace(found, parts=(replace(found.parts[0], weight=self.weight), *found.parts[1:]))
         return found if self.weight == 1 else replace(found, weight=self.weight)
 
     def prefixed(self, operator: str) -> Operand:

@@ -39,7 +39,9 @@ def fits(pattern: Pattern, term: bytes) -> bool:
 
 
 def fitting_effort(pattern: Pattern, term: bytes) -> int:
-    """Return the effort of `fits` for one of `COMPLEX_PARTS`."""
+    """Return the effort of `fits`."""
+    if pattern.part not in COMPLEX_PARTS:
+        return 1
     if pattern.part == "wildcard":
         return WILDCARD_EFFORT + len(pattern.text) * len(term) // COMPARISONS_PER_EFFORT
     return (2 * EDITS[pattern.part] + 1) * (1 + min(len(pattern.text), len(term)))

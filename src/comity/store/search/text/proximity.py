@@ -25,19 +25,25 @@ def texts_by_field(values: Sequence[Any]) -> list[list[list[bytes]]]:
     return [found for found in values if found and found[0].__class__ is list]
 
 
+def positions_by_term(values: Sequence[Any]) -> dict[bytes, list[int]]:
+    """Number the words of a document from 1. A stem has the position of its word."""
+    found: dict[bytes, list[int]] = {}
+    position = 0
+    for texts in texts_by_field(values):
+        for number, terms in enumerate(texts):
+            position += TEXT_GAP - 1 if number else 0
+            for term in terms:
+                position += not is_stem(term)
+                found.setdefault(term, []).append(position)
+    return found
+
+
 class Positions:
     """Where the words of one document are. `matches` tests a condition on that document."""
 
     def __init__(self, values: Sequence[Any], matches: Callable[[Condition], bool]) -> None:
         self._values, self._matches = values, matches
-        self._by_term: dict[bytes, list[int]] = {}
-        position = 0
-        for texts in texts_by_field(values):
-            for number, terms in enumerate(texts):
-                position += TEXT_GAP - 1 if number else 0
-                for term in terms:
-                    position += not is_stem(term)
-                    self._by_term.setdefault(term, []).append(position)
+        self._by_term = positions_by_term(values)
 
     def of_all(self, parts: Sequence[Clause], spacing: Spacing) -> list[int] | None:
         """Return the sorted positions of the words of some clauses, or None unless all match so spaced."""
