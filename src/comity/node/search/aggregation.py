@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import cast
 
 from comity.node.search.scope import Scope, Shard
-from comity.node.search.steps import SLICE, Answer, Round, Steps, check_ready
+from comity.node.search.steps import SLICE, Answer, Round, Steps, check_ready, statistics
 from comity.store.errors import CommandError
 from comity.store.search import shard_search
 from comity.store.search.aggregation.batches import Batch, decode_batch
@@ -16,6 +16,7 @@ from comity.store.search.aggregation.pipeline import Pipeline, Reply
 from comity.store.search.aggregation.plan import Plan
 from comity.store.search.aggregation.shard_rows import rows_command
 from comity.store.search.aggregation.syntax import Request
+from comity.store.search.ranking.clauses import needs_statistics
 
 MAX_NODE_BYTES = 2 * MAX_HELD_BYTES
 NO_MEMORY = b"ERR the aggregations and cursors of this node hold more than %d bytes; try again later"
@@ -90,12 +91,16 @@ class Aggregation:
             raise CommandError(NO_MEMORY % MAX_NODE_BYTES)
 
     def _fetch(self, pipeline: Pipeline, scope: Scope) -> Generator[Round, list[Answer], None]:
+        is_scored = self.request.adds_scores and needs_statistics(scope.definition, pipeline.plan.search)
+        if is_scored and pipeline.statistics is None:
+            pipeline.statistics = yield from statistics(scope, self.request.search_words)
         wanted = pipeline.feed.wanted(scope.shards)
         wanted_of = {scope.shards[at].number: each for at, each in wanted.items()}
 
         def command(shard: Shard, version: int) -> list[bytes]:
             number = scope.definition.number
             where = shard_search.Scope(number, shard.skipped_prefixes, version, shard.ignores_locks)
+            where.statistics = pipeline.statistics
             return rows_command(where, wanted_of[shard.number], self.request.search_words)
 
         batches = yield Round([scope.shards[at] for at in wanted], command, decode_batch)

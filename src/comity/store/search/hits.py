@@ -11,6 +11,7 @@ from comity.store.errors import LimitError
 from comity.store.search import vectors
 from comity.store.search.content import content_of
 from comity.store.search.effort import LOOKUP
+from comity.store.search.expressions.values import printed
 from comity.store.search.key_sets import KeySet, Listed, keys_in, listed, lowest
 from comity.store.search.ordering import FieldOrder, Hit, sort_key
 from comity.store.search.pages import Page, State
@@ -22,7 +23,6 @@ from comity.store.search.selection import leaves_of
 from comity.store.search.visibility import Visible
 
 TOO_LARGE = b"ERR the results of one shard exceed %d bytes: use a lower LIMIT, RETURN or NOCONTENT"
-MAX_PRINTED_INTEGER = 2.0**63
 VISIT_EFFORT = 2
 """The effort of returning one field, or of one step of a JSON path."""
 
@@ -151,7 +151,7 @@ class ShardSearch:
             value = self._visible.value(key)
             assert value is not None
             fields: dict[bytes, bytes | None] = {
-                name: _printed(distances[source][key])
+                name: printed(distances[source][key])
                 for name, source in names.items()
                 if key in distances[source]
             }
@@ -160,9 +160,3 @@ class ShardSearch:
                 fields.setdefault(name, content)
             encoded = [bulk(name) + (_NULL if each is None else bulk(each)) for name, each in fields.items()]
             page.contents.append((len(fields), b"".join(encoded)))
-
-
-def _printed(distance: float) -> bytes:
-    """Return a distance with the digits that Redis prints."""
-    is_whole = distance.is_integer() and abs(distance) < MAX_PRINTED_INTEGER
-    return b"%d" % distance if is_whole else b"%.12g" % distance

@@ -79,6 +79,23 @@ def test_vector_queries_yield_their_distances(shop):
     assert text_of(reply) == "(2 (g b d 2.5) (g c d 0))"
 
 
+@pytest.mark.parametrize("query", ["fox|owl", "(~@t:fox)=>[KNN 3 @v $v]"])
+def test_added_scores_are_those_of_a_search(shop, query):
+    words = ["i", query, "SCORER", "BM25STD", "PARAMS", 2, "v", bytes(4), "DIALECT", 2]
+    hits = shop(["FT.SEARCH", *words, "WITHSCORES", "NOCONTENT"])
+    rows = shop(["FT.AGGREGATE", *words, "ADDSCORES", "LOAD", 1, "__key"])[1:]
+    expected = dict(zip(hits[1::2], map(float, hits[2::2]), strict=True))
+    assert {row[-1]: float(row[-3]) for row in rows} == pytest.approx(expected)
+    assert len(set(expected.values())) == 2
+
+
+def test_scored_cursor_returns_a_document_with_a_word_that_is_newer_than_it():
+    _, client = cluster_with_index(nodes=1, documents=8, create="FT.CREATE i SCHEMA t TEXT")
+    _, number = client("FT.AGGREGATE i t0|new* ADDSCORES LOAD 1 __key WITHCURSOR COUNT 1")
+    assert client("HSET o:9 t newer") == 1
+    assert client(f"FT.CURSOR READ i {number} COUNT 9")[0][-1][-1] == b"o:9"
+
+
 def test_json_values_are_typed_and_dialect_3_shows_all_matches():
     _, client = cluster_with_index(nodes=1, create="FT.CREATE i ON JSON SCHEMA $.n[*] AS n NUMERIC")
     assert client('JSON.SET k $ {"n":[1,2],"z":null}') == OK

@@ -11,6 +11,7 @@ from comity.store.search.aggregation.feed import Feed
 from comity.store.search.aggregation.plan import Plan
 from comity.store.search.aggregation.properties import WHOLE_SLOT
 from comity.store.search.expressions.values import VALUE_BYTES, Items, Matches, Row, Value, as_text
+from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.results import results_map
 
 TOO_LARGE = b"ERR the reply would exceed %d bytes: use LIMIT, or WITHCURSOR with a lower COUNT"
@@ -21,6 +22,8 @@ class Pipeline:
 
     def __init__(self, plan: Plan) -> None:
         self.plan, self.budget = plan, Budget()
+        self.statistics: Statistics | None = None
+        """Read once, so that the scores of all batches are comparable."""
         parsed_bytes = VALUE_BYTES * (4 * plan.tokens + len(plan.request.search_words[2]))
         self.budget.hold(plan.request.size_bytes + parsed_bytes)
         nearest = plan.search.nearest

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 
 import msgspec
@@ -11,7 +11,7 @@ from comity.formats.versions import WITH_FULL_TEXT
 from comity.store.command import command
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.search.aggregation.batches import Batch, Column, Origin, Wanted
+from comity.store.search.aggregation.batches import Batch, Origin, Wanted
 from comity.store.search.aggregation.loading import Loader, check_size
 from comity.store.search.effort import LOOKUP, Effort
 from comity.store.search.expressions.values import VALUE_BYTES, Row, size_of
@@ -19,6 +19,8 @@ from comity.store.search.hits import ShardSearch
 from comity.store.search.key_sets import KeySet, Run, keys_in, lowest
 from comity.store.search.pages import Page, State
 from comity.store.search.query import Search
+from comity.store.search.ranking.ranker import Ranker
+from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.selection import Selector
 from comity.store.search.shard_search import Scope, locking, scope_of
@@ -54,22 +56,27 @@ def read_rows(ctx: CommandContext, args: list[bytes]) -> bytes:
         effort.spend(len(args[5]) + len(args))
         search = parse_search(index.definition, args[3:])
         visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
-        return bulk(_encode(_batch(visible, search, wanted)))
+        return bulk(_encode(_batch(visible, search, wanted, scope.statistics)))
     finally:
         effort.charge()
 
 
-def _batch(visible: Visible, search: Search, wanted: Wanted) -> Batch:
+def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statistics | None) -> Batch:
     effort, nearest = visible.selector.effort, search.nearest
-    hits = ShardSearch(visible, search._replace(count=nearest.count if nearest else 0, has_content=False))
+    unranked = search._replace(has_content=False, is_ranked=False, with_scores=False)
+    hits = ShardSearch(visible, unranked._replace(count=nearest.count if nearest else 0))
     if nearest is None:
         matching = visible.matching(search.condition, search.only_keys)
         page = Page(State.READY, keys=_keys_from(matching, wanted.first_key, wanted.max_rows + 1, effort))
     else:
         page = hits.page(None)
     effort.expect(ROW_EFFORT * len(page.keys))
-    measured = [each for each in wanted.columns if each.origin in (Origin.DISTANCE, Origin.SCORE)]
-    measures = {each.slot: _measure(hits, page, each) for each in measured}
+    measures: dict[int, Callable[[bytes], float | None]] = {}
+    for column in wanted.columns if page.keys else ():
+        if column.origin is Origin.DISTANCE:
+            measures[column.slot] = hits.distances(column.name, page, range(len(page.keys))).get
+        elif column.origin is Origin.SCORE:
+            measures[column.slot] = Ranker(visible, search, statistics).score
     loader = Loader(visible, wanted.columns, search.dialect)
     batch = Batch(State.READY, distances=page.distances)
     for key in page.keys:
@@ -78,7 +85,7 @@ def _batch(visible: Visible, search: Search, wanted: Wanted) -> Batch:
             break
         effort.spend(ROW_EFFORT + len(wanted.columns))
         batch.size_bytes += VALUE_BYTES * len(measures) + size_of(key)
-        row: Row = {slot: found[key] for slot, found in measures.items() if key in found}
+        row: Row = {slot: found for slot, measure in measures.items() if (found := measure(key)) is not None}
         for slot, value in loader.values(key):
             row[slot] = value
             batch.size_bytes += size_of(value)
@@ -87,10 +94,6 @@ def _batch(visible: Visible, search: Search, wanted: Wanted) -> Batch:
         batch.rows.append(_encode(row))
         effort.spend_on_bytes(len(batch.rows[-1]))
     return batch
-
-
-def _measure(hits: ShardSearch, page: Page, column: Column) -> Mapping[bytes, float]:
-    return hits.distances(column.name, page, range(len(page.keys)))
 
 
 def _keys_from(keys: KeySet, first_key: bytes, count: int, effort: Effort) -> list[bytes]:
