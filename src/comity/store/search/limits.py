@@ -22,7 +22,7 @@ MAX_DOCUMENT_KEY_BYTES = 32 << 20
 """The length of a document's key times the number of those terms, each of which is stored with the key."""
 MAX_TERM_BYTES = 256 << 10
 """The length of one tag or word. An inner node of a B-tree may hold hundreds of copies."""
-MAX_DOCUMENT_STEMMED_BYTES = 256 << 10
+MAX_DOCUMENT_STEMMED_BYTES = 128 << 10
 """The distinct words that one index stems in one document. Like the next, it is in the cluster format."""
 MAX_STEMMED_WORD_BYTES = 128
 """A longer word is its own stem."""
@@ -39,7 +39,7 @@ MAX_QUERY_DEPTH = 64
 """The depth of a parsed query, in which a run of the same operator is one level."""
 MAX_QUERY_NESTING = 1024
 """The parentheses and operators that are open at one point of a query."""
-MAX_QUERY_STEMMED_BYTES = 8 << 10
+MAX_QUERY_STEMMED_BYTES = 4 << 10
 """The distinct words that a query stems, which a node does on its event loop."""
 MAX_QUERY_PATTERNS = 128
 """The fuzzy words, and the wildcards with `?` or an inner `*`."""

@@ -25,7 +25,9 @@ def shop(analysis):
     shards = Shards(f"ANALYSIS {analysis} SCHEMA t TEXT w TEXT NOSTEM g TAG", 2)
     texts = [b"red bikes", b"biking in the red hills", b"bike with old red bell"]
     shards.write([[b"HSET", b"%d" % n, b"t", text] for n, text in enumerate(texts)])
-    shards.write([[b"HSET", b"3", b"w", b"bike"], [b"HSET", b"4", b"w", b"bikes", b"g", b"a@b"]])
+    shards.write(
+        [[b"HSET", b"3", b"t", b"old", b"w", b"bike"], [b"HSET", b"4", b"w", b"bikes", b"g", b"a@b"]]
+    )
     return shards
 
 
@@ -38,6 +40,8 @@ def shop(analysis):
         ("@w:bikes", "", b"4", b"4"),
         ("red -bike", "", b"01", b""),
         ('"biking red"', "", b"", b"1"),
+        ('@t:"biking red"', "", b"", b"1"),
+        ('"old bike"', "", b"", b"3"),
         ('"red bike"', "", b"", b""),
         ("the red", "", b"1", b"012"),
         ("the red", "NOSTOPWORDS", b"1", b""),
@@ -88,7 +92,7 @@ def test_text_beyond_a_limit_is_rejected():
     words = [f"w{n:099}" for n in range(limits.MAX_DOCUMENT_STEMMED_BYTES // 100 + 1)]
     shards.write([[b"HSET", b"k", b"t", " ".join(words).encode()]])
     assert shards.info()[b"hash_indexing_failures"] == 1
-    for query in (" ".join(words[:82]), "%x% " * 129, f"w'{'?' * 129}'"):
+    for query in (" ".join(words[:41]), "%x% " * 129, f"w'{'?' * 129}'"):
         with pytest.raises(CommandError, match="exceeds the maximum"):
             found(shards, query)
 

@@ -49,7 +49,8 @@ def _reject_vectors(condition: Condition, where: bytes) -> None:
         raise unsupported(b"VECTOR_RANGE " + where, b"make it a condition of its own")
 
 
-def _all_clause(parts: Sequence[Clause], spacing: Spacing) -> Clause:
+def all_clause(parts: Sequence[Clause], spacing: Spacing) -> Clause:
+    """Return the intersection of some clauses, whose words must have a spacing."""
     spaced = () if spacing == ANY_SPACING else tuple(filter(_has_words, parts))
     if len(spaced) < 2:
         return Clause("all", And(tuple(_flattened(And, parts))), tuple(parts))
@@ -82,7 +83,7 @@ class Operand:
     def clause(self) -> Clause:
         """Return the finished clause."""
         if self.operator == "and":
-            found = _all_clause(self.parts, self.spacing)
+            found = all_clause(self.parts, self.spacing)
         else:
             found = any_clause(self.parts) if self.operator else self.parts[0]
         if self.weight != 1 and not self.operator and found.kind == "any":  # Redis does not weigh the stems.

@@ -14,7 +14,7 @@ from comity.store.search.query import NOTHING, Clause, Pattern, Phrase, Spacing,
 from comity.store.search.query_lexer import Token, unescaped
 from comity.store.search.query_reader import QueryReader
 from comity.store.search.query_terms import TermClauses, any_of
-from comity.store.search.text.operands import any_clause
+from comity.store.search.text.operands import all_clause, any_clause
 from comity.store.search.text.patterns import EDITS
 from comity.store.search.text.stems import STEM_MARK, stem_of
 from comity.store.search.tokens import SEPARATORS
@@ -104,5 +104,8 @@ class WordClauses:
         parts = tuple(_clause([Term(field, Pattern(word)) for field in scope.fields]) for word in words)
         if len(parts) == 1:
             return parts[0]
+        adjacent = Spacing(0, is_ordered=True)
+        if self._reader.definition.analysis == "redis" and len(scope.fields) > 1:
+            return all_clause(parts, adjacent)  # As in Redis, it may continue in the next field.
         condition = any_of([Phrase(field, words) for field in scope.fields])
-        return Clause("all", condition, parts, spacing=Spacing(0, is_ordered=True))
+        return Clause("all", condition, parts, spacing=adjacent)
