@@ -30,6 +30,7 @@ NODE_PACKAGES = [
     "bullmq",
     "ioredis",
     "redis4@npm:redis@4",  # BullMQ does not accept this version under the name `redis`.
+    "redis-om",
     "socket.io",
     "socket.io-client",
     "@socket.io/redis-adapter",
@@ -194,6 +195,15 @@ def test_celery_runs_each_queued_task_once_after_django_clears_its_cache(python_
 def test_bullmq_runs_flows_and_lists_the_workers_of_both_nodes(node_program, ports):
     found = node_program("bullmq_flows.mjs", *ports, JOBS)
     assert found == {"pages": list(range(JOBS)), "results": ["delayed", "flaky", ["a", "b"]], "workers": 2}
+
+
+def test_redis_om_creates_its_first_index_and_searches_it_at_another_node(node_program, ports):
+    assert node_program("redis_om.mjs", *ports) == {
+        "near": ["Island bakery"],
+        "fuzzy": ["Harbour books"],
+        "documents": 2,
+        "error": "Unknown index name",
+    }
 
 
 def test_socket_io_reaches_the_sockets_of_both_nodes(node_program, ports):

@@ -11,7 +11,8 @@ INSTALLED = Path(__file__).parents[2] / "build" / "applications"
 
 
 def install_once(directory, *command):
-    if not (directory / "installed").exists():
+    marker, words = directory / "installed", [str(word) for word in command]
+    if not marker.exists() or marker.read_text() != repr(words):
         directory.mkdir(parents=True, exist_ok=True)
-        subprocess.run([str(word) for word in command], check=True, timeout=600)
-        (directory / "installed").touch()
+        subprocess.run(words, check=True, timeout=600)
+        marker.write_text(repr(words))
