@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from comity.formats.versions import REQUIRES_FINALIZE, WITH_FULL_TEXT
 from comity.store.compat.arguments import arity_error
+from comity.store.compat.case_folding import fold
 from comity.store.errors import CommandError
-from comity.store.search.case_folding import fold
 from comity.store.search.limits import (
     MAX_DEFINITION_BYTES,
     MAX_DIMENSIONS,

@@ -10,8 +10,8 @@ import struct
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from comity.store.compat.case_folding import fold
 from comity.store.errors import CommandError
-from comity.store.search.case_folding import fold
 from comity.store.search.geo.points import geohash_of
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
 from comity.store.search.sources import SOURCES, Source, source_of

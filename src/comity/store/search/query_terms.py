@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from math import inf, nextafter
 
-from comity.store.search.case_folding import fold
+from comity.store.compat.case_folding import fold
 from comity.store.search.geo.syntax import Circle
 from comity.store.search.limits import MAX_PATTERN_BYTES, MAX_QUERY_PATTERNS, MAX_QUERY_TERMS
 from comity.store.search.options import NO_GEO, over_limit, unsupported

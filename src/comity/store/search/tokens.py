@@ -10,7 +10,7 @@ from collections.abc import Collection
 from itertools import filterfalse
 from math import isinf
 
-from comity.store.search.case_folding import fold
+from comity.store.compat.case_folding import fold
 from comity.store.state.index_definition import Field
 
 SEPARATORS = b" \t!\"#$%&'()*+,-./:;<=>?@[]^`{|}~"

@@ -10,8 +10,8 @@ import unicodedata
 import pytest
 from tests.support.state_machines import Log, Replica
 
+from comity.store.compat.case_folding import fold
 from comity.store.errors import CommandError
-from comity.store.search.case_folding import fold
 from comity.store.search.content import content_of
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.extraction import covers, extract
