@@ -20,21 +20,23 @@ from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin, with_pipelines_of
-from comity.client.urls import keywords_from_url
+from comity.client.urls import keywords_from_url, with_port_from_host
 from comity.client.verified import apply_trust_options
 
 
 class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     """A `redis.asyncio.Redis` that discovers all nodes of a cluster, fails over, and retries writes safely.
 
-    It accepts the same keywords as `comity.Client`.
+    It accepts the same address and keywords as `comity.Client`.
     """
 
-    def __init__(self, **given: Any) -> None:
+    def __init__(self, host: str | None = None, **given: Any) -> None:
         adapter.check()
+        if host is not None:
+            given["host"] = host
         with apply_trust_options(self, given, Retry):
             options = Options.extract(given)
-            super().__init__(**adapter.with_redis_py_8_defaults(given, Retry))
+            super().__init__(**adapter.with_redis_py_8_defaults(with_port_from_host(given), Retry))
         plain = self.connection_pool
         if given.get("connection_pool") is None and plain.connection_class in FAILOVER_CLASSES:
             self.connection_pool = AsyncConnectionPool(plain, options)

@@ -21,14 +21,15 @@ from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin, with_pipelines_of
-from comity.client.urls import keywords_from_url
+from comity.client.urls import keywords_from_url, with_port_from_host
 from comity.client.verified import apply_trust_options
 
 
 class Client(ExecutorMixin, redis.Redis):
     """A `redis.Redis` that discovers all nodes of a cluster, fails over, and retries writes safely.
 
-    It accepts the keywords of `redis.Redis`, and these:
+    The first argument, `host`, may include a port, as in "one:7001" or "[::1]:7001". It accepts the other
+    keywords of `redis.Redis`, and these:
 
     nodes: seed addresses as "host:port". One is enough to discover the others.
     call_s: deadline for one call in seconds, including all retries (default 5).
@@ -49,7 +50,8 @@ class Client(ExecutorMixin, redis.Redis):
         adapter.check()
         with apply_trust_options(self, given, Retry):
             options = Options.extract(given)
-            super().__init__(*args, **_with_defaults(args, given))
+            keywords = with_port_from_host(_as_keywords(args, given))
+            super().__init__(**adapter.with_redis_py_8_defaults(keywords, Retry))
         plain = self.connection_pool
         if (
             given.get("connection_pool") is None
@@ -163,11 +165,12 @@ class Client(ExecutorMixin, redis.Redis):
         return run_blocking(self.caller.command(args, options, parse, self.connection))
 
 
-def _with_defaults(args: tuple[Any, ...], given: dict[str, Any]) -> dict[str, Any]:
-    """Return the keywords for redis-py, without defaults for the arguments that were passed by position."""
-    options = adapter.with_redis_py_8_defaults(given, Retry)
-    positional = list(inspect.signature(redis.Redis.__init__).parameters)[1 : 1 + len(args)] if args else ()
-    return {name: value for name, value in options.items() if name in given or name not in positional}
+def _as_keywords(args: tuple[Any, ...], given: dict[str, Any]) -> dict[str, Any]:
+    """Return all arguments for redis-py by name. Raises `TypeError` for a surplus or repeated one."""
+    if not args:
+        return given
+    _, *named = inspect.signature(redis.Redis.__init__).bind_partial(None, *args, **given).arguments.items()
+    return dict(named)
 
 
 class _Pipeline(PipelineMixin, redis.client.Pipeline):

@@ -1,4 +1,4 @@
-"""Turns a URL into the keywords of a client."""
+"""Turns a URL or an address into the keywords of a client."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from typing import Any
 from urllib.parse import parse_qs, urlencode
 
 from comity.client.options import Options
+from comity.client.topology import parse_address
+from comity.parsing.addresses import host_error
 from comity.parsing.urls import (
     TLS_BY_SCHEME,
     UrlError,
@@ -30,6 +32,28 @@ _OBJECT_OPTIONS = frozenset(
 """The keywords of redis-py whose values are Python objects, which a URL cannot express."""
 _LIST_OPTIONS = ("retry_on_error", "ssl_include_verify_flags", "ssl_exclude_verify_flags")
 """The options that only some versions of redis-py can read from a URL."""
+
+
+def with_port_from_host(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the keywords with a `host` such as `one:7001` or `[::1]:7001` split into `host` and `port`.
+
+    An IPv6 address without brackets is a host as a whole. Raises `ValueError`.
+    """
+    text = given.get("host")
+    if not isinstance(text, str) or ":" not in text:
+        return given
+    if not host_error(text):
+        return given | {"host": text.strip("[]")}
+    if "/" in text or "@" in text:  # It may contain a password, so the error does not repeat it.
+        raise ValueError("host must be a host or host:port; for a URL, use from_url")
+    if "," in text:
+        raise ValueError(f"host must be one address; for several, pass nodes={text!r}")
+    host, port = parse_address(text)
+    if not host or not 0 < port < 65536:
+        raise ValueError(f"invalid node address {text!r}; use host:port with a port from 1 to 65535")
+    if int(given.get("port", port)) != port:
+        raise ValueError(f"the address {text!r} contradicts port={given['port']}; give the port once")
+    return given | {"host": host, "port": port}
 
 
 def keywords_from_url(
