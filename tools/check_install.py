@@ -3,7 +3,7 @@
 Two new environments are made without the lock file. One gets the git URL of HEAD with the newest
 dependencies. The other gets the wheel of the work tree with every dependency and extra at its lower bound,
 beside arq, and runs `use_dependencies.py`. In each one, outside the checkout, `comity up` starts three nodes
-and `count_across_failover.py` runs against them.
+and `count_across_failover.py` runs against them. Each also runs the examples of the building blocks.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from comity.ops.local.data_dir import PORTS
 ROOT = Path(__file__).resolve().parent.parent
 FAILOVER = ROOT / "tools" / "count_across_failover.py"
 DEPENDENCIES = ROOT / "tools" / "use_dependencies.py"
+EXAMPLE_RUNNER = ROOT / "tools" / "run_examples.py"
+BUILDING_BLOCKS = ROOT / "docs" / "learning" / "building-blocks.md"
 ARQ = "arq==0.28.*"
 STEP_TIMEOUT_S = 300
 ENVIRONMENT = {
@@ -80,7 +82,8 @@ def check(python: str, requirements: list[str], directory: Path, has_extras: boo
     pip = (sys.executable, "-m", "pip", "--python", installed)
     run(*pip, "install", "--quiet", "--no-compile", *requirements, cwd=directory)
     run(*pip, "check", cwd=directory)
-    reports = []
+    program = shutil.copy(EXAMPLE_RUNNER, directory)
+    reports = [run(installed, program, BUILDING_BLOCKS, cwd=directory).splitlines()[-1]]
     if has_extras:
         program = shutil.copy(DEPENDENCIES, directory)
         reports.append(run(installed, program, str(free_base_port()), cwd=directory).strip())

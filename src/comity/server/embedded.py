@@ -23,13 +23,22 @@ import hiredis
 
 from comity.changes import AsyncChanges, Changes
 from comity.changes.reader import Failure, FeedReader
+from comity.formats.calls import (
+    Argument,
+    Command,
+    CommandError,
+    IndeterminateError,
+    argument_bytes,
+    encode_command,
+    error_of,
+)
 from comity.keyspaces.catalogue import ACTIVE
 from comity.observe.log import LEVELS, level_of
 from comity.observe.messages import message_of, shown_fields
 from comity.server.clients import Loopback
 from comity.server.config import load
 from comity.server.embedded_socket import PrivateSocket, client_options
-from comity.server.embedded_txn import Argument, Command, ConflictError, Transaction
+from comity.server.embedded_txn import ConflictError, Transaction
 from comity.server.errors import SettingsError, StartError
 from comity.server.node import Node
 
@@ -46,24 +55,8 @@ _SESSION_COMMANDS = frozenset({b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"UNWATC
 _CONNECTION_COMMANDS = frozenset({b"HELLO", b"RESET", b"QUIT"})
 
 
-class CommandError(Exception):
-    """A command returned an error. `prefix` is the error code, such as WRONGTYPE."""
-
-    def __init__(self, text: str) -> None:
-        self.prefix = text.partition(" ")[0]
-        super().__init__(text)
-
-
-class IndeterminateError(CommandError):
-    """The command may or may not have been executed. Check its effect before retrying."""
-
-
 class ClosedError(CommandError):
     """The store is closed. The command was not executed."""
-
-
-def _error_of(text: str) -> CommandError:
-    return IndeterminateError(text) if text.startswith("INDETERMINATE") else CommandError(text)
 
 
 class Session:
@@ -74,7 +67,7 @@ class Session:
 
     def __init__(self, store: Embedded) -> None:
         self._store = store
-        self._reader = hiredis.Reader(replyError=_error_of)
+        self._reader = hiredis.Reader(replyError=error_of)
         self._pending_batches: deque[tuple[int, list[Any], Future[list[Any]]]] = deque()
         self._loopback: Loopback | None = None
 
@@ -91,7 +84,7 @@ class Session:
 
     def submit(self, commands: Iterable[Command]) -> Future[list[Any]]:
         """Pipeline commands and return a future of their replies. Errors are returned, not raised."""
-        encoded = [_encode(command) for command in commands]
+        encoded = [encode_command(command) for command in commands]
         future: Future[list[Any]] = Future()
         future.set_running_or_notify_cancel()  # A submitted command cannot be cancelled.
         if not encoded:
@@ -523,7 +516,7 @@ def _with_failures(replies: list[Any]) -> list[Any]:
 
 
 def _reject_stateful(command: Command) -> None:
-    name = _bytes(command[0]).upper() if command else b""
+    name = argument_bytes(command[0]).upper() if command else b""
     if name in _SESSION_COMMANDS:
         raise ValueError(
             f"{name.decode()} requires a session: use store.session(), or execute_many(atomic=True)"
@@ -532,26 +525,6 @@ def _reject_stateful(command: Command) -> None:
         raise ValueError(
             f"{name.decode()} is not available in embedded mode, which has no network connection"
         )
-
-
-def _bytes(argument: Argument) -> bytes:
-    if isinstance(argument, bytes):
-        return argument
-    if isinstance(argument, str):
-        return argument.encode()
-    if isinstance(argument, (int, float)) and not isinstance(argument, bool):
-        return repr(argument).encode()
-    raise TypeError(f"{argument!r} is not bytes, str, int or float")
-
-
-def _encode(command: Command) -> bytes:
-    if not command:
-        raise ValueError("the command is empty")
-    parts = [b"*%d\r\n" % len(command)]
-    for argument in command:
-        data = _bytes(argument)
-        parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
-    return b"".join(parts)
 
 
 def open(path: str, **settings: Any) -> Embedded:  # noqa: A001 - comity.open, as one opens a file

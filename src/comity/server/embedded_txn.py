@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from concurrent.futures import Future
 from types import TracebackType
 from typing import Any, Protocol
 
+from comity.formats.calls import Argument, Command
 from comity.store.command_table import find, keys_of
-
-Argument = bytes | str | int | float
-Command = Sequence[Argument]
 
 
 class Session(Protocol):

@@ -95,7 +95,7 @@ def create_keyspace(cluster: Cluster) -> None:
     creator.connect()
     if cluster.case.settings.earlier:
         _create_as_previous_release(cluster)
-    while not _keyspace_is_served(cluster):
+    while not cluster.serves(NAME):
         if not creator.queued_operations and not creator.in_flight:
             creator.submit(Operation(at_ms=0, client=20_000, kind="create", key=NAME))
         world.run_until(world.now_ns + STEP_NS // 4)
@@ -116,16 +116,6 @@ def _creation_failure(cluster: Cluster, creator: SimulatedClient) -> str:
     if creator.last_reply is None or "there is a keyspace" in str(creator.last_reply):
         return f"its replicas did not complete a first write within {cluster.case.recovery_ms} ms"
     return str(creator.last_reply)
-
-
-def _keyspace_is_served(cluster: Cluster) -> bool:
-    for process in cluster.processes.values():
-        if process.host is None or not process.host.metadata_group.catalogue.has_keyspace(NAME):
-            return False
-        group = process.host.router.tables[0].owners.get(NAME.encode())
-        if group is None or group.closed_reason:
-            return False
-    return True
 
 
 def _create_as_previous_release(cluster: Cluster) -> None:

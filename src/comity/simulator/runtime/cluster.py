@@ -46,9 +46,10 @@ class Cluster(Environment):
 
         If several nodes claim to lead, the one with the highest term is chosen.
         """
-        return (None if self.trial.chartered else self._leader(NAME)) or self._leader("default")
+        return (None if self.trial.chartered else self.leader_of(NAME)) or self.leader_of("default")
 
-    def _leader(self, name: str) -> Process | None:
+    def leader_of(self, name: str) -> Process | None:
+        """Return the leader as `leader` chooses it, for the keyspace under test or for "default"."""
         found: Process | None = None
         best = -1
         for process in self.processes.values():
@@ -62,6 +63,16 @@ class Cluster(Environment):
                 if core.leader == process.number and getattr(core, "term", 0) > best:
                     found, best = process, getattr(core, "term", 0)
         return found
+
+    def serves(self, name: str) -> bool:
+        """Return True if every node is running and serves a keyspace."""
+        for process in self.processes.values():
+            if process.host is None or not process.host.metadata_group.catalogue.has_keyspace(name):
+                return False
+            group = process.host.router.tables[0].owners.get(name.encode())
+            if group is None or group.closed_reason:
+                return False
+        return True
 
     def may_lose(self, number: int) -> bool:
         """Return True if node `number` can fail permanently within the keyspace's fault tolerance."""

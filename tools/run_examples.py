@@ -1,0 +1,28 @@
+"""Run each Python block of a Markdown page in a namespace of its own: python tools/run_examples.py PAGE"""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+
+def examples(page: Path) -> list[str]:
+    """Return the page's Python blocks, padded so that a traceback gives the line in the page."""
+    text = page.read_text(encoding="utf-8")
+    blocks = re.finditer(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+    return ["\n" * text.count("\n", 0, block.start(1)) + block[1] for block in blocks]
+
+
+def run_example(source: str, page: Path) -> None:
+    """Run one of the page's examples."""
+    exec(compile(source, page, "exec"), {"__name__": "__main__"})
+
+
+if __name__ == "__main__":
+    path = Path(sys.argv[1])
+    if not (found := examples(path)):
+        sys.exit(f"{path} has no Python examples")
+    for example in found:
+        run_example(example, path)
+    print(f"{len(found)} examples of {path.name} ran")
