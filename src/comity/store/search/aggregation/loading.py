@@ -93,7 +93,7 @@ class Loader:
 
 
 def check_size(visible: Visible, size: int) -> None:
-    """Raise `LimitError` if a shard cannot answer with so many bytes."""
+    """Raise `LimitError` if this size exceeds the limit on the reply of a shard."""
     if size > (limit := visible.selector.ctx.limits.answer_bytes):
         raise LimitError(b"ERR the rows of one shard exceed %d bytes: LOAD less" % limit)
 
