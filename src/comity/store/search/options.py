@@ -55,13 +55,13 @@ class Options:
     def value(self, name: bytes) -> bytes:
         """Read any argument."""
         if not self:
-            raise CommandError(b"ERR Bad arguments for %b: an argument is missing" % shown(name))
+            raise CommandError(b"Bad arguments for %b: Expected an argument, but none provided" % shown(name))
         self._position += 1
         return self._args[self._position - 1]
 
     def count(self, name: bytes, limit: int | None = None) -> int:
         """Read an integer that is not negative."""
-        error = b"ERR Bad arguments for %b: expected an integer of at least 0" % shown(name)
+        error = b"Bad arguments for %b: Could not convert argument to expected type" % shown(name)
         number = integer_at_least(self.value(name), error)
         if limit is not None and number > limit:
             raise over_limit(name, limit)
@@ -70,20 +70,20 @@ class Options:
     def number(self, name: bytes) -> float:
         """Read a decimal number."""
         if (number := number_of(self.value(name))) is None:
-            raise CommandError(b"ERR Bad arguments for %b: expected a number" % shown(name))
+            raise CommandError(
+                b"Bad arguments for %b: Could not convert argument to expected type" % shown(name)
+            )
         return number
 
     def values(self, name: bytes, limit: int | None = None) -> Sequence[bytes]:
         """Read a count, and that many arguments."""
         count = self.count(name, limit)
         if count > self.remaining:
-            raise CommandError(
-                b"ERR Bad arguments for %b: fewer than %d arguments follow" % (shown(name), count)
-            )
+            raise CommandError(b"Bad arguments for %b: fewer than %d arguments follow" % (shown(name), count))
         self._position += count
         return self._args[self._position - count : self._position]
 
     def unknown(self) -> CommandError:
-        """Return the error for the argument that was read last."""
+        """Return the error for the argument that was read last. Redis counts from the query."""
         word = shown(self._args[self._position - 1])
-        return CommandError(b"ERR Unknown argument `%b` at position %d" % (word, self._position - 1))
+        return CommandError(b"Unknown argument `%b` at position %d for <main>" % (word, self._position - 3))

@@ -87,9 +87,7 @@ class VectorClauses:
 
     def _claim(self, name: bytes) -> bytes:
         if name in self.distance_names or name in self._reader.positions:
-            raise CommandError(
-                b"ERR Property `%b` already exists; give the distance another name" % shown(name)
-            )
+            raise CommandError(b"Property `%b` already exists; give the distance another name" % shown(name))
         self.distance_names.add(name)
         return name
 

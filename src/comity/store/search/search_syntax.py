@@ -95,7 +95,7 @@ class _Request:
                 )
             case b"SORTBY":
                 if self.sort_by is not None:
-                    raise CommandError(b"ERR Multiple SORTBY steps are not allowed")
+                    raise CommandError(b"Multiple SORTBY steps are not allowed")
                 self.sort_by = options.value(name)
                 self.is_descending = options.accept(b"ASC", b"DESC") == b"DESC"
             case b"RETURN":
@@ -144,12 +144,10 @@ class _Request:
 
     def _read_parameters(self, pairs: Sequence[bytes]) -> None:
         if self.parameters or not pairs or len(pairs) % 2:
-            raise CommandError(
-                b"ERR Bad arguments for PARAMS: give it once, with pairs of a name and a value"
-            )
+            raise CommandError(b"Bad arguments for PARAMS: give it once, with pairs of a name and a value")
         self.parameters = dict(zip(pairs[::2], pairs[1::2], strict=True))
         if 2 * len(self.parameters) < len(pairs):
-            raise CommandError(b"ERR Duplicate parameter in PARAMS")
+            raise CommandError(b"Duplicate parameter in PARAMS")
 
     def _read_filter(self, options: Options) -> None:
         name, first, second = (options.value(b"FILTER") for _ in range(3))
@@ -161,13 +159,13 @@ def _position(definition: Definition, name: bytes, kind: FieldKind) -> int:
     for position, each in enumerate(definition.fields):
         if each.name == name and each.kind == kind:
             return position
-    raise CommandError(b"ERR Unknown field: the index has no %b field `%b`" % (kind.encode(), shown(name)))
+    raise CommandError(b"Unknown field: the index has no %b field `%b`" % (kind.encode(), shown(name)))
 
 
 def _sort_name(definition: Definition, name: bytes, distance_names: frozenset[bytes]) -> bytes:
     kinds = {each.name: each.kind for each in definition.fields}
     if name not in kinds and name not in distance_names:
-        raise CommandError(b"ERR Property `%b` not loaded nor in schema" % shown(name))
+        raise CommandError(b"Property `%b` not loaded nor in schema" % shown(name))
     if kinds.get(name) == "VECTOR":
         raise unsupported(b"SORTBY of a vector", b"sort by the name of its distance")
     return name

@@ -221,7 +221,7 @@ def test_timeout_is_found_without_the_index(options, timeout_ms):
         ("*", "SORTBY z", "Property `z` not loaded nor in schema"),
         ("*", "RETURN 2 t", "Bad arguments for RETURN"),
         ("*", "DIALECT 5", "DIALECT requires"),
-        ("*", "WHAT", "Unknown argument `WHAT` at position 17"),
+        ("*", "WHAT", "Unknown argument `WHAT` at position 15 for <main>"),
     ],
 )
 def test_error_names_the_problem(query, options, error):
