@@ -10,6 +10,8 @@ from fnmatch import fnmatchcase
 from tests.releases.sources import CHECKOUT, callee, literals, module_names, nodes, text_of
 
 _TOOLS = re.compile(r"comity\.(checkers|client|console|cli|course|explorer|lab|simulator|workbench)\b")
+_WORDS_OF_SEARCH_ERRORS = {"ALTER", "LOAD", "MISSING"}
+"""The errors of RediSearch have no code, and some start with a word in capitals."""
 _INTERNAL_ERRORS = {"CHANGED", "CLOSED", "CONFLICT", "FORGOTTEN", "LOCKED", "REFUSED", "REPLAY", "TOLD"}
 """Replies between nodes, which clients do not see, and the exception of a closed embedded store."""
 _LOG_FUNCTIONS = ("note", "log_event")
@@ -34,7 +36,7 @@ def error_codes():
             if re.search(r"^(error|Denial|CommandError|ScriptError)$", callee(call)):
                 for text in (text for each in call.args for text in _possible_texts(module, each)):
                     codes.update(re.findall(r"^([A-Z]{3,}) ", text))
-    return codes - _INTERNAL_ERRORS
+    return codes - _INTERNAL_ERRORS - _WORDS_OF_SEARCH_ERRORS
 
 
 def alert_names():
