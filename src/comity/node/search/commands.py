@@ -104,6 +104,8 @@ class SearchCommands(Commands):
 
         def edit(catalogue: Catalogue) -> Catalogue:
             _require_free_name(catalogue, database, definition.name)
+            if hidden := indexes.find_alias(catalogue, database, definition.name):
+                self.scopes.check_permission(connection, args, hidden)  # That index loses its alias.
             return indexes.with_index(catalogue, database, definition)
 
         return self.editor.answer(connection, args, edit, "the creation of the index")

@@ -40,7 +40,8 @@ def error_of(text: str) -> Rejected:
 def prefixes_used_by(catalogue: Catalogue, database: int, args: list[bytes]) -> tuple[bytes, ...]:
     """Return the prefixes of the indexes that an FT.* command creates or names."""
     if args[0].upper() == b"FT.CREATE":
-        return parse_definition(0, args).prefixes
+        hidden = indexes.find_alias(catalogue, database, args[1])
+        return parse_definition(0, args).prefixes + (hidden.prefixes if hidden else ())
     found = [indexes.resolve(catalogue, database, name) for name in args[_NAMES.get(args[0].upper(), _FIRST)]]
     return tuple(prefix for each in filter(None, found) for prefix in each.prefixes)
 

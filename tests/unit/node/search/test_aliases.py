@@ -63,6 +63,7 @@ def test_user_needs_access_to_both_indexes_of_an_alias():
         "FT.ALIASUPDATE a i",
         "FT.ALIASDEL a",
         "FT.ALIASADD b j",
+        "FT.CREATE a PREFIX 1 o: SCHEMA q TAG",
         "FT.ALTER a SCHEMA ADD q TAG",
     ]
     assert OK not in [client(f"ACL DRYRUN u {command}") for command in denied]
