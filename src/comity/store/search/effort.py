@@ -34,6 +34,11 @@ class Effort:
         self._max_spent = EFFORT_PER_ELEMENT * self._max_held
         self._next_report = rows.STEPS_PER_REPORT * EFFORT_PER_STEP
 
+    @property
+    def remaining(self) -> int:
+        """The effort that may still be spent."""
+        return self._max_spent - self.spent
+
     def expect(self, effort: int) -> None:
         """Announce work, so that a long search stops before it wastes any."""
         if (total := self.spent + effort) > self._max_spent:

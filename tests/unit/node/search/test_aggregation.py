@@ -155,6 +155,26 @@ def test_memory_limits_the_groups_but_not_the_documents(module, limit, monkeypat
     assert text_of(client("FT.AGGREGATE i * SORTBY 2 @n DESC MAX 1")) == "(60 (n 59))"
 
 
+def test_batch_of_costly_rows_ends_before_the_limit_on_a_search(monkeypatch):
+    monkeypatch.setattr(feed, "FIRST_ROWS", 100)
+    _, client = cluster_with_index(nodes=1, create="FT.CREATE i ON JSON SCHEMA $.n TAG")
+    client.pipeline(*(["JSON.SET", key, "$", '{"n":["1"]}'] for key in keys(range(100))))
+    assert client("CONFIG SET comity-command-elements 1000") == OK
+    reply = client("FT.AGGREGATE i * LOAD 3 $.n[?(@=~'1')] AS n GROUPBY 0 REDUCE SUM 1 n AS s")
+    assert reply == [1, [b"s", b"100"]]
+
+
+@pytest.mark.slow
+def test_gateway_keeps_a_cursor_on_its_index_when_the_alias_moves():
+    setup = "KEYSPACE CREATE o SHARDS 2 REPLICAS 1 NODES 1", "FT.CREATE j PREFIX 1 p: SCHEMA n TAG"
+    cluster, admin = cluster_with_index(*setup, documents=9)
+    gateway = Client(cluster, 3)
+    assert gateway("FT.ALIASADD a i") == gateway("FT.ALTER a SCHEMA ADD g GEO") == OK
+    first = gateway(OPEN.replace(" i ", " a "))
+    assert admin("FT.ALIASUPDATE a j") == OK
+    assert read_all(gateway, first) == keys(range(9))
+
+
 def test_cursor_serves_only_its_user_while_the_acl_allows_its_index():
     cluster, admin = cluster_with_index("FT.CREATE j PREFIX 1 p: SCHEMA n TAG", nodes=1, documents=8)
     assert admin("ACL SETUSER u on nopass +@search ~o:*") == OK

@@ -65,7 +65,7 @@ class Reply:
         self._budget.hold(-len(self._body))
         if self._protocol == 2:
             total = self._first_total if self.count else total
-            return b"*%d\r\n:%d\r\n%b" % (1 + self.count, total, self._body)
+            return b"*%d\r\n:%d\r\n" % (1 + self.count, total) + self._body
         return results_map(self.count, [self._body], total)
 
     def _write_row(self, row: Row) -> Iterator[Wait]:

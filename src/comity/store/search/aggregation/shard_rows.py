@@ -70,7 +70,7 @@ def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statist
         page = Page(State.READY, keys=_keys_from(matching, wanted.first_key, wanted.max_rows + 1, effort))
     else:
         page = hits.page(None)
-    effort.expect(ROW_EFFORT * len(page.keys))
+    effort.expect(min(ROW_EFFORT * len(page.keys), effort.remaining))
     measures: dict[int, Callable[[bytes], float | None]] = {}
     for column in wanted.columns if page.keys else ():
         if column.origin is Origin.DISTANCE:
@@ -79,8 +79,10 @@ def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statist
             measures[column.slot] = Ranker(visible, search, statistics).score
     loader = Loader(visible, wanted.columns, search.dialect)
     batch = Batch(State.READY, distances=page.distances)
+    reserve = effort.remaining // 2  # For the last row, whose cost is known only afterwards.
     for key in page.keys:
-        if nearest is None and (len(batch.keys) == wanted.max_rows or batch.size_bytes >= wanted.max_bytes):
+        is_full = len(batch.keys) == wanted.max_rows or batch.size_bytes >= wanted.max_bytes
+        if nearest is None and (is_full or effort.remaining < reserve):
             batch.has_more = True
             break
         effort.spend(ROW_EFFORT + len(wanted.columns))
