@@ -2,7 +2,8 @@
 
   selective  The CPU time of all nodes for a query that matches ten documents, as one data set grows. Each
              query asks for other documents, so a large index does not fit into the caches.
-  ranked     The same for the ten best of 1,000 matches, which are spread evenly over all keys.
+  ranked     The same for the ten best of 1,000 matches, which are spread evenly over all keys. Each size
+             has its own cluster, and they take turns.
   knn        The time of a search for the ten nearest vectors, beside a matrix product and a partition in
              plain NumPy. They take turns, first on idle nodes and then while vectors are written.
 
@@ -20,7 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from statistics import median
 from urllib.request import urlopen
@@ -176,13 +177,18 @@ def ranked_cpu_us(server: Server, words: int, rng: random.Random) -> float:
 def ranked(options: argparse.Namespace) -> list[str]:
     """Print the row of ranked queries, and return the missed goals."""
     vocabularies, rng = [max(1, size // RANKED_MATCHES) for size in sorted(options.sizes)], random.Random(0)
-    costs = []
-    for words in vocabularies:
-        with comity(THIS_BUILD, options.base_port, options.nodes) as server:
+    with ExitStack() as stack:
+        servers = {}
+        for at, words in enumerate(vocabularies):
+            port = options.base_port + at * options.nodes
+            server = servers[words] = stack.enter_context(comity(THIS_BUILD, port, options.nodes))
             create = ("FT.CREATE", "docs", "PREFIX", 1, "doc:", "SCHEMA", "body", "TEXT")
             wait_for(partial(server.admin, *create), "an index")
             load(server, range(words * RANKED_MATCHES), partial(article, words))
-            costs.append(median(ranked_cpu_us(server, words, rng) for _ in range(options.rounds)))
+        rounds = [
+            [ranked_cpu_us(servers[each], each, rng) for each in vocabularies] for _ in range(options.rounds)
+        ]
+    costs = [*map(median, zip(*rounds, strict=True))]
     sizes = [words * RANKED_MATCHES for words in vocabularies]
     return report_growth(sizes, {"Ten best of 1,000 matches": costs})
 
