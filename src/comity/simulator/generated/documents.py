@@ -2,6 +2,7 @@
 
 All documents have nearly the same members, so that most paths select something and an index accepts most
 documents. `a` holds tags, `b` numbers, `c` text and `v` a vector. `o` repeats `b` one level down.
+In a workload with searches, `e` holds more text and `g` a place.
 """
 
 from __future__ import annotations
@@ -15,13 +16,19 @@ from comity.simulator.generated.features import Features
 
 TAGS = ("red", "red", "Red", "rose", "dark red", "a-b", "true")
 WORDS = ("red", "ripe", "Ripe", "pear", "peach")
+STEMS = {"pears": "pear", "peaches": "peach", "ripens": "ripen", "ripened": "ripen"}
+"""Further words of a workload with searches. Every other word is its own stem."""
+STOP_WORD = "the"
+PLACES = ("10,50", "10.01,50", "10,50.3", "12.5,48", "-70.6,-33.4")
 NUMBERS = (-2, -0.5, 0, 1, 1, 2, 2.5, 3, 10)
 COORDINATES = (-1, 0, 0.5, 1, 2, 3)
 """Their distances are exact in every precision, so that ties are real."""
 HASH_FIELDS = {"a": "a", "b": "b", "c": "c", "v": "0"}
 """The field of a hash for each member of a JSON document."""
+EXTRA_FIELDS = {"e": "$.e", "g": "$.g"}
+"""These are named like paths, so that one FT.ALTER suits both types."""
 
-_MEMBER_OF_FIELD = {field: member for member, field in HASH_FIELDS.items()}
+_MEMBER_OF_FIELD = {field: member for member, field in (HASH_FIELDS | EXTRA_FIELDS).items()}
 _ROOTS = ("$", "$", ".")
 _NUMBER_PATHS = ("$.b", ".b", "$..b", "$.o.b", "$.v[0]", "$.v[*]", "$.o.l[?@>1]", "o.l[-1]")
 _STRING_PATHS = ("$.c", ".c", "$.a", "$.a[*]", "$['a','c']", "$..*")
@@ -32,6 +39,7 @@ _OTHER_PATHS = (
     "$.o.l[0,0,-1]", "$.o.l[9]", "$..[0]", '$["c"]', "$[?@.b==1 || @.t]", "$..[?(@>=1 && @<3)]",
 )  # fmt: skip
 _ANY_PATHS = (*_NUMBER_PATHS, *_STRING_PATHS[:-1], *_ARRAY_PATHS, *_OBJECT_PATHS, *_OTHER_PATHS)
+_REGEX_PATHS = ('$.a[?(@ =~ "^r")]', '$[?search(@, "pea(r|ch)")]', '$.a[?match(@, "(?i)red")]')
 _PATHS_BY_PREFIX = {
     "JSON.NUM": _NUMBER_PATHS,
     "JSON.STR": _STRING_PATHS,
@@ -43,7 +51,7 @@ _PATHS_BY_PREFIX = {
     "JSON.MERGE": (*_ROOTS, "$.o", "$.b", "$.x"),
 }
 """The paths that suit the commands whose names start like this."""
-_MALFORMED_PATHS = ("", "$.", "$[", "$['a", "$..", "$[?@.b=]", "$[1:2:3:4]", "$[?@.c=~'r']", "$.\xff", "$$")
+_MALFORMED_PATHS = ("", "$.", "$[", "$['a", "$..", "$[?@.b=]", "$[1:2:3:4]", "$[?@.c=~]", "$.\xff", "$$")
 
 _OTHER_VALUES: tuple[object, ...] = (None, True, False, 1, 1.0, "", "é\n", [], {}, [1, [2]], {"b": 7})
 _UNUSUAL_TEXTS = (
@@ -64,12 +72,16 @@ class Documents:
         self._random = random
         self._features = features
         self._latest = "$"
+        self._fields = HASH_FIELDS | EXTRA_FIELDS if features.searches else HASH_FIELDS
+        self._words = (*WORDS, *STEMS, STOP_WORD) if features.searches else WORDS
 
     def path(self, command: str) -> str:
         """Return a path for a command."""
         random = self._random
         suitable = [paths for prefix, paths in _PATHS_BY_PREFIX.items() if command.startswith(prefix)]
         self._latest = random.pick(suitable[0] if suitable and random.chance(0.85) else _ANY_PATHS)
+        if self._features.searches and not self._features.upgrades and random.chance(0.15):
+            self._latest = random.pick(_REGEX_PATHS)
         return random.pick(_MALFORMED_PATHS) if self._is_invalid() else self._latest
 
     def json_value(self, command: str) -> str:
@@ -82,7 +94,7 @@ class Documents:
         elif command.startswith("JSON.NUM"):
             value = random.pick((1, 2, -1, 0.5, 0))
         elif command.startswith("JSON.STR"):
-            value = random.pick(("", "s", " red", " pear"))
+            value = random.pick(("", " pears" if self._features.searches else "s", " red", " pear"))
         elif command.startswith("JSON.ARR"):
             value = random.pick(TAGS) if member == "a" else random.pick(NUMBERS)
         elif member in HASH_FIELDS:
@@ -96,7 +108,7 @@ class Documents:
     def document(self) -> str:
         """Return the text of a whole document."""
         random, features = self._random, self._features
-        members = {name: self._member(name) for name in HASH_FIELDS if random.chance(0.9)}
+        members = {name: self._member(name) for name in self._fields if random.chance(0.9)}
         length = features.scale if features.large and random.chance(0.2) else random.below(4)
         elements = [random.pick(NUMBERS) for _ in range(length)]
         members["o"] = {"b": random.pick(NUMBERS), "l": elements, "t": random.chance(0.5)}
@@ -104,7 +116,7 @@ class Documents:
 
     def field(self) -> str:
         """Return a field of a hash."""
-        self._latest = self._random.pick((*_MEMBER_OF_FIELD, "1"))
+        self._latest = self._random.pick((*self._fields.values(), "1"))
         return self._latest
 
     def field_value(self) -> str:
@@ -113,8 +125,8 @@ class Documents:
 
     def hash(self) -> list[str]:
         """Return the fields and values of a whole hash."""
-        members = [member for member in HASH_FIELDS if self._random.chance(0.9)] or ["b"]
-        return [word for member in members for word in (HASH_FIELDS[member], self._hash_value(member))]
+        members = [member for member in self._fields if self._random.chance(0.9)] or ["b"]
+        return [word for member in members for word in (self._fields[member], self._hash_value(member))]
 
     def vector(self) -> list[float]:
         """Return a vector."""
@@ -127,7 +139,7 @@ class Documents:
         return self._random.shuffled(choices)[: self._random.between(1, 3)]
 
     def _text(self) -> str:
-        return self._random.pick((" ", " ", ", ")).join(map(str, self._some(WORDS)))
+        return self._random.pick((" ", " ", ", ")).join(map(str, self._some(self._words)))
 
     def _member(self, name: str) -> object:
         random = self._random
@@ -139,6 +151,10 @@ class Documents:
                 return self._some(NUMBERS) if is_array else random.pick(NUMBERS)
             case "c":
                 return [self._text(), self._text()] if is_array else self._text()
+            case "e":
+                return self._text()
+            case "g":
+                return self._some(PLACES) if is_array else random.pick(PLACES)
             case _:
                 return self.vector()
 
@@ -148,7 +164,9 @@ class Documents:
                 return self._random.pick((",", ", ")).join(map(str, self._some(TAGS)))
             case "b":
                 return str(self._random.pick(NUMBERS))
-            case "c":
+            case "c" | "e":
                 return self._text()
+            case "g":
+                return self._random.pick(PLACES)
             case _:
                 return packed(self.vector())

@@ -100,9 +100,11 @@ class Generator:
             (1, features.functions, lambda: LoadFunctions(random.between(1, 999_999))),
             (1, features.resp3, lambda: SwitchProtocol(random.pick((2, 3, 3)))),
             (1, features.users, lambda: SwitchUser(random.pick(("default", "default", *USERS)))),
-            (48, features.searches, searches.search),
+            (30, features.searches, searches.search),
+            (12, features.searches, searches.ranked_search),
+            (8, features.searches, searches.aggregation),
             (30, features.searches, searches.write),
-            (5, features.searches, searches.index_change),
+            (7, features.searches, searches.index_change),
         )
         self._outermost = self._nestable + self._weighted(
             (5, features.pipelines, self._pipeline),

@@ -24,6 +24,11 @@ def parse(data: bytes) -> Reply:
     return _parse(data, 0)[0]
 
 
+def cursor_in(reply: bytes | None) -> int | None:
+    """Return the cursor after a page of an aggregation, which is 0 at the end, or None after a failure."""
+    return int(parse(reply).items[1].text) if reply and reply[:1] == b"*" else None
+
+
 def split(data: bytes) -> tuple[list[bytes], bytes]:
     """Return the complete replies at the start of `data`, and the rest."""
     replies: list[bytes] = []

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from comity.replica import SeededRng
 from comity.simulator.generated import forms
-from comity.simulator.generated.documents import NUMBERS, TAGS, WORDS, Documents
+from comity.simulator.generated.documents import NUMBERS, PLACES, STEMS, STOP_WORD, TAGS, WORDS, Documents
 from comity.simulator.generated.features import Features
 from comity.simulator.generated.queries import (
+    ALIAS,
     DISTANCE,
+    EXTRA_SCHEMA,
+    Aggregate,
     AllOf,
     AnyOf,
+    Around,
     Between,
     CreateIndex,
     Lacks,
+    Maybe,
     Metric,
     Not,
     Phrase,
+    Picked,
     Query,
     Search,
     Tags,
@@ -28,6 +36,9 @@ from comity.simulator.generated.values import SHORT_TTL_MS, Values
 INDEXES = ("first", "second")
 
 _METRICS: list[Metric] = ["L2", "COSINE", "IP"]
+_SEARCHED = (*INDEXES, *INDEXES, ALIAS)
+_SCORERS = ("", "", "TFIDF", "TFIDF.DOCNORM", "BM25", "BM25STD", "BM25STD")
+_WORDS = (*WORDS, *STEMS, "ripen")
 _RENAMES = "RENAME key newkey; RENAME key newkey; COPY source destination REPLACE; DEL key"
 _CHANGES = {
     "hash": forms.parse(f"HSET key field value; HSET key field value; HDEL key field; {_RENAMES}"),
@@ -49,10 +60,16 @@ class Searches:
     def setup(self, share: float) -> Step:
         """Return a step that writes a share of the documents and creates the indexes, in each database."""
         random, steps = self._random, list[Step]()
+        if self._features.analysis != "plain":
+            steps.append(command("CONFIG", "SET", "comity-search-analysis", self._features.analysis))
         for database in reversed(range(self._features.databases)):
             keys = [(kind, key) for kind in self._kinds for key in self._features.keys(kind)]
             writes = [self._whole(kind, key) for kind, key in keys if random.chance(share)]
-            steps += [command("SELECT", database), *writes, *map(self._index, INDEXES)]
+            steps += [command("SELECT", database), *writes]
+            if self._features.upgrades:
+                steps += map(self._released_index, INDEXES)
+            else:
+                steps += [*map(self._index, INDEXES), command("FT.ALIASUPDATE", ALIAS, INDEXES[0])]
         return Pipeline(tuple(steps))
 
     def write(self) -> Step:
@@ -76,10 +93,13 @@ class Searches:
         return Pause(step, SHORT_TTL_MS + 2)
 
     def index_change(self) -> Step:
-        """Return a step that creates an index if it is missing, replaces it, drops it or lists all."""
+        """Return a step that creates an index if it is missing, changes it or the alias, or lists all."""
         name = self._random.pick(INDEXES)
         create, drop = self._index(name), command("FT.DROPINDEX", name)
         choices: list[Step] = [*[create] * 6, *[Pipeline((drop, create))] * 2, drop, command("FT._LIST")]
+        choices += [command("FT.ALTER", name, "SCHEMA", "ADD", *EXTRA_SCHEMA)] * 4
+        choices += [command("FT.ALIASUPDATE", ALIAS, name), command("FT.ALIASADD", ALIAS, name)] * 2
+        choices.append(command("FT.ALIASDEL", ALIAS))
         return self._random.pick(choices)
 
     def deletion(self) -> tuple[Step, ...]:
@@ -96,7 +116,7 @@ class Searches:
         offset, count = random.pick(((0, 10), (0, 100), (0, 100), (random.below(3), random.below(4))))
         sort_by = random.pick(("", "", "b", "b", "c", *distance * 4))
         return Search(
-            random.pick(INDEXES),
+            random.pick(_SEARCHED),
             AllOf() if random.chance(0.3 if nearest else 0.1) else self._query(depth=2),
             nearest,
             tuple(self._documents.vector()) if nearest else (),
@@ -105,6 +125,46 @@ class Searches:
             offset,
             count,
             random.pick((None, None, (), ("b", "c", *distance))),
+        )
+
+    def ranked_search(self) -> Search:
+        """Return a search whose scores the model knows."""
+        random = self._random
+        first, second = (
+            Word(word, random.chance(0.3), weight=random.pick((1, 1, 0.5, 4)))
+            for word in random.shuffled(_WORDS)[:2]
+        )
+        choices: list[Query] = [
+            first,
+            AllOf((first, second)),
+            AnyOf((first, second)),
+            AllOf((first, Maybe(second))),
+        ]
+        offset, count = random.pick(((0, 10), (0, 100), (0, 2), (1, 2)))
+        return Search(
+            random.pick(_SEARCHED),
+            random.pick(choices),
+            offset=offset,
+            count=count,
+            returned=random.pick((None, ())),
+            scorer=random.pick(_SCORERS),
+            with_scores=random.chance(0.75),
+        )
+
+    def aggregation(self) -> Aggregate:
+        """Return an aggregation."""
+        random = self._random
+        order = random.pick(("", "", "ASC", "DESC"))
+        offset, count = random.pick(((0, 100), (0, 2), (1, 3))) if order else (0, 100)
+        return Aggregate(
+            random.pick(_SEARCHED),
+            AllOf() if random.chance(0.5) else self._query(depth=1),
+            random.pick((-2, -2, 0, 1)),
+            random.chance(0.4),
+            order,
+            offset,
+            count,
+            random.pick((0, 0, 1, 2, 3)),
         )
 
     def _whole(self, kind: str, key: str) -> Command:
@@ -120,6 +180,15 @@ class Searches:
         return command(*self._values.words(random.pick(_CHANGES[kind]), kind))
 
     def _index(self, name: str) -> CreateIndex:
+        random = self._random
+        analysis = random.pick(("plain", "redis"))
+        option = "" if analysis == self._features.analysis else f"ANALYSIS {analysis}"
+        if analysis == "redis" and random.chance(0.3):
+            option = "LANGUAGE english"
+        index = self._released_index(name)
+        return replace(index, analysis=analysis, analysis_option=option, has_extras=random.chance(0.5))
+
+    def _released_index(self, name: str) -> CreateIndex:
         """Return an index of all keys, of those of one type, or of all but two of those."""
         random, features = self._random, self._features
         kind = random.pick(self._kinds)
@@ -129,7 +198,15 @@ class Searches:
             (("",), starts, (*starts, keys[0]), tuple(random.shuffled(keys)[2:]) or starts)
         )
         metric = random.pick(_METRICS)
-        return CreateIndex(name, kind == "json", prefixes, random.chance(0.3), metric)
+        return CreateIndex(
+            name,
+            kind == "json",
+            prefixes,
+            random.chance(0.3),
+            metric,
+            has_stop_word=random.pick((None, None, None, True, False)),
+            has_nostem=random.chance(0.25),
+        )
 
     def _query(self, depth: int) -> Query:
         random = self._random
@@ -142,11 +219,24 @@ class Searches:
 
     def _condition(self) -> Query:
         random = self._random
-        match random.pick(("tags", "word", "range") * 4 + ("vector", "vector", "phrase", "missing")):
+        kinds = ("tags", "word", "range") * 4 + ("vector", "fuzzy", "wildcard", "place", "picked") * 2
+        match random.pick((*kinds, "phrase", "missing", "stop word")):
             case "tags":
                 return Tags(tuple(random.shuffled((*TAGS, "ro*", "Re*", "*ed"))[: random.between(1, 3)]))
             case "word":
-                return Word(random.pick((*WORDS, "pea*", "RI*", "*ach", "*ip*")), random.chance(0.7))
+                return Word(random.pick((*_WORDS, "pea*", "RI*", "*ach", "*ip*")), random.chance(0.7))
+            case "fuzzy":
+                return Word(
+                    random.pick(("pear", "reach", "ripen", "rde")), random.chance(0.5), random.between(1, 2)
+                )
+            case "wildcard":
+                return Word(random.pick(("p*s", "r?pe", "pe??*", "r*e*d", "?e*r")), random.chance(0.5))
+            case "stop word":
+                return AllOf((Word(STOP_WORD, False), Word(random.pick(_WORDS), False)))
+            case "place":
+                return Around(random.pick(PLACES), random.pick((1, 50, 300)))
+            case "picked":
+                return Picked(random.pick(("red", "red", "rose", "true")))
             case "range":
                 low, high = (
                     random.pick(("", "(")) + str(each) for each in sorted(random.shuffled(NUMBERS)[:2])

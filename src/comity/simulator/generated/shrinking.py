@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from comity.simulator.generated.queries import AllOf, AnyOf, CreateIndex, Not, Search
+from comity.simulator.generated.queries import Aggregate, AllOf, AnyOf, CreateIndex, Not, Search
 from comity.simulator.generated.steps import (
     Command,
     Disconnect,
@@ -64,10 +64,10 @@ def _simpler(step: Step) -> Iterator[Sequence[Step]]:
             yield [inner]
         case Command(words) if len(words) > _SHOWN_WORDS:
             yield [Command(words[: len(words) - len(words) // 4 * 2])]
-        case Search(index, query):
+        case Search(index, query) | Aggregate(index, query):
             parts = query.parts if isinstance(query, AllOf | AnyOf) else ()
             simpler = (AllOf(), *parts, *([query.part] if isinstance(query, Not) else ()))
-            choices = (Search(index, query), *(replace(step, query=each) for each in simpler))
+            choices = (type(step)(index, query), *(replace(step, query=each) for each in simpler))
             yield from ([each] for each in choices if each != step)
 
 
@@ -90,7 +90,7 @@ def show(step: Step) -> str:
             return f"{show(inner)}; wait {milliseconds} ms"
         case Disconnect(inner):
             return f"disconnect({show(inner) if inner else ''})"
-        case CreateIndex() | Search():
+        case CreateIndex() | Search() | Aggregate():
             return ascii(" ".join(step.words()))[1:-1]
         case _:
             return repr(step)

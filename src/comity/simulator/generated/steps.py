@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from comity.simulator.generated import programs
-from comity.simulator.generated.queries import CreateIndex, Search
+from comity.simulator.generated.queries import Aggregate, CreateIndex, Search
 
 Words = list[bytes]
 """One command as it is sent, name first."""
@@ -114,6 +114,7 @@ Step = (
     | Disconnect
     | CreateIndex
     | Search
+    | Aggregate
 )
 """`Pause` and `Disconnect` are never nested in another step."""
 
@@ -145,7 +146,7 @@ def wire(step: Step) -> list[Words]:
             return wire(command("CONFIG", "SET", "maxmemory", limit_bytes))
         case Pause(inner) | Disconnect(inner):
             return wire(inner) if inner else []
-        case CreateIndex() | Search():
+        case CreateIndex() | Search() | Aggregate():
             return wire(command(*step.words()))
 
 

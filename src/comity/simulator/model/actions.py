@@ -7,8 +7,8 @@ and their replies. It is therefore followed here, once, and the search does not 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterator
-from dataclasses import dataclass, field, replace
+from collections.abc import Hashable
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from comity.formats import resp
@@ -22,7 +22,7 @@ from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, Key
 from comity.simulator.model.full_scan import FullScan
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
-from comity.simulator.model.indexes import INDEX_EXISTS, Call, Indexes, is_on_indexes
+from comity.simulator.model.indexes import INDEX_EXISTS, is_on_indexes
 from comity.simulator.model.server import (
     ERROR,
     FLUSHES,
@@ -124,42 +124,11 @@ def actions_of(history: RoundHistory) -> list[Action]:
     databases.update(number for word in words if len(word) == 1 and (number := parse_database(word)))
     keys.update((database, word) for database in databases for word in words if 1 < len(word) < 20)
     actions = [action for each in history.connections for action in _Session(history, each, keys).actions()]
-    actions = list(_with_scans(history, actions))
     protocols = {(action.request.once, action.request.protocol) for action in actions if action.request.once}
     for action in actions:
         if {(action.request.once, 2), (action.request.once, 3)} <= protocols:
             action.reply = None  # A retry gets the stored reply, which may be in the other protocol.
     return actions
-
-
-def _with_scans(history: RoundHistory, actions: list[Action]) -> Iterator[Action]:
-    """Check the commands on indexes. Yield the other actions, each search as a scan of each shard, and
-    FT.DROPINDEX DD as a step for each key.
-    """
-    calls = [Call(each.connection, each.exchange, each.request, each.reply) for each in actions]
-    indexes = Indexes(history.searches, calls, has_keyspaces=bool(history.rules.keyspaces))
-    if found := indexes.mismatch():
-        raise WrongReply(found)
-    names = {name for database, name in (*history.before, *history.after) if database > LIBRARIES}
-    names.update(key for action in actions for key in action.named_keys())
-    for action, call in zip(actions, calls, strict=True):
-        search = history.searches.searches.get(tuple(action.exchange.words))
-        if not is_on_indexes(action.exchange.words):
-            yield action
-        elif search and action.reply and action.reply[:1] != b"-":
-            scan = FullScan(search, list(filter(None, indexes.possible(call.index_key, call))), action.reply)
-            shards: dict[Hashable, list[bytes]] = {}
-            for name in filter(scan.covers, sorted(names)):
-                shards.setdefault(history.shard_of((action.request.database, name)), []).append(name)
-            for keys in list(shards.values()) or [[]]:
-                request = Request(scan.reads(keys), action.request.database, is_transaction=True)
-                yield replace(action, request=request, kind=Kind.SCAN, scan=scan)
-        elif action.exchange.words[::2] == [b"FT.DROPINDEX", b"DD"] and action.reply in (None, resp.OK):
-            dropped = tuple(filter(None, indexes.possible(call.index_key, call)))
-            for name in sorted(names):
-                if any(name.decode("latin-1").startswith(each.prefixes) for each in dropped):
-                    request = Request([[b"DEL", name]], action.request.database, dropped=dropped)
-                    yield replace(action, request=request)
 
 
 class _Session:
@@ -210,6 +179,7 @@ class _Session:
         # A database that does not exist yet is not full, so the node learns of the limit only when it writes.
         has_written_nothing = reply == _QUEUED or (b"DB" in inner and not (reply or b"").startswith(b":1"))
         has_written_nothing |= name == b"FT.CREATE" and INDEX_EXISTS in (reply or b"")
+        has_written_nothing |= name == b"FT.ALTER" and reply != resp.OK
         is_oom = (reply or b"").startswith(b"-OOM")
         if not error and rules.is_full and needs_memory(inner) and (is_oom or not has_written_nothing):
             error = OUT_OF_MEMORY
@@ -318,7 +288,7 @@ class _Session:
         if reply and "~*" not in USERS.get(self._state.user.decode(), "~*").split():
             if reply.startswith(b"-NOPERM"):
                 return
-            if words[0] == b"FT.SEARCH" and reply[:1] != b"-":
+            if words[0] in (b"FT.SEARCH", b"FT.AGGREGATE") and reply[:1] != b"-":
                 self._expect(NO_PERMISSION)
         self._add([words], reply)
 

@@ -6,8 +6,9 @@ or "unknown". The manual's other differences are in the steps of the model that 
 - Across shards, MGET, JSON.MGET, EXISTS, TOUCH, DEL, UNLINK, flushes and listings are not atomic, and a
   pipeline's plain commands may overtake each other. Nor is FLUSHALL atomic across databases. See `actions`.
 - A search reads each shard at one instant, but not all at the same one. See `full_scan`.
+- An aggregation reads a shard in batches, and scores may use earlier statistics. See `scans`.
 - A command that overlaps the creation or removal of an index may find it or not. See `indexes`.
-- FT.DROPINDEX DD is atomic only for each key, and ends early if the index is dropped. See `actions`.
+- FT.DROPINDEX DD is atomic only for each key, and ends early if the index is dropped. See `scans`.
 - EXEC may fail without a change if a watched key migrates or is swapped, or during an upgrade. With several
   groups, it may also notice a change of consumer groups. See `search`.
 - Flushes spare named keyspaces, and a transaction's listing may leave them out. See `server`.

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 
-from comity.simulator.generated.queries import CreateIndex, Search
+from comity.simulator.generated.queries import Aggregate, CreateIndex, Search
 from comity.simulator.generated.steps import Words
 from comity.simulator.model.allowed import Patience
 from comity.simulator.model.data import Data, Key
@@ -40,8 +40,13 @@ class SearchHistory:
     before: Mapping[Key, CreateIndex] = field(default_factory=dict)
     after: Mapping[Key, CreateIndex] = field(default_factory=dict)
     indexes: Mapping[tuple[bytes, ...], CreateIndex] = field(default_factory=dict)
-    searches: Mapping[tuple[bytes, ...], Search] = field(default_factory=dict)
+    searches: Mapping[tuple[bytes, ...], Search | Aggregate] = field(default_factory=dict)
     """`indexes` and `searches` have the step for the words of each command."""
+    aliases_before: Mapping[int, bytes] = field(default_factory=dict)
+    aliases_after: Mapping[int, bytes] = field(default_factory=dict)
+    """By database, the name of the index that has the alias."""
+    has_small_batches: bool = False
+    """Whether an aggregation needs several reads of a shard even for few documents."""
     counts: Counter[str] = field(default_factory=Counter)
     """The searches that the model has explained, by their kind of result."""
 

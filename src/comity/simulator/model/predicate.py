@@ -7,16 +7,17 @@ fields and the kinds of values that `generated.documents` makes.
 from __future__ import annotations
 
 import math
-import re
 import struct
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 from comity.simulator.generated import queries
-from comity.simulator.generated.documents import HASH_FIELDS
+from comity.simulator.generated.documents import EXTRA_FIELDS, HASH_FIELDS, PLACES
+from comity.simulator.model import words
 
 _VECTOR = struct.Struct("<2f")
+_EARTH_RADIUS_KM = 6372.8
 _MAX_FLOAT32 = 3.4028234663852886e38
 
 
@@ -28,37 +29,54 @@ class Document(NamedTuple):
     numbers: list[float]
     texts: list[str]
     vector: tuple[float, ...] | None
+    occurrences: tuple[words.Occurrence, ...]
+    places: list[str]
+    picked: list[str]
 
-    def sort_value(self, field: str) -> float | bytes | None:
+    def sort_value(self, index: queries.CreateIndex, field: str) -> float | bytes | None:
         """Return the first number or text."""
         if field == "b":
             return self.numbers[0] if self.numbers else None
-        return self.texts[0].lower().encode() if self.texts else None
+        fold = str if index.is_json and index.analysis == "redis" else str.lower
+        return fold(self.texts[0]).encode() if self.texts else None
 
 
-def from_hash(fields: dict[bytes, bytes]) -> Document | None:
+def _fields_of(index: queries.CreateIndex) -> dict[str, str]:
+    return HASH_FIELDS | EXTRA_FIELDS if index.has_extras else HASH_FIELDS
+
+
+def from_hash(index: queries.CreateIndex, fields: dict[bytes, bytes]) -> Document | None:
     """Return the values of a hash, or None if one of them keeps it out of the index."""
-    found = {name: fields[field.encode()] for name, field in HASH_FIELDS.items() if field.encode() in fields}
+    found = {
+        name: fields[field.encode()] for name, field in _fields_of(index).items() if field.encode() in fields
+    }
     try:
         numbers = [float(found["b"])] if "b" in found else []
         vector = _VECTOR.unpack(found["v"]) if "v" in found else None
     except (ValueError, struct.error):
         return None
     tags = [tag.strip() for tag in found.get("a", b"").decode().split(",")]
-    return Document(frozenset(found), tags, numbers, [found["c"].decode()] if "c" in found else [], vector)
+    texts, more, places = ([found[name].decode()] if name in found else [] for name in "ceg")
+    if not all(place in PLACES for place in places):
+        return None
+    occurrences = tuple(words.occurrences(index, {"c": texts, "e": more}))
+    return Document(frozenset(found), tags, numbers, texts, vector, occurrences, places, [])
 
 
-def from_json(root: Any) -> Document | None:
+def from_json(index: queries.CreateIndex, root: Any) -> Document | None:
     """Return the values of a JSON document, or None if one of them keeps it out of the index."""
     found = root if isinstance(root, dict) else {}
 
     def elements(name: str) -> list[Any]:
-        value = found.get(name)
+        value = found.get(name) if name in _fields_of(index) else None
         return [each for each in (value if isinstance(value, list) else [value]) if each is not None]
 
     tags = [str(each).lower() if isinstance(each, bool) else each for each in elements("a")]
     numbers, texts, vector = elements("b"), elements("c"), found.get("v")
-    if not (_are_numbers(numbers) and all(isinstance(each, str) for each in (*tags, *texts))):
+    more, places = elements("e"), elements("g")
+    if not all(place in PLACES for place in places):
+        return None
+    if not (_are_numbers(numbers) and all(isinstance(each, str) for each in (*tags, *texts, *more))):
         return None
     if vector is not None:
         if not (isinstance(vector, list) and len(vector) == 2 and _are_numbers(vector)):
@@ -66,7 +84,11 @@ def from_json(root: Any) -> Document | None:
         vector = tuple(map(_as_float32, vector))
         if any(map(math.isinf, vector)):
             return None
-    return Document(frozenset(found), tags, list(map(float, numbers)), texts, vector)
+    occurrences = tuple(words.occurrences(index, {"c": texts, "e": more}))
+    picked = [tag for tag in tags if isinstance(found["a"], list) and fnmatchcase(tag, "r*[de]")]
+    return Document(
+        frozenset(found), tags, list(map(float, numbers)), texts, vector, occurrences, places, picked
+    )
 
 
 def _are_numbers(values: list[Any]) -> bool:
@@ -97,11 +119,22 @@ def holds(query: queries.Query, index: queries.CreateIndex, document: Document) 
         case queries.Tags(patterns):
             fold = str if index.is_case_sensitive else str.lower
             return any(fnmatchcase(fold(tag), fold(each)) for tag in document.tags for each in patterns)
-        case queries.Word(pattern):
-            return any(fnmatchcase(word, pattern.lower()) for text in document.texts for word in _words(text))
-        case queries.Phrase(words):
-            phrase = f" {' '.join(words).lower()} "
-            return any(phrase in f" {' '.join(_words(text))} " for text in document.texts)
+        case queries.Word():
+            return bool(words.terms_found(query, index, document.occurrences))
+        case queries.Phrase(phrase):
+            return any(
+                all(
+                    (word.lower(), "c", at) in document.occurrences
+                    for at, word in enumerate(phrase, first.position)
+                )
+                for first in document.occurrences
+            )
+        case queries.Picked(tag):
+            return tag in document.picked
+        case queries.Around(place, radius_km):
+            return any(_distance_km(place, each) <= radius_km for each in document.places)
+        case queries.Maybe():
+            return True
         case queries.Between(low, high):
             return any(_is_between(number, low, high) for number in document.numbers)
         case queries.Lacks(field):
@@ -109,15 +142,20 @@ def holds(query: queries.Query, index: queries.CreateIndex, document: Document) 
         case queries.Within(vector, radius):
             return document.vector is not None and distance(index, vector, document.vector) <= radius
         case queries.AllOf(parts):
-            return all(holds(part, index, document) for part in parts)
+            return all(words.is_ignored(part, index) or holds(part, index, document) for part in parts)
         case queries.AnyOf(parts):
             return any(holds(part, index, document) for part in parts)
         case queries.Not(part):
             return not holds(part, index, document)
 
 
-def _words(text: str) -> list[str]:
-    return re.findall(r"\w+", text.lower().replace("\n", ""))
+def _distance_km(one: str, other: str) -> float:
+    return 2 * _EARTH_RADIUS_KM * math.asin(math.dist(_on_unit_sphere(one), _on_unit_sphere(other)) / 2)
+
+
+def _on_unit_sphere(place: str) -> tuple[float, float, float]:
+    east, north = (math.radians(float(each)) for each in place.split(","))
+    return math.cos(north) * math.cos(east), math.cos(north) * math.sin(east), math.sin(north)
 
 
 def _is_between(number: float, low: str, high: str) -> bool:

@@ -23,6 +23,7 @@ from comity.simulator.model.events import EventMatcher, Progress
 from comity.simulator.model.explanation import describe_round
 from comity.simulator.model.final_data import FinalData
 from comity.simulator.model.history import RoundHistory
+from comity.simulator.model.scans import with_scans
 from comity.simulator.model.server import NULLS, Model, Outcome, Request
 
 KEPT_RUNS = 64
@@ -69,7 +70,7 @@ class _Run(NamedTuple):
 def find_fault(model: Model, history: RoundHistory) -> str | None:
     """Return why no order of a round's actions fits the model, or None if one does. Raise `Undecided`."""
     try:
-        actions = actions_of(history)
+        actions = list(with_scans(history, actions_of(history)))
     except WrongReply as error:
         return f"{error}\n{describe_round(history)}"
     try:
@@ -81,6 +82,7 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
     for scan, shards in Counter(action.scan for action in actions if action.scan).items():
         result = "empty" if not scan.total else "partial" if scan.has_rejected else "full"
         history.searches.counts.update(["checked", result, *["across shards"] * (shards > 1)])
+        history.searches.counts.update(sorted(scan.kinds()) if scan.total else ())
     return None
 
 

@@ -9,7 +9,8 @@ from comity.formats import resp
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.generated import replies
-from comity.simulator.generated.steps import Disconnect, Pause, Step, Words, rounds, wire
+from comity.simulator.generated.queries import Aggregate
+from comity.simulator.generated.steps import Disconnect, Pause, Step, Words, command, rounds, wire
 from comity.simulator.model.history import ConnectionHistory, Exchange
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Session
@@ -69,6 +70,10 @@ class GeneratedClient(RespConnection):
                 yield None
         if isinstance(step, Pause):
             yield self._stream.below(2 * step.milliseconds * MILLISECOND_NS)
+        if isinstance(step, Aggregate) and step.cursor_rows:
+            while self.connection and (cursor := replies.cursor_in(self.histories[-1].exchanges[-1].reply)):
+                self._send(wire(command("FT.CURSOR", "READ", step.index, cursor)))
+                yield None
 
     def _choose_next_node(self) -> None:
         self.node = self.node % len(self.cluster.processes) + 1

@@ -19,7 +19,12 @@ from comity.simulator.generated.steps import Command, Step, SwitchProtocol, Tran
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.themes import with_themes
-from comity.simulator.rounds.thresholds import SLOW_HARDWARE_THRESHOLDS, WORK_BUDGETS, draw_thresholds
+from comity.simulator.rounds.thresholds import (
+    FIRST_BATCH_ROWS,
+    SLOW_HARDWARE_THRESHOLDS,
+    WORK_BUDGETS,
+    draw_thresholds,
+)
 from comity.simulator.settings import Case, Fault, Hardware, Round, Session, Settings
 
 PROTOCOLS = ("raft", "chain", "primary-backup")
@@ -53,7 +58,7 @@ def generated_case(
 
     Some cases include a rolling upgrade. If `mixed` is true all do, and if it is None, none.
     With `feeds`, every keyspace has a change feed and migrations are frequent, but there is no upgrade.
-    With `searches`, the same holds for search indexes, and most steps write or search documents.
+    With `searches`, there are indexes and frequent migrations, and most steps write or search documents.
     Either also brings the most faults. With neither, the seed decides whether it has feeds and searches.
     """
     count = max(1, duration_ms // ROUND_MS)
@@ -74,12 +79,12 @@ def generated_case(
         # the group in which the script runs.
         flushes = features.flushes and not (features.scripts or features.functions)
         features = replace(features, swaps=False, flushes=flushes)
-    if (stream.chance(0.15) or mixed) and mixed is not None and not is_focused:
+    if (stream.chance(0.15) or mixed) and mixed is not None and not feeds:
         settings = replace(settings, earlier=tuple(range(1, NODES + 1)))
         faults = (*faults[:1], *_upgrade(stream, count))
         thresholds = {name: value for name, value in thresholds.items() if name not in WORK_BUDGETS}
         features = replace(features, listings=False)  # Format 10 validates a script's listings.
-        features = features.lacking(_NEWEST_COMMANDS)
+        features = replace(features.lacking(_NEWEST_COMMANDS), upgrades=True, analysis="plain")
     if protocol != "raft":
         keyspaces += [_alter(f":db{number}", protocol) for number in range(1, features.databases)]
     # A node without a replica cannot see that a keyspace is full until a command writes to it, and one that
@@ -90,6 +95,7 @@ def generated_case(
     if searches:
         # The audit of a feed has to start without keys.
         keyspaces.append(Searches(stream, features).setup(share=0 if feeds else 0.9))
+        thresholds |= stream.pick(({}, {FIRST_BATCH_ROWS: 2}))
     if feeds:
         features = replace(features, swaps=False, expiring=stream.chance(0.5))  # SWAPDB ends all cursors.
         # An event has no value if the string is stored in pages.
@@ -149,6 +155,7 @@ def _with_documents(stream: SeededRng, features: Features, searches: bool) -> Fe
         swaps=False,
         searches=True,
         expiring=stream.chance(0.6),
+        analysis=stream.pick(("plain", "redis")),
     )
 
 

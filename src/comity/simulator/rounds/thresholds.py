@@ -119,6 +119,8 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
 }
 """The small values of each threshold: a module's constant, or a field of some limits."""
 
+FIRST_BATCH_ROWS = "store.search.aggregation.feed.FIRST_ROWS"
+"""A threshold that only seeds with searches draw."""
 SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.clients.pacing.LIGHT_BYTES": (20, 200),
     "node.clients.pacing.PARSE_AHEAD_BYTES": (20, 200),
