@@ -6,7 +6,7 @@ from functools import partial
 from tests.operations.sites import Site, Unavailable, patiently
 
 INDEX = b"(index)"
-"""The entry for an area's search index among its keys."""
+"""The entry for an area's search index among its keys. It holds the field, the analysis and the aliases."""
 KEYSPACES = ("a", "b", "c")
 UNTRACKED = "x:"
 """The prefix of the keys that the model does not follow."""
@@ -88,8 +88,9 @@ def read_area(site: Site, database: int, prefix: str = "", node=None) -> dict:
         if (name := f"{prefix}docs".encode()) in indexes:
             info, hits = send([("FT.INFO", name), ("FT.SEARCH", name, "*", "NOCONTENT", "LIMIT", 0, 99)])
             documents = {key for key in found if key.startswith(f"{prefix}doc-".encode())}
-            field = pairs(info)[b"attributes"][0][1]
-            found[INDEX] = field if set(hits[1:]) == documents else ("wrong hits", hits)
+            facts = pairs(info)
+            index = facts[b"attributes"][0][1], facts[b"analysis"], tuple(facts[b"aliases"])
+            found[INDEX] = index if set(hits[1:]) == documents else ("wrong hits", hits)
         return found
 
     return patiently(f"{site.path.name} serves database {database} {prefix}", read)

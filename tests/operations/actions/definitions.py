@@ -72,11 +72,21 @@ def create_index(world, random):
     if INDEX not in area.state and not area.is_leaderless:
         yield (area,)
         field = random.choice((b"colour", b"size"))
-        command = "FT.CREATE", f"{area.prefix}docs", "PREFIX", 1, f"{area.prefix}doc-", "SCHEMA", field, "TAG"
+        is_full_text = world.is_upgraded and field == b"colour"
+        name, analysis = f"{area.prefix}docs", b"redis" if is_full_text else b"plain"
+        schema = (
+            ("LANGUAGE", "english", "SCHEMA", field, "TEXT") if is_full_text else ("SCHEMA", field, "TAG")
+        )
+        command = "FT.CREATE", name, "PREFIX", 1, f"{area.prefix}doc-", *schema
         world.note(f"{area.name}: {command}")
         with changing([area]) as changes:
-            changes[area].expect(area.state | {INDEX: Entry(field)})
+            changes[area].expect(area.state | {INDEX: Entry((field, analysis, ()))})
             world.primary.call(*command, database=area.database, done="exists")
+        if is_full_text:
+            alias = f"{area.prefix}current".encode()
+            with changing([area]) as changes:
+                changes[area].expect(area.state | {INDEX: Entry((field, analysis, (alias,)))})
+                world.primary.call("FT.ALIASUPDATE", alias, name, database=area.database)
 
 
 def load_data(world, random):

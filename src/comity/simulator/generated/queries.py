@@ -19,7 +19,9 @@ DISTANCE = "d"
 """The name under which KNN returns the distance."""
 ALIAS = "current"
 TEXT_WEIGHTS = {"c": 1, "e": 3}
-EXTRA_SCHEMA = f'$.e AS e TEXT WEIGHT {TEXT_WEIGHTS["e"]} $.g AS g GEO $.a[?(@=~"^r.*[de]$")] AS r TAG'.split()
+EXTRA_SCHEMA = (
+    f'$.e AS e TEXT WEIGHT {TEXT_WEIGHTS["e"]} $.g AS g GEO $.a[?(@=~"^r.*[de]$")] AS r TAG'.split()
+)
 """The fields that FT.ALTER adds. No hash has `r`."""
 MAX_AGGREGATED = 100
 """Aggregations leave out numbers from this one on, whose sums could depend on their order."""
@@ -194,6 +196,18 @@ class Search(msgspec.Struct, frozen=True, omit_defaults=True, tag="Search"):
     """The fields to return, or None for whole documents."""
     scorer: str = ""
     with_scores: bool = False
+
+    @property
+    def asks_for_ranking(self) -> bool:
+        """Whether the search uses scores even with the plain analysis."""
+        return (
+            self.with_scores
+            or bool(self.scorer)
+            or any(
+                isinstance(each, Maybe) or (isinstance(each, Word) and each.weight != 1)
+                for each in walk(self.query)
+            )
+        )
 
     def words(self) -> list[str]:
         """Return the command."""

@@ -138,7 +138,7 @@ class Searches:
             first,
             AllOf((first, second)),
             AnyOf((first, second)),
-            AllOf((first, Maybe(second))),
+            AllOf((first, Maybe(replace(second, weight=1)))),
         ]
         offset, count = random.pick(((0, 10), (0, 100), (0, 2), (1, 2)))
         return Search(
@@ -227,7 +227,7 @@ class Searches:
                 return Word(random.pick((*_WORDS, "pea*", "RI*", "*ach", "*ip*")), random.chance(0.7))
             case "fuzzy":
                 return Word(
-                    random.pick(("pear", "reach", "ripen", "rde")), random.chance(0.5), random.between(1, 2)
+                    random.pick(("pear", "reach", "ripen", "rid")), random.chance(0.5), random.between(1, 2)
                 )
             case "wildcard":
                 return Word(random.pick(("p*s", "r?pe", "pe??*", "r*e*d", "?e*r")), random.chance(0.5))

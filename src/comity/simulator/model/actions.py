@@ -22,7 +22,7 @@ from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, Key
 from comity.simulator.model.full_scan import FullScan
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
-from comity.simulator.model.indexes import INDEX_EXISTS, is_on_indexes
+from comity.simulator.model.indexes import INDEX_EXISTS, is_on_indexes, is_too_new
 from comity.simulator.model.server import (
     ERROR,
     FLUSHES,
@@ -184,6 +184,8 @@ class _Session:
         if not error and rules.is_full and needs_memory(inner) and (is_oom or not has_written_nothing):
             error = OUT_OF_MEMORY
         is_refused = reply is not None and allowed.is_refusal(reply, causes)
+        if allowed.UPGRADE in causes and reply and reply[:1] == b"-":
+            is_refused |= is_too_new(self._history.searches, words, reply)
         if error or is_refused:
             if error and not is_refused:
                 self._expect(error)

@@ -14,8 +14,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from comity.formats import resp
+from comity.formats.versions import REQUIRES_FINALIZE
 from comity.simulator.generated import programs
-from comity.simulator.generated.queries import ALIAS, CreateIndex
+from comity.simulator.generated.queries import ALIAS, CreateIndex, Search, Word, walk
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.searches import INDEXES
 from comity.simulator.generated.steps import Words
@@ -25,12 +26,30 @@ from comity.simulator.model.server import FLUSHES, Request, has_flag
 
 _UNKNOWN_INDEX = (b"-Unknown index name", b"-Unknown Index name", b"-No such index")
 INDEX_EXISTS = b"Index already exists"
+_NO_STATISTICS = b"create the index again"
 _ALIAS = ALIAS.encode()
 
 
 def is_on_indexes(words: Words) -> bool:
     """Return whether a command creates, changes, drops, lists or searches indexes."""
     return words[0].startswith(b"FT.")
+
+
+def is_too_new(history: SearchHistory, words: Words, error: bytes) -> bool:
+    """Return whether an error rightly rejects a command in format 10, or on an index of that format."""
+    step = history.indexes.get(tuple(words)) or history.searches.get(tuple(words))
+    match step:
+        case CreateIndex():
+            is_new = step.has_extras or step.analysis != "plain"
+        case Search():
+            if step.asks_for_ranking and _NO_STATISTICS in error:
+                return True
+            is_new = step.asks_for_ranking or any(
+                isinstance(each, Word) and (each.edits or each.is_wildcard) for each in walk(step.query)
+            )
+        case _:
+            is_new = words[0].startswith((b"FT.AGGREGATE", b"FT.ALTER", b"FT.ALIAS"))
+    return is_new and REQUIRES_FINALIZE.encode() in error
 
 
 class Call(NamedTuple):

@@ -78,7 +78,9 @@ def _with_cursor_reads(
 def _changing(history: RoundHistory, writes: list[Action], names: set[bytes]) -> set[bytes]:
     """Return the names of the keys that some writes may change, or that may expire during the round."""
     changing = {
-        key[1] for key, stored in history.before.items() if 0 < stored.first_expiry_ms <= history.rules.latest_ms
+        key[1]
+        for key, stored in history.before.items()
+        if 0 < stored.first_expiry_ms <= history.rules.latest_ms
     }
     for connection in history.connections:
         for exchange in connection.exchanges:

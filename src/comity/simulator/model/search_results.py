@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.simulator.generated.queries import CreateIndex, Maybe, Search, Word, walk
+from comity.simulator.generated.queries import CreateIndex, Search
 from comity.simulator.generated.replies import Reply, parse
 from comity.simulator.model import scores
 from comity.simulator.model.full_scan import FullScan, Hit, Shown, pairs_of
@@ -102,8 +102,7 @@ class SearchScan(FullScan):
 
 
 def _is_ranked(search: Search, index: CreateIndex) -> bool:
-    is_asked = search.with_scores or bool(search.scorer) or any(isinstance(each, Maybe) or (isinstance(each, Word) and each.weight != 1) for each in walk(search.query))
-    return (is_asked or index.analysis == "redis") and not (search.sort_by or search.nearest)
+    return (search.asks_for_ranking or index.analysis == "redis") and not (search.sort_by or search.nearest)
 
 
 def _results_of(reply: Reply, search: Search) -> tuple[int, list[_Result]]:

@@ -43,13 +43,13 @@ def is_ignored(query: Query, index: CreateIndex) -> bool:
 
 
 def terms_found(word: Word, index: CreateIndex, text: Sequence[Occurrence]) -> list[str]:
-    """Return the terms of a document that a word of a query finds."""
+    """Return the terms of a document that a word of a query finds. As in Redis, patterns also see stems."""
     present = sorted({each.term for each in text if each.field == "c" or not word.names_field})
-    pattern, whole = word.pattern.lower(), [term for term in present if term[0] != "+"]
+    pattern = word.pattern.lower()
     if word.edits:
-        return [term for term in whole if _is_near(term, pattern, word.edits)]
+        return [term for term in present if _is_near(term, pattern, word.edits)]
     if not (word.is_literal and index.stems("c" if word.names_field else "")):
-        return [term for term in whole if fnmatchcase(term, pattern)]
+        return [term for term in present if fnmatchcase(term, pattern)]
     stem = STEMS.get(pattern, pattern)
     return [term for term in dict.fromkeys((pattern, f"+{stem}", stem)) if term in present]
 

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+from comity.node.search import steps
+from comity.node.search.aggregation import Aggregation
 from comity.node.search.runner import Run, Runner
 from comity.node.search.scope import Shard
 from comity.node.search.steps import Round
 from comity.replica import EVENTUAL
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.store.machine.indexer import Indexer
+from comity.store.search.upkeep import Upkeep
+from comity.store.state.index_definition import Definition
+from comity.store.state.shard_index import Indexed
 
 _end_command = Indexer.end_command
 _ask = Runner._ask  # noqa: SLF001
+_count_words = Upkeep._count_words  # noqa: SLF001
+_replace_indexes = Indexer._replace_indexes  # noqa: SLF001
+_end_read = Aggregation.end_command
 
 
 def forget_new_name(self: Indexer, args: list[bytes]) -> None:
@@ -29,6 +37,34 @@ def ask_own_replica(self: Runner, run: Run, asked: Round, shard: Shard) -> None:
         run.level = level
 
 
+def no_totals(shares: object) -> None:
+    """Leave each shard to score with its own statistics."""
+
+
+def only_add_lengths(self: Upkeep, indexed: Indexed, sign: int) -> set[bytes]:
+    """Keep the length of a removed document in the total."""
+    return _count_words(self, indexed, max(sign, 0))
+
+
+def look_ahead(self: Aggregation) -> bool:
+    """Take another row at the end of a page, and lose it."""
+    has_more = _end_read(self)
+    if has_more and self.pipeline:
+        next(self.pipeline.rows, None)
+    return has_more
+
+
+def skip_existing_keys(self: Indexer, version: int, definitions: list[Definition]) -> None:
+    """Treat an index that has gained fields as complete."""
+    indexes = self._context.search_indexes
+    sizes = {index.definition.name: len(index.definition.fields) for index in indexes.values()}
+    _replace_indexes(self, version, definitions)
+    for each in definitions:
+        if len(each.fields) > sizes.get(each.name, len(each.fields)):
+            indexes[each.number].next_position = None
+    self._adopt_indexes()
+
+
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
     return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, generated=True, searches=True)
 
@@ -45,5 +81,29 @@ MUTANTS = (
         "A search is answered from the local replica, which may be behind",
         "A search sees every write that was acknowledged before it began",
         (Runner, "_ask", ask_own_replica),
+    ),
+    _mutant(
+        "scores-per-shard",
+        "Each shard scores its matches with its own statistics",
+        "Scores do not depend on the number of shards",
+        (steps, "total_of", no_totals),
+    ),
+    _mutant(
+        "statistics-keep-deleted",
+        "A removed document still counts for the average length",
+        "Scores depend only on the documents that exist",
+        (Upkeep, "_count_words", only_add_lengths),
+    ),
+    _mutant(
+        "cursor-skips-row",
+        "A cursor loses the row after each page",
+        "A cursor returns every row of its aggregation once",
+        (Aggregation, "end_command", look_ahead),
+    ),
+    _mutant(
+        "alter-misses-documents",
+        "After FT.ALTER, only new writes are indexed",
+        "An altered index covers the existing keys",
+        (Indexer, "_replace_indexes", skip_existing_keys),
     ),
 )

@@ -62,7 +62,13 @@ def _comparisons(context: CommandContext) -> Iterator[_Comparison]:
     yield "the change feed", [f"{sum(sizes)} bytes"], [f"{feed.retained_bytes} bytes"]
     for number, index in context.search_indexes.items():
         if index.is_complete:
-            for tree, rebuilt in zip(index.trees, _rebuilt(index, cells).trees, strict=True):
+            fresh = _rebuilt(index, cells)
+            yield (
+                f"the length of the texts in search index {number}",
+                [index.total_length],
+                [fresh.total_length],
+            )
+            for tree, rebuilt in zip(index.trees, fresh.trees, strict=True):
                 yield f"search index {number}", _entries(tree), _entries(rebuilt)
 
 
