@@ -6,7 +6,7 @@ import pytest
 
 from comity.formats import resp
 from comity.simulator.generated.documents import packed
-from comity.simulator.generated.queries import Between, CreateIndex, Search
+from comity.simulator.generated.queries import ALIAS, EXTRA_SCHEMA, Around, Between, CreateIndex, Search, Word
 from comity.simulator.generated.steps import Step, command, wire
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory, SearchHistory
 from comity.simulator.model.search import find_fault
@@ -115,3 +115,34 @@ def test_index_exists_from_its_acknowledgement_until_a_flush() -> None:
     assert fits(create, flush, (SMALL, UNKNOWN, 10, 11), indexes=(False, False))
     assert not fits(create, flush, (SMALL, found(), 10, 11), indexes=(False, False))
     assert not fits(create, flush, indexes=(False, True))
+
+
+def test_alias_ends_with_its_index() -> None:
+    add = (command("FT.ALIASADD", ALIAS, "first"), resp.OK, 0, 1)
+    changes = [add, (command("FT.DROPINDEX", "first"), resp.OK, 4, 5), (INDEX, resp.OK, 6, 7)]
+    for at, right, wrong in ((2, found(), UNKNOWN), (8, UNKNOWN, found())):
+        assert fits(*changes, (Search(ALIAS), right, at, at + 1))
+        assert not fits(*changes, (Search(ALIAS), wrong, at, at + 1))
+
+
+def test_added_field_covers_old_documents_from_its_acknowledgement() -> None:
+    sent = [
+        (command("HSET", "h0", "$.g", "10,50"), ONE, 0, 1),
+        (command("FT.ALTER", "first", "SCHEMA", "ADD", *EXTRA_SCHEMA), resp.OK, 4, 5),
+        (command("FT.DROPINDEX", "first"), resp.OK, 8, 9),
+    ]
+    search = Search("first", Around("10.01,50", 1), returned=())
+    replies = [b"-Unknown field\r\n", found("h0"), found()]
+    for at, wanted in ((2, replies[:1]), (4, replies[:2]), (6, replies[1:2])):
+        assert [
+            each for each in replies if fits(*sent, (search, each, at, at + 1), indexes=(True, False))
+        ] == wanted
+
+
+def test_ranked_page_starts_with_the_best_match() -> None:
+    writes = [
+        (command("HSET", f"h{at}", "c", text), ONE, 0, 1) for at, text in enumerate(("red pear", "red"))
+    ]
+    search = Search("first", Word("red", False), count=1, returned=(), scorer="BM25STD")
+    assert fits(*writes, (search, found("h1", total=2), 2, 3), shards=True)
+    assert not fits(*writes, (search, found("h0", total=2), 2, 3), shards=True)
