@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.simulator.generated.queries import CreateIndex, Search
+from comity.simulator.generated.queries import AllOf, CreateIndex, Search
 from comity.simulator.generated.replies import Reply, parse
 from comity.simulator.model import scores
 from comity.simulator.model.full_scan import FullScan, Hit, Shown, pairs_of
@@ -33,7 +33,7 @@ class SearchScan(FullScan):
     def __init__(self, search: Search, indexes: Sequence[CreateIndex], reply: bytes, is_steady: bool) -> None:
         """`is_steady` says that the statistics are those of the scanned documents."""
         is_ranked = any(_is_ranked(search, index) for index in indexes)
-        knows_scores = is_steady and is_ranked and bool(scores.words_of(search.query))
+        knows_scores = is_steady and is_ranked and not search.nearest and bool(scores.words_of(search.query))
         super().__init__(search, search, indexes, parse(reply), keeps_corpus=knows_scores)
         self.total, self._results = _results_of(self._reply, search)
 
@@ -102,7 +102,8 @@ class SearchScan(FullScan):
 
 
 def _is_ranked(search: Search, index: CreateIndex) -> bool:
-    return (search.asks_for_ranking or index.analysis == "redis") and not (search.sort_by or search.nearest)
+    is_by_distance = search.nearest and search.query == AllOf()
+    return (search.asks_for_ranking or index.analysis == "redis") and not (search.sort_by or is_by_distance)
 
 
 def _results_of(reply: Reply, search: Search) -> tuple[int, list[_Result]]:
