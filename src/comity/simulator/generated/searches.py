@@ -127,6 +127,11 @@ class Searches:
             random.pick((None, None, (), ("b", "c", *distance))),
         )
 
+    def reads(self) -> tuple[Step, ...]:
+        """Return a few queries that are ranked, or use the fields that FT.ALTER adds."""
+        added = AnyOf((Picked("red"), Around(self._random.pick(PLACES), 1)))
+        return self.ranked_search(), replace(self.aggregation(), query=added), self.ranked_search()
+
     def ranked_search(self) -> Search:
         """Return a search whose scores the model knows."""
         random = self._random

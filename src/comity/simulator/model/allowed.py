@@ -50,7 +50,7 @@ FASTEST_CLOCK = 1.02
 """The rate of a node's clock under the worst "drift" fault."""
 
 _NOT_STORED = b"is no longer stored"
-_LOST_INDEX = b"failed with: Unknown Index name"
+_LOST_INDEX = (b"failed with: Unknown Index name", b"and then the index was dropped")
 
 
 class Refusal(NamedTuple):
@@ -97,7 +97,7 @@ def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
     if reply is None or not reply.startswith(b"-INDETERMINATE "):
         return reply is None
     is_too_large_for_once = _NOT_STORED in reply
-    has_lost_index = _LOST_INDEX in reply
+    has_lost_index = any(text in reply for text in _LOST_INDEX)
     return is_too_large_for_once or has_lost_index or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS})
 
 
@@ -113,7 +113,7 @@ class Patience(NamedTuple):
         """Return why a node must not have given up on a command with this reply, if it must not."""
         if self.hides_outages and reply.startswith((b"-CLUSTERDOWN", b"-INDETERMINATE no answer")):
             return "although comity-outage is wait"
-        if not reply.startswith(b"-INDETERMINATE ") or _LOST_INDEX in reply:
+        if not reply.startswith(b"-INDETERMINATE ") or any(text in reply for text in _LOST_INDEX):
             return None
         if _NOT_STORED in reply and without_once(words) is not words:
             return None

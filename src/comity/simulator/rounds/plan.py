@@ -106,6 +106,7 @@ def generated_case(
     )
     rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
     if searches:
+        rounds = _with_readers(SeededRng(seed, "generated readers"), features, rounds)
         rounds = _with_removals(SeededRng(seed, "generated removals"), features, rounds, limits_memory, feeds)
     else:
         in_all_keyspaces = replace(features, prefixes=prefixes)
@@ -156,6 +157,19 @@ def _with_documents(stream: SeededRng, features: Features, searches: bool) -> Fe
         searches=True,
         expiring=stream.chance(0.6),
         analysis=stream.pick(("plain", "redis")),
+    )
+
+
+def _with_readers(stream: SeededRng, features: Features, rounds: tuple[Round, ...]) -> tuple[Round, ...]:
+    """Let the clients of some rounds only read, because scores across shards are exact only then."""
+    searches = Searches(stream, features)
+
+    def reader(session: Session) -> Session:
+        return replace(session, steps=searches.reads()) if session.is_checked else session
+
+    return tuple(
+        replace(each, sessions=tuple(map(reader, each.sessions))) if stream.chance(0.12) else each
+        for each in rounds
     )
 
 
