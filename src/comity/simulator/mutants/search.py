@@ -10,6 +10,7 @@ from comity.node.search.steps import Round
 from comity.replica import EVENTUAL
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.store.machine.indexer import Indexer
+from comity.store.search.query import Search
 from comity.store.search.upkeep import Upkeep
 from comity.store.state.index_definition import Definition
 from comity.store.state.shard_index import Indexed
@@ -37,8 +38,9 @@ def ask_own_replica(self: Runner, run: Run, asked: Round, shard: Shard) -> None:
         run.level = level
 
 
-def no_totals(shares: object) -> None:
+def needs_no_totals(definition: Definition, search: Search) -> bool:
     """Leave each shard to score with its own statistics."""
+    return False
 
 
 def only_add_lengths(self: Upkeep, indexed: Indexed, sign: int) -> set[bytes]:
@@ -86,7 +88,7 @@ MUTANTS = (
         "scores-per-shard",
         "Each shard scores its matches with its own statistics",
         "Scores do not depend on the number of shards",
-        (steps, "total_of", no_totals),
+        (steps, "needs_statistics", needs_no_totals),
     ),
     _mutant(
         "statistics-keep-deleted",
