@@ -46,13 +46,14 @@ def test_events_of_change_feeds_fit_the_model() -> None:
     assert result.feeds["migrations"] > 0
 
 
-@pytest.mark.parametrize(("protocol", "seed"), [("chain", 26), ("primary-backup", 27)])
+@pytest.mark.parametrize(("protocol", "seed"), [("chain", 4), ("primary-backup", 2)])
 def test_searches_fit_a_full_scan(protocol: str, seed: int) -> None:
     """The tests of the search mutants run seeds of Raft, also without their bugs."""
     result = run_case(generated_case(seed, protocol, searches=True))
     assert result.violation is None, result.violation.detail
     assert (result.rounds, result.undecided_rounds) == (16, 0)
     assert 2 * result.searches["partial"] > result.searches["checked"] > 40
+    assert result.searches.keys() >= {"scores", "stem", "aggregate", "alias"}
 
 
 def test_trace_does_not_depend_on_the_real_time_that_scripts_take(monkeypatch) -> None:

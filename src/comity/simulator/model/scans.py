@@ -21,6 +21,11 @@ from comity.simulator.model.server import (
     Request,
 )
 
+MAX_KEYS_APART = 3
+"""Small batches may read each changing key at another instant, which multiplies the orders. With more such
+keys, an aggregation that groups or sorts is not checked.
+"""
+
 
 def with_scans(history: RoundHistory, actions: list[Action]) -> Iterator[Action]:
     """Check the commands on indexes. Yield the other actions, each search as a scan of each shard, and
@@ -113,7 +118,9 @@ def _scans(
     else:
         scan = AggregateScan(search, indexes, replies)
         if history.searches.has_small_batches:
-            apart = changing
+            apart = changing.intersection(covered)
+            if len(apart) > MAX_KEYS_APART and not scan.shows_all_hits:
+                return
             action = replace(
                 action, exchange=replace(action.exchange, replied_ns=pages[-1].exchange.replied_ns)
             )
