@@ -47,7 +47,8 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
     if context.search_indexes.version:
         state.update(encode(context.search_indexes.version))
     for _, index in sorted(context.search_indexes.items()):
-        state.update(encode((index.definition, index.next_position, [len(tree) for tree in index.trees])))
+        definition = index.definition.stored_form()
+        state.update(encode((definition, index.next_position, [len(tree) for tree in index.trees])))
         for tree in index.trees:
             for leaf in tree.spans():
                 for entry in zip_longest(*leaf):

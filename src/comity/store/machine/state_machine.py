@@ -336,13 +336,14 @@ class StateMachine:
         context.reset_work_counters()
         self.last_entry_command_count = 0
         context.rows.last_collection_id = index << VALUE_COUNTER_BITS
-        if context.expiry.count or context.field_expiry.count:
+        # After a restart, the count of field TTLs stays above 0, so it must not decide what an entry does.
+        if context.expiry.count or (context.field_expiry.count and context.field_expiry.first()):
             quota = self._reclaim_quota(stamp_ms)
             self.stamp_ms = context.now_ms = max(stamp_ms, context.now_ms)
             self._reclaim(quota, quota)
             ttl_count, context.field_ttls_set = context.expiry.count, 0
         else:
-            ttl_count = None  # Nothing can expire during this entry.
+            ttl_count = None  # There is no expired data to catch up with.
             if stamp_ms > context.now_ms:
                 self.stamp_ms = context.now_ms = stamp_ms
             if context.changes.enabled:

@@ -81,7 +81,7 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     """The field of a hash, or the JSON path, that has a document's own score."""
 
     def stored_form(self) -> tuple[object, ...]:
-        """Return what a shard encodes. An index of format 10 has the same bytes in every release."""
+        """Return what a shard stores and hashes. For format 10, that is the same in every release."""
         values = msgspec.structs.astuple(self)
         return values if self.keeps_statistics else values[: self.__struct_fields__.index("analysis")]
 

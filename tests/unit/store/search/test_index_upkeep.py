@@ -25,6 +25,7 @@ from comity.store.state.change_feed import ChangeFeed
 from comity.store.state.index_definition import Definition, Field, VectorSpace
 from comity.store.state.shard_index import Indexed, decode_indexed
 from comity.store.state.view import KeysView
+from comity.store.values.rows import encode
 
 REPLICATED = ReplicatedLimits(reclaimed_per_entry=1, node_entries=4, visited_per_entry=400)
 KEYS = [b"%c%d" % (letter, number) for letter in b"hjs" for number in range(6)]
@@ -225,3 +226,28 @@ def test_indexes_follow_all_changes_on_all_replicas(seed, monkeypatch):
     for replica in (plain, other):
         replica.catch_up()
     assert stored_digest(other) == stored_digest(plain)
+
+
+def test_restart_with_field_ttls_does_not_change_what_later_entries_reclaim():
+    log, limits = Log(), StoreLimits(replicated=REPLICATED)
+    plain, restarted = Replica(log, limits=limits), Replica(log, limits=limits)
+    restarted.run(b"HSETEX h PX 99 FIELDS 1 a b".split())
+    restarted.flush()
+    restarted.sync()
+    restarted.crash()
+    transaction = encode(((1, 1, 1), (7, 8)))
+    log.commands([b"DEL", b"h"])
+    log.commands([b"COMITY.PREPARE", transaction, b"0", encode([]), encode([b"SET k v PX 1".split()])])
+    log.now_ms += 5
+    log.commands([b"COMITY.DECIDE", transaction, b"1", b"0"])
+    assert plain.catch_up()[-1] == restarted.catch_up()[-1]
+    assert plain.machine.digest() == restarted.machine.digest()
+
+
+def test_index_of_format_10_has_the_digests_that_its_release_computes():
+    replica = Replica(Log(format=10))
+    replica.run(configure_command(1, [definition(1, "HASH", (b"",))]), b"HSET h a x b bikes n 1".split())
+    assert (replica.machine.digest().hex()[:16], stored_digest(replica).hex()[:16]) == (
+        "7da4c0a45b281b75",
+        "98d3fae63402a97c",
+    )

@@ -162,8 +162,11 @@ def random_search(rng, visible):
     query, holds = ("*", bool) if rng.random() < 0.15 else random_condition(rng, rng.randrange(4))
     keys, options, sorts = [key for key in visible if holds(visible[key])], "", ["", "n", "n", "rank", "text"]
     if rng.random() < 0.1:
-        named = [b"nothing", *rng.sample(sorted(visible), 20)]
-        keys, options = [key for key in keys if key in named], f"INKEYS 21 {b' '.join(named).decode()}"
+        named = [b"nothing", *rng.sample(sorted(visible), min(20, len(visible)))]
+        keys, options = (
+            [key for key in keys if key in named],
+            f"INKEYS {len(named)} {b' '.join(named).decode()}",
+        )
     distances, variant = {}, rng.random()
     if variant < 0.25:
         count = rng.choice([1, 5, 1000])
