@@ -66,7 +66,7 @@ def matches(condition: Condition, values: Sequence[Any], is_near: Callable[[Near
         case Phrase():
             return _has_phrase(values[condition.field] or [], condition.words)
         case Proximity():
-            positions = Positions(values, lambda part: matches(part, values, is_near))
+            positions = Positions(values)
             return positions.of_all(condition.parts, condition.spacing) is not None
         case Within():
             return any(circles.contains(condition, point) for point in values[condition.field] or ())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 
 from comity.store.errors import CommandError
 from comity.store.search.limits import MAX_QUERY_DEPTH
@@ -11,14 +12,17 @@ from comity.store.search.options import NO_PHONETICS, over_limit, shown, unsuppo
 from comity.store.search.query import (
     ANY_SPACING,
     EVERYTHING,
+    NOTHING,
     And,
     Clause,
     Condition,
     Near,
     Not,
     Or,
+    Pattern,
     Proximity,
     Spacing,
+    Term,
 )
 from comity.store.search.selection import leaves_of
 from comity.store.search.text.query_options import slop_of
@@ -27,6 +31,8 @@ from comity.store.search.tokens import number_of
 MAX_KEPT_LEVELS = 16
 """Groups with the same operator are merged from this level on, so that they do not count as depth."""
 MAX_WEIGHT = 1_000_000_000
+
+_SPACING_ADVICE = b"apply it to whole words only, as in (@title:(red bike)=>{$slop: 1}) @price:[1 9]"
 
 
 def _flattened(kind: type[And | Or], parts: Sequence[Clause]) -> Iterator[Condition]:
@@ -40,23 +46,40 @@ def any_clause(parts: Sequence[Clause]) -> Clause:
     return Clause("any", Or(tuple(_flattened(Or, parts))), tuple(parts))
 
 
-def _has_words(clause: Clause) -> bool:
-    return bool(clause.terms) or any(map(_has_words, clause.parts))
+def _has_only_words(clause: Clause) -> bool:
+    return clause.kind == "word" or (
+        clause.kind in {"all", "any"} and all(map(_has_only_words, clause.parts))
+    )
 
 
-def _reject_vectors(condition: Condition, where: bytes) -> None:
+def _ignores_spacing(clause: Clause) -> bool:
+    """Return whether a clause is one whole tag or a negation, which Redis leaves out of the distances."""
+    match clause.condition:
+        case Not() | Term(_, Pattern(_, "whole")) | Or((Term(_, Pattern(_, "whole")),)):
+            return True
+        case _:
+            return False
+
+
+def _reject_vectors(condition: Condition) -> None:
     if any(isinstance(leaf, Near) for leaf in leaves_of(condition)):
-        raise unsupported(b"VECTOR_RANGE " + where, b"make it a condition of its own")
+        raise unsupported(b"VECTOR_RANGE after ~", b"make it a condition of its own")
 
 
 def all_clause(parts: Sequence[Clause], spacing: Spacing) -> Clause:
-    """Return the intersection of some clauses, whose words must have a spacing."""
-    spaced = () if spacing == ANY_SPACING else tuple(filter(_has_words, parts))
-    if len(spaced) < 2:
+    """Return the intersection of some clauses, whose words must have a spacing. Raise `CommandError`."""
+    if spacing == ANY_SPACING or any(part.condition == NOTHING for part in parts):
         return Clause("all", And(tuple(_flattened(And, parts))), tuple(parts))
+    spaced, rest = tuple(filter(_has_only_words, parts)), list(filterfalse(_has_only_words, parts))
+    # Redis loses matches in these cases, often depending on the order in which documents were added.
+    if not all(map(_ignores_spacing, rest)):
+        raise unsupported(b"a pattern, a range, a list of tags or ~ with SLOP or INORDER", _SPACING_ADVICE)
+    if len(spaced) == 1 and not spacing.is_ordered:
+        raise unsupported(b"SLOP for one word among other conditions", _SPACING_ADVICE)
+    if len(spaced) < 2:
+        return all_clause(parts, ANY_SPACING)
     proximity = Proximity(And(tuple(_flattened(And, spaced))), spaced, spacing)
-    _reject_vectors(proximity, b"among words with SLOP or INORDER")
-    others = _flattened(And, [part for part in parts if not _has_words(part)])
+    others = _flattened(And, rest)
     return Clause("all", And((proximity, *others)), tuple(parts), spacing=spacing)
 
 
@@ -98,7 +121,7 @@ class Operand:
         if operator == "-":
             found = Clause("other", Not(part.condition))
         else:
-            _reject_vectors(part.condition, b"after ~")
+            _reject_vectors(part.condition)
             found = Clause("optional", EVERYTHING, (part,))
         return Operand([found], depth=_checked(self.depth + 1), levels=self.levels + 1)
 

@@ -7,13 +7,12 @@ names, but then all its positions count.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from heapq import heapify, heapreplace
 from math import inf
 from typing import Any
 
-from comity.store.search.query import ANY_SPACING, Clause, Condition, Spacing
-from comity.store.search.text.patterns import fits
+from comity.store.search.query import ANY_SPACING, Clause, Spacing
 from comity.store.search.text.stems import is_stem
 
 TEXT_GAP = 100
@@ -39,10 +38,10 @@ def positions_by_term(values: Sequence[Any]) -> dict[bytes, list[int]]:
 
 
 class Positions:
-    """Where the words of one document are. `matches` tests a condition on that document."""
+    """Where the words of one document are."""
 
-    def __init__(self, values: Sequence[Any], matches: Callable[[Condition], bool]) -> None:
-        self._values, self._matches = values, matches
+    def __init__(self, values: Sequence[Any]) -> None:
+        self._values = values
         self._by_term = positions_by_term(values)
 
     def of_all(self, parts: Sequence[Clause], spacing: Spacing) -> list[int] | None:
@@ -54,16 +53,11 @@ class Positions:
     def _of(self, clause: Clause) -> list[int] | None:
         if clause.kind == "all":
             return self.of_all(clause.parts, clause.spacing)
-        if clause.kind in {"any", "optional"}:
-            found = [each for each in map(self._of, clause.parts) if each is not None]
-            return _merged(found) if found or clause.kind == "optional" else None
-        if not clause.terms:
-            return [] if self._matches(clause.condition) else None
-        pattern = clause.terms[0].pattern
-        present = set().union(*(text for term in clause.terms for text in self._values[term.field] or ()))
-        if pattern.part == "whole":
-            present &= {pattern.text}
-        return _merged([self._by_term[term] for term in present if fits(pattern, term)]) or None
+        if clause.kind == "any":
+            return _merged(list(filter(None, map(self._of, clause.parts)))) or None
+        word = clause.terms[0].pattern.text
+        is_present = any(word in text for term in clause.terms for text in self._values[term.field] or ())
+        return self._by_term[word] if is_present else None
 
 
 def _merged(lists: list[list[int]]) -> list[int]:
