@@ -43,13 +43,13 @@ from comity.server.process_info import LocalProcess
 from comity.server.repair_files import RepairFiles
 from comity.server.resources import resource_reader
 from comity.server.start_files import UnchangingFile
-from comity.server.stemmer import load_stemmer
 from comity.server.stored_files import DataDirectoryFiles
 from comity.server.tls import CERTIFICATE_FILE, Tls
 from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import REBUILD_ADVICE, EngineError, StoreError
+from comity.store.search.replica import StemmerError, load_stemmer
 from comity.system.calls import trim_heap
 from comity.system.limits import limit_blas_threads, scaled_cache_bytes
 from comity.version import __version__
@@ -104,7 +104,10 @@ class Node:
 
         Raises `StartError`.
         """
-        load_stemmer()  # Any log entry may need it, so fail before touching the data.
+        try:
+            load_stemmer()  # Any log entry may need it, so fail before touching the data.
+        except StemmerError as error:
+            raise StartError(error.what, error.remedy) from error
         settings = self.settings
         if settings.engine != "memory":
             settings = settings.with_bootstrap(read_bootstrap(settings.data, settings.node))

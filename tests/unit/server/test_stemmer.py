@@ -5,11 +5,12 @@ import sys
 
 import pytest
 import snowballstemmer
+from tests.support.search_shards import Shards
 
 from comity.server.config import ServerConfig
 from comity.server.errors import StartError
 from comity.server.node import Node
-from comity.server.stemmer import load_stemmer
+from comity.store.search.text.snowball import StemmerError, load_stemmer
 from comity.store.search.text.stems import stem_of
 
 
@@ -31,7 +32,7 @@ def test_pystemmer_has_no_effect(packages):
     assert stem_of("english", b"universities") == b"univers"
 
 
-def test_node_with_another_stemmer_stops_before_it_touches_its_data(packages):
+def test_another_stemmer_stops_a_node_at_its_start_and_a_replay_at_its_first_stem(packages):
     english = (
         shutil.copytree(snowballstemmer.__path__[0], packages / "snowballstemmer") / "english_stemmer.py"
     )
@@ -40,3 +41,6 @@ def test_node_with_another_stemmer_stops_before_it_touches_its_data(packages):
     with pytest.raises(StartError, match=r"pip install --force-reinstall snowballstemmer==2\.1\.0"):
         node.open(listen=False).send(None)
     assert not (packages / "data").exists()
+    shards = Shards("LANGUAGE english SCHEMA t TEXT")
+    with pytest.raises(StemmerError):
+        shards.write([[b"HSET", b"k", b"t", b"uncachedwords"]])

@@ -22,7 +22,7 @@ MAX_DOCUMENT_KEY_BYTES = 32 << 20
 """The length of a document's key times the number of those terms, each of which is stored with the key."""
 MAX_TERM_BYTES = 256 << 10
 """The length of one tag or word. An inner node of a B-tree may hold hundreds of copies."""
-MAX_DOCUMENT_STEMMED_BYTES = 128 << 10
+MAX_DOCUMENT_STEMMED_BYTES = 1 << 20
 """The distinct words that one index stems in one document. Like the next, it is in the cluster format."""
 MAX_STEMMED_WORD_BYTES = 128
 """A longer word is its own stem."""

@@ -7,10 +7,20 @@ import msgspec
 from comity.store.search import activation, deletion, shard_search
 from comity.store.search.activation import CONFIGURE
 from comity.store.search.aggregation import shard_rows
+from comity.store.search.text.snowball import StemmerError, load_stemmer
 from comity.store.search.transaction_cost import indexing_visits
 from comity.store.search.upkeep import Upkeep
 
-__all__ = ["CONFIGURE", "READS", "WRITES", "Upkeep", "indexes_read_by", "indexing_visits"]
+__all__ = [
+    "CONFIGURE",
+    "READS",
+    "WRITES",
+    "StemmerError",
+    "Upkeep",
+    "indexes_read_by",
+    "indexing_visits",
+    "load_stemmer",
+]
 
 WRITES = (*activation.COMMANDS, *deletion.COMMANDS)
 READS = (*shard_search.COMMANDS, *shard_rows.COMMANDS)

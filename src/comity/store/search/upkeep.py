@@ -152,8 +152,6 @@ class Upkeep:
         self._announce(size)
         try:
             return extract_from(definition, source, self._count_stemming)
-        except ImportError:
-            raise  # The document is sound, and other replicas index it.
         except msgspec.DecodeError:
             return None  # A migration or a transaction stores a large document in parts.
         except Exception as error:  # noqa: BLE001 - a document that stopped one replica would stop all
@@ -162,7 +160,7 @@ class Upkeep:
 
     def _count_stemming(self, size: int) -> None:
         self._stemmed_bytes += size
-        self._announce(size * BYTES_PER_ELEMENT)
+        self.index.nodes.rows.step()
 
     def _announce(self, size: int) -> None:
         """Report in advance the work on `size` bytes, so that other nodes do not take it for a failure."""

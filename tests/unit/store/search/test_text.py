@@ -3,6 +3,7 @@
 import random
 from fnmatch import fnmatchcase
 from functools import cache
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -12,8 +13,10 @@ from comity.store.errors import CommandError
 from comity.store.search import limits
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.search_syntax import parse_search
+from comity.store.search.text import stems
 from comity.store.search.text.languages import LANGUAGES
 from comity.store.search.text.stems import stem_of
+from comity.store.values.rows import STEPS_PER_REPORT
 
 
 def found(shards, query, options=""):
@@ -49,6 +52,8 @@ def shop(analysis):
         ("bike red", "SLOP 0", b"", b"01"),
         ("bike red", "INORDER", b"2", b"12"),
         ("(bike red)=>{$slop: 0; $inorder: true}", "", b"", b"1"),
+        ("bike red -hills", "SLOP 0", b"", b"0"),
+        ("(@t:(bike red)=>{$slop: 0}) hil*", "", b"", b"1"),
         ("@g:{$p}", r"PARAMS 2 p a\@b", b"", b"4"),
         ("$p", "PARAMS 2 p red|bike", b"", b""),
         ("$p", "PARAMS 2 p \x01bike", b"", b""),
@@ -61,6 +66,26 @@ def test_words_match_by_the_analysis_of_the_index(query, options, plain, redis):
 def test_stop_word_at_the_start_of_a_phrase_is_an_error_in_dialect_1():
     with pytest.raises(CommandError, match=r"^Syntax error at offset 4 near the$"):
         parse_search(shop("redis").definition, [b"FT.SEARCH", b"idx", b'@t:"the red"'])
+
+
+@pytest.mark.parametrize("query", ["red bik*", "red ~bike", "red bike @g:{a|b}", "red @g:{a}", "red (x|-y)"])
+def test_spacing_with_which_redis_loses_matches_is_rejected(query):
+    with pytest.raises(CommandError, match=r"SLOP .* not supported"):
+        found(shop("redis"), query, "SLOP 1")
+
+
+@pytest.mark.parametrize("words_per_document", [20_000, 100])
+def test_stemming_the_vocabulary_of_a_book_keeps_reporting_progress(words_per_document, monkeypatch):
+    shards, stemmed, reports = Shards("LANGUAGE english SCHEMA t TEXT"), [], [0]
+    monkeypatch.setattr(stems, "stem_of", lambda _, word: stemmed.append(word) or word)
+    shards.machine.on_progress = lambda _: reports.append(len(stemmed))
+    words = [b"w%07d" % n for n in range(min(20_000, 15 * words_per_document))]
+    starts = range(0, len(words), words_per_document)
+    shards.write(
+        [[b"HSET", b"%d" % at, b"t", b" ".join(words[at : at + words_per_document])] for at in starts]
+    )
+    assert stemmed == words
+    assert max(b - a for a, b in pairwise([*reports, len(words)])) <= STEPS_PER_REPORT
 
 
 def test_every_language_stems_any_bytes():

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from importlib import import_module
 
 from comity.store.search.limits import MAX_DOCUMENT_STEMMED_BYTES, MAX_STEMMED_WORD_BYTES
 from comity.store.search.options import over_limit
+from comity.store.search.text.snowball import load_stemmer
 
 MIN_STEMMED_WORD_BYTES = 4
 """As in Redis, a shorter word of a document has no stem, whereas one of a query has."""
@@ -21,8 +21,8 @@ STEM_MARK = b"\x01"
 
 @lru_cache(CACHED_STEMS)
 def _snowball_stem(language: str, word: bytes) -> bytes:
-    # `comity.server.stemmer` has verified these classes. The package's `stemmer` would prefer any PyStemmer.
-    stemmer = getattr(import_module("snowballstemmer"), f"{language.title()}Stemmer")()
+    # The package's `stemmer` would prefer any PyStemmer.
+    stemmer = getattr(load_stemmer(), f"{language.title()}Stemmer")()
     stem: str = stemmer.stemWord(word.decode("utf-8", "surrogateescape"))
     return stem.encode("utf-8", "surrogateescape")
 
@@ -41,7 +41,7 @@ class DocumentStems:
     """Stems the texts of one document."""
 
     def __init__(self, language: str, charge: Callable[[int], None] | None) -> None:
-        """`charge` receives the bytes of words before they are stemmed, whether or not they are cached."""
+        """`charge` receives the length of each word before it is stemmed, whether or not it is cached."""
         self._language, self._charge = language, charge
         self._terms: dict[bytes, tuple[bytes, ...]] = {}
         self._remaining_bytes = MAX_DOCUMENT_STEMMED_BYTES
@@ -51,16 +51,15 @@ class DocumentStems:
         terms = self._terms
         new = [
             word
-            for word in set(words).difference(terms)
-            if MIN_STEMMED_WORD_BYTES <= len(word) <= MAX_STEMMED_WORD_BYTES
+            for word in dict.fromkeys(words)
+            if word not in terms and MIN_STEMMED_WORD_BYTES <= len(word) <= MAX_STEMMED_WORD_BYTES
         ]
-        size = sum(map(len, new))
-        self._remaining_bytes -= size
+        self._remaining_bytes -= sum(map(len, new))
         if self._remaining_bytes < 0:
             raise over_limit(b"the length of the words to stem", MAX_DOCUMENT_STEMMED_BYTES)
-        if self._charge is not None:
-            self._charge(size)
         for word in new:
+            if self._charge is not None:
+                self._charge(len(word))
             stem = stem_of(self._language, word)
             terms[word] = (word,) if stem == word else (word, STEM_MARK + stem)
         return [term for word in words for term in terms.get(word) or (word,)]

@@ -1,0 +1,38 @@
+"""Loads and verifies the stemmer, whose results replicas store. See docs/decisions/043-stemming.md."""
+
+from __future__ import annotations
+
+from functools import cache
+from hashlib import sha256
+from importlib import import_module
+from pathlib import Path  # noqa: TID251 - it reads only the code that it imports
+from types import ModuleType
+
+from comity.store.errors import StoreError
+
+REQUIREMENT = "snowballstemmer==2.1.0"
+FINGERPRINT = "17cb278c3e79108f0d313d8fe4f17909b0fcff945853fd55f40ff85f9061db98"
+"""The SHA-256 of that package's source files, in the order of their names. It is part of format 11."""
+
+
+class StemmerError(StoreError):
+    """The installed stemmer is missing, or may compute other stems than those of the other replicas."""
+
+    def __init__(self, what: str) -> None:
+        self.what = what
+        self.remedy = f"all nodes must stem words alike, so run `pip install --force-reinstall {REQUIREMENT}`"
+        super().__init__(f"{what}; {self.remedy}")
+
+
+@cache
+def load_stemmer() -> ModuleType:
+    """Import and verify all languages, or raise `StemmerError`. Later changes of the files have no effect."""
+    try:
+        package = import_module("snowballstemmer")
+        folder = Path(package.__path__[0])
+        source = b"".join(map(Path.read_bytes, sorted(folder.glob("*.py"))))
+    except (ImportError, OSError) as error:
+        raise StemmerError(f"the package snowballstemmer cannot be loaded ({error})") from error
+    if sha256(source).hexdigest() != FINGERPRINT:
+        raise StemmerError(f"the package in {folder} is not the release that comity requires")
+    return package
