@@ -94,7 +94,10 @@ def cutover(
 def promote(
     url: Destination = "",
     force: Annotated[
-        bool, typer.Option("--force", help="Promote without the import, even if transactions are partial.")
+        bool,
+        typer.Option(
+            "--force", help="Promote without a running import. Some transactions may be left incomplete."
+        ),
     ] = False,
     pid: ProcessId = 0,
     as_json: AsJson = False,

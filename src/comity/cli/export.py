@@ -28,7 +28,8 @@ def export(
         Flavor,
         typer.Option(
             case_sensitive=False,
-            help="The server that will load the file. Old means before Redis 8.8 or Valkey 9.1.",
+            help="The server that will load the file. Use old-redis before Redis 8.8, "
+            "and old-valkey before Valkey 9.1.",
         ),
     ] = Flavor.VALKEY,
     scratch: Annotated[

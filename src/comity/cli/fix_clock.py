@@ -23,7 +23,7 @@ POLL_S = 0.2
 ShortTtl = Annotated[
     int,
     duration_option(
-        "Keys with at most this much time left keep their TTL. The others keep their deadline.",
+        "Keys with at most this much time left keep their TTL. The others keep their expiry time.",
         least=0,
         most=10**9,
         whole=True,

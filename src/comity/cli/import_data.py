@@ -65,13 +65,17 @@ def import_(
     standby: Annotated[
         bool, typer.Option("--standby", help="With --follow, reject all other writers.")
     ] = False,
-    primary: Annotated[str, typer.Option(metavar="URL", help="The cluster whose backup is followed.")] = "",
-    encryption_key: Annotated[str, typer.Option(metavar="SOURCE", help="The key of that backup.")] = "",
+    primary: Annotated[
+        str, typer.Option(metavar="URL", help="When following a backup, the cluster that makes it.")
+    ] = "",
+    encryption_key: Annotated[
+        str, typer.Option(metavar="SOURCE", help="When following a backup, its encryption key.")
+    ] = "",
 ) -> None:
     """Import keys from a running Redis, Valkey or comity deployment, or from a file.
 
-    Copies all databases, data types, TTLs and functions, and replaces keys that already exist. Without
-    --follow, it passes over a running source until no key has changed, and may temporarily set
+    Copies all databases, TTLs, functions and a server's search indexes, and replaces existing keys. Without
+    --follow, it repeats until no key has changed, up to --passes times, and may temporarily set
     notify-keyspace-events there. Finally it reads back a sample of up to 1,000 keys.
 
     Exit code 0: everything arrived. 1: keys were rejected, differ, or were still changing, or a database

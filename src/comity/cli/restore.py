@@ -83,7 +83,7 @@ def restore(
         typer.Option(
             metavar="EVENT",
             help="Restore the running cluster in place, to just before this event of `comity backup events`. "
-            "--database or --keyspace replaces the default, which is all that the event affected.",
+            "Restores everything that the event affected, unless you pass --database or --keyspace.",
         ),
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="With --before, do not ask for confirmation.")] = False,

@@ -126,7 +126,7 @@ def simulate(
         bool | None,
         typer.Option(
             "--load/--no-load",
-            help="Run only the load workload, which checks progress on slow links, disks and CPUs, or leave "
+            help="Run only the workload that checks progress on slow links, disks and CPUs, or leave "
             "it out (default: every fourth seed of raft, chain and primary-backup runs it last).",
             show_default=False,
         ),
