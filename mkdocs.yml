@@ -55,7 +55,7 @@ nav:
       - Leases: developing/leases.md
   - Operating:
       - Deployment: operating/deployment.md
-      - Kubernetes, Docker and systemd: operating/kubernetes.md
+      - Kubernetes and Docker: operating/kubernetes.md
       - Sizing: operating/sizing.md
       - Security and threat model: operating/security.md
       - TLS and mTLS: operating/tls.md

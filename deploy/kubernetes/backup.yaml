@@ -46,7 +46,8 @@ spec:
             periodSeconds: 30
             timeoutSeconds: 15
           resources:
-            requests: {cpu: 250m, memory: 512Mi}
+            requests: {cpu: 250m, memory: 1536Mi}
+            limits: {memory: 1536Mi}  # The daily test restore needs as much as a node.
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

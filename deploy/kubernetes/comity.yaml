@@ -81,6 +81,12 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: comity}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway  # DoNotSchedule would start no pod on machines without a zone label.
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: comity}
       # All pods of a StatefulSet mount the same Secret. This step keeps the other nodes' private keys out of the node.
       initContainers:
         - name: secrets
@@ -99,6 +105,9 @@ spec:
             - name: POD
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+          resources:
+            requests: {memory: 64Mi}
+            limits: {memory: 64Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -127,6 +136,8 @@ spec:
             - name: POD
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # The rest of the memory limit is for large requests, exports and the page cache. Change both together.
+            - {name: COMITY_MEMORY_BYTES, value: 1GiB}
             - {name: COMITY_SECRETS, value: /secrets}
             - {name: COMITY_ENCRYPTION_KEY, value: "file:/secrets/encryption.key"}
           ports:
@@ -150,7 +161,8 @@ spec:
             preStop:  # The Service sends new connections until kube-proxy has removed the pod.
               exec: {command: [sleep, "5"]}
           resources:
-            requests: {cpu: "1", memory: 1Gi}
+            requests: {cpu: "1", memory: 1536Mi}
+            limits: {memory: 1536Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

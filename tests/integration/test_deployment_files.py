@@ -16,6 +16,8 @@ from tests.support.containers import Engine
 from tests.support.orchestrators import Compose, Kubernetes, Pod, manifests
 from tests.support.waiting import until
 
+from comity.parsing.scalars import parse_size
+
 TIMEOUT_S = 60
 PROBE_PERIOD_S = 0.3
 CLIENT = """
@@ -96,6 +98,15 @@ class Deployment:
         """Send commands to the last pod whose readiness probe passes, and return the replies."""
         self.kubernetes.engine.publish("comity", until("an endpoint", self.endpoints)[-1].sandbox.address)
         return self.admin.exec("python", "-c", CLIENT, *commands).splitlines()
+
+
+def test_every_container_has_a_memory_limit_above_its_budget() -> None:
+    for each in manifests().values():
+        pod = each.get("spec", {}).get("template", each).get("spec", {})
+        for container in (*pod.get("initContainers", ()), *pod.get("containers", ())):
+            variables = {entry["name"]: entry.get("value") for entry in container.get("env", ())}
+            budget = parse_size(variables.get("COMITY_MEMORY_BYTES", "0"))
+            assert parse_size(container["resources"]["limits"]["memory"] + "B") >= 1.5 * budget
 
 
 @pytest.mark.soak

@@ -115,9 +115,9 @@ def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> 
     assert_survives_loss_of_node_1(site, 3)
 
 
+@pytest.mark.soak
 def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> None:
     site.kill(3)
-    site.configure(4, blocks("replacing-a-node.md", "Replacing a node", "toml")[0])
     assert "comity member remove 3" in site.run(ADMINISTRATION, "comity member remove 2", fails=True)
     assert "comity member add" in site.run(ADMINISTRATION, "comity member promote 4", fails=True)
 
@@ -125,6 +125,7 @@ def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> 
         output = site.run(machine, line)
         if line.startswith("comity member add"):
             assert "--encryption-key" in output
+            site.install(4)
             assert "--join-token" in site.run(4, SERVE, fails=True)
             assert "is not connected" in site.run(machine, "comity member promote 4", fails=True)
             assert "--new-token" in site.run(machine, line, fails=True)
@@ -150,8 +151,7 @@ def test_several_nodes_per_machine_survive_the_loss_of_a_machine(tmp_path: Path)
             site.start(node)
         for node in machine_of:
             site.wait_until_ready(node)
-        for machine, line in commands("deployment.md", "3. Startup"):
-            site.run(machine, line)
+        site.log_in()
         for line in sharding:
             site.run(ADMINISTRATION, line)
         with site.client(1) as client:

@@ -46,6 +46,7 @@ class Container:
     command: Sequence[str]
     environment: Mapping[str, str] = field(default_factory=dict)
     mounts: Mapping[str, tuple[Path, bool]] = field(default_factory=dict)
+    user: str = ""
 
 
 @dataclass
@@ -69,9 +70,9 @@ class Engine:
 
     def open(self) -> None:
         """Create the bridge and the image's own files."""
-        self._hub = self._new_sandbox()
-        self._ip(self._hub, "link add eth0 up type bridge")
-        self._assign_address(self._hub)
+        self.hub = self._new_sandbox()
+        self._ip(self.hub, "link add eth0 up type bridge")
+        self._assign_address(self.hub)
         etc, programs = self.directory / "image/etc", self.directory / "image/opt/comity/bin"
         for path in (etc, programs):
             path.mkdir(parents=True)
@@ -114,7 +115,7 @@ class Engine:
         """Return a new sandbox, with an address that has not been used before."""
         sandbox = self._new_sandbox()
         port = "port" + sandbox.namespace.rpartition("-")[2]
-        self._ip(self._hub, f"link add {port} up master eth0 type veth peer eth0 netns {sandbox.namespace}")
+        self._ip(self.hub, f"link add {port} up master eth0 type veth peer eth0 netns {sandbox.namespace}")
         self._assign_address(sandbox)
         return sandbox
 
@@ -140,7 +141,7 @@ class Engine:
             "%{http_code}",
             f"{scheme}://{host}:{port}{path}",
         ]
-        command = ["ip", "netns", "exec", self._hub.namespace, *curl]
+        command = ["ip", "netns", "exec", self.hub.namespace, *curl]
         return int(subprocess.run(command, capture_output=True, check=False).stdout)
 
     # -- containers
@@ -154,7 +155,7 @@ class Engine:
             path.chmod(mode)
         return path
 
-    def _command_line(self, sandbox: Sandbox, container: Container) -> list[str]:
+    def command_line(self, sandbox: Sandbox, container: Container) -> list[str]:
         # The mounts exist only in the mount namespace that `ip netns exec` creates for the process.
         root = self.directory / "root"
         root.mkdir(exist_ok=True)
@@ -172,7 +173,15 @@ class Engine:
         variables = [
             f"{name}={value}" for name, value in {**self.image.environment, **container.environment}.items()
         ]
-        enter = ["chroot", f"--userspec={self.image.user}", "--groups=", str(root), "env", "-i", *variables]
+        enter = [
+            "chroot",
+            f"--userspec={container.user or self.image.user}",
+            "--groups=",
+            str(root),
+            "env",
+            "-i",
+            *variables,
+        ]
         return [
             "ip",
             "netns",
@@ -188,12 +197,12 @@ class Engine:
 
     def start(self, sandbox: Sandbox, container: Container) -> subprocess.Popen[bytes]:
         """Start a container in the background. Its output goes to that of the test."""
-        self._processes.append(subprocess.Popen(self._command_line(sandbox, container)))
+        self._processes.append(subprocess.Popen(self.command_line(sandbox, container)))
         return self._processes[-1]
 
     def run(self, sandbox: Sandbox, container: Container) -> subprocess.CompletedProcess[str]:
         """Run a container to its end."""
-        command = self._command_line(sandbox, container)
+        command = self.command_line(sandbox, container)
         return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
 
     def output(self, sandbox: Sandbox, container: Container) -> str:

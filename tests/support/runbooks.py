@@ -1,7 +1,7 @@
 """Runs the commands of a documentation page on pretend machines.
 
 A machine is a directory, which stands for its root and its working directory, and a loopback address. Only
-paths, addresses and the placeholders in capitals are rewritten. `scp` becomes a copy between the directories.
+paths, addresses and the placeholders in capitals are rewritten. An installer becomes a copy of its folder.
 """
 
 from __future__ import annotations
@@ -44,6 +44,12 @@ def commands(page: str, heading: str) -> Iterator[tuple[int, str]]:
             yield machine, line
 
 
+def placeholders_in(output: str) -> dict[str, str]:
+    """Return the values that a command has printed for the manual's placeholders."""
+    patterns = {"TOKEN": r"--join-token ([\da-f.]{32,})", "ADMIN_PASSWORD": r"once\): (\S+)"}
+    return {name: found[1] for name, pattern in patterns.items() if (found := re.search(pattern, output))}
+
+
 class Site:
     """An administration machine and some nodes."""
 
@@ -62,7 +68,6 @@ class Site:
         return self.directory / f"machine-{machine}"
 
     def rewrite(self, machine: int, text: str) -> str:
-        text = re.sub(r"10\.0\.0\.(\d):/", lambda found: f"../machine-{found[1]}/", text)
         text = re.sub(r"(?<![\w-])/(etc|var)/", lambda found: f"{self.root(machine)}{found[0]}", text)
         text = re.sub(r":(6[345](?:79|80))\b", lambda found: f":{self.ports[found[1]]}", text)
         text = text.replace("10.0.0.", "127.0.0.").replace("$PWD", str(self.root(machine)))
@@ -72,7 +77,7 @@ class Site:
         (self.root(node) / "etc/comity.toml").write_text(self.rewrite(node, text))
 
     def _shell(self, machine: int, line: str) -> list[str]:
-        line = re.sub(r"^scp ", "cp ", self.rewrite(machine, line))
+        line = self.rewrite(machine, line)
         return ["sh", "-c", re.sub(r"^comity ", f"exec {shlex.quote(sys.executable)} -m comity ", line)]
 
     def run(self, machine: int, line: str, *, fails: bool = False) -> str:
@@ -81,6 +86,10 @@ class Site:
             name, _, value = shlex.split(self.rewrite(machine, line))[1].partition("=")
             self.exported[name] = value
             return ""
+        if found := re.match(r"comity-secrets/node-(\d)/install.sh (.*)root@", line):
+            node, options = int(found[1]), found[2]
+            self.install(node)
+            return self.run(node, f"comity serve --config /etc/comity.toml {options}") if options else ""
         if line.startswith("comity serve") and not fails:
             self.start(machine, line)
             self.wait_until_ready(machine)
@@ -99,12 +108,7 @@ class Site:
         print(f"machine {machine}$ {line}\n{output}")
         assert bool(done.returncode) == fails
         assert "Traceback" not in output
-        for name, pattern in (
-            ("TOKEN", r"--join-token ([\da-f.]{32,})"),
-            ("ADMIN_PASSWORD", r"once\): (\S+)"),
-        ):
-            if found := re.search(pattern, output):
-                self.placeholders[name] = found[1]
+        self.placeholders |= placeholders_in(output)
         return output
 
     def start(self, node: int, line: str = "comity serve --config /etc/comity.toml") -> None:
@@ -134,24 +138,28 @@ class Site:
             protocol=2,
         )
 
+    def install(self, node: int) -> None:
+        folder = self.root(ADMINISTRATION) / f"comity-secrets/node-{node}"
+        shutil.copytree(folder, self.root(node) / "etc/comity-secrets", dirs_exist_ok=True)
+        self.configure(node, (folder / "comity.toml").read_text())
+
+    def _follow_deployment(self, *prefixes: str) -> None:
+        for machine, line in commands("deployment.md", "Installing a cluster"):
+            if line.startswith(prefixes):
+                self.run(machine, line.partition(" --backup")[0])
+
     def provision(self) -> None:
-        """Follow steps 1 and 2 of the deployment page."""
-        for machine, line in commands("deployment.md", "1. Certificates and keys"):
-            self.run(machine, line)
-        secrets = self.root(ADMINISTRATION) / "comity-secrets"
-        own, shared = blocks("deployment.md", "2. Configuration file", "toml")[0].split("\n\n", 1)
-        for node in (1, 2, 3):
-            for each in (*(secrets / f"node-{node}").iterdir(), secrets / "encryption.key"):
-                shutil.copy(each, self.root(node) / "etc/comity-secrets")
-            settings = own.replace("node = 1", f"node = {node}").replace("10.0.0.1", f"10.0.0.{node}")
-            self.configure(node, f"{settings}\n{shared}")
+        """Give three nodes their files, and start none."""
+        self._follow_deployment("comity init", "comity-secrets/node-")
+
+    def log_in(self) -> None:
+        self._follow_deployment("export", "comity status")
 
     def deploy(self) -> None:
-        """Follow steps 1 to 3 of the deployment page."""
+        """Start the cluster of the deployment page, without its backup."""
         self.provision()
         for node in (1, 2, 3):
             self.start(node)
         for node in (1, 2, 3):
             self.wait_until_ready(node)
-        for machine, line in commands("deployment.md", "3. Startup"):
-            self.run(machine, line)
+        self.log_in()

@@ -26,6 +26,9 @@ spec:
           valueFrom:
             secretKeyRef: {name: comity-admin, key: url}
         - {name: COMITY_CA, value: /secrets/ca.crt}
+      resources:
+        requests: {memory: 512Mi}
+        limits: {memory: 512Mi}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

@@ -37,6 +37,9 @@ spec:
             secretKeyRef: {name: comity-admin, key: url}
         - {name: COMITY_CA, value: /secrets/ca.crt}
         - {name: POD, value: comity-2}
+      resources:
+        requests: {memory: 512Mi}
+        limits: {memory: 512Mi}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

@@ -46,6 +46,9 @@ spec:
         - name: DATA_KEY
           valueFrom:
             secretKeyRef: {name: comity-nodes, key: encryption.key}
+      resources:
+        requests: {memory: 1536Mi}
+        limits: {memory: 1536Mi}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

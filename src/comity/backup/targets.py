@@ -152,6 +152,12 @@ class Bucket:
 
 def target_at(url: str) -> Target:
     """Return the target for a URL or path. Raises `BackupError`."""
+    path = local_path_of(url)
+    return Bucket(url.rstrip("/")) if path is None else Folder(path)
+
+
+def local_path_of(url: str) -> Path | None:
+    """Return the directory that a target's URL names, or None for a bucket. Raises `BackupError`."""
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -161,10 +167,10 @@ def target_at(url: str) -> Target:
             "set credentials and endpoints in environment variables, such as AWS_ENDPOINT_URL, not in the URL"
         )
     if parts.scheme in ("s3", "gs", "az", "abfs", "abfss"):
-        return Bucket(url.rstrip("/"))
+        return None
     if parts.scheme not in ("", "file") or parts.netloc not in ("", "localhost") or not parts.path:
         raise BackupError(
             f"unsupported target {redact_url(url)!r}; use file:///PATH, s3://BUCKET/PREFIX, gs://... or "
             "az://..."
         )
-    return Folder(Path(unquote(parts.path) if parts.scheme else url))
+    return Path(unquote(parts.path) if parts.scheme else url)

@@ -40,10 +40,30 @@ def _open_pki(directory: Path) -> PkiDirectory:
 
 def _encryption_key_hint(secrets: Path) -> str:
     """Return a reminder of the key for encryption at rest, which the operator creates and distributes."""
-    key = secrets / "encryption.key"  # The name that the deployment guide gives it.
+    key = secrets / "encryption.key"  # The name that the manual gives it.
     if key.exists():
         return f"also copy {key}, which is not in that directory: the node needs it for --encryption-key"
     return "if the nodes use --encryption-key, this one needs a key too; that directory has none"
+
+
+def _issue_node(pki: PkiDirectory, node: int, hosts: list[str], days: int) -> None:
+    from comity.ops.hosts.nodes import address_of, has_installers, write_node_folder
+    from comity.ops.hosts.rendering import install_command
+
+    created, host = pki.issue_node(node, hosts, days), address_of(hosts)
+    # With a key of the operator's own, the nodes were not set up by the installers.
+    if not (host and has_installers(pki)) or (pki.path / "encryption.key").exists():
+        typer.echo(f"created {created}: copy it to node {node} and pass it as --secrets")
+        typer.echo(_encryption_key_hint(pki.path), err=True)
+        typer.echo(f"next, if the node is new: comity member add {node} PEER REDIS", err=True)
+        return
+    add_command = write_node_folder(pki, node)
+    typer.echo(f"created {created}: the secrets, settings and installer of node {node}")
+    if add_command:
+        install = install_command(created, host, "--join-token", "TOKEN")
+        typer.echo(f"next, if the node is new: {add_command}\nthen, with its token: {install}", err=True)
+    else:
+        typer.echo(f"next: {install_command(created, host)}", err=True)
 
 
 @app.command()
@@ -54,7 +74,8 @@ def issue(
 ) -> None:
     """Issue a certificate for a node or a user.
 
-    A client that presents a user certificate is logged in as that user, without a password.
+    A node gets a folder like those of comity init. A client that presents a user certificate is logged in as
+    that user, without a password.
 
     \b
     Example:
@@ -65,10 +86,7 @@ def issue(
     try:
         if "=" in who:
             ((node, hosts),) = hosts_of([who]).items()
-            created = pki.issue_node(node, hosts, days)
-            typer.echo(f"created {created}: copy it to node {node} and pass it as --secrets")
-            typer.echo(_encryption_key_hint(secrets), err=True)
-            typer.echo(f"next, if the node is new: comity member add {node} PEER REDIS", err=True)
+            _issue_node(pki, node, hosts, days)
             return
     except ValueError as error:
         fail("certs", str(error).replace("--at ", ""), 2)
@@ -103,7 +121,8 @@ def renew(
 ) -> None:
     """Renew the certificates that expire soon.
 
-    Copy the new files to each node's secrets directory. Nodes reload them without a restart.
+    Run each node's install.sh again, or copy the new files to its secrets directory. Nodes reload them
+    without a restart.
 
     \b
     Example:
@@ -164,4 +183,4 @@ def revoke(
         fail("certs", f"no unrevoked certificate matches {number!r}; see comity certs list", 2)
     for each in revoked:
         typer.echo(f"revoked: {each.kind} {each.name}, {each.serial}")
-    typer.echo(f"copy {secrets}/revoked.crl to the secrets directory of each node")
+    typer.echo(f"copy {secrets}/revoked.crl to the secrets directory of each node, or run its install.sh")

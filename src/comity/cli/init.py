@@ -1,4 +1,4 @@
-"""`comity init`: create the CA, certificates and admin user for a secure cluster."""
+"""`comity init`: create the secrets of a secure cluster, and a folder to install on each host."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.parsing.addresses import join_address
 
 def init(
     directory: Annotated[
-        Path, typer.Argument(help="The directory to create. It must not contain a CA.")
+        Path, typer.Argument(help="The directory to create. An existing CA is never replaced.")
     ] = Path("comity-secrets"),
     at: Annotated[
         list[str] | None,
@@ -22,44 +22,112 @@ def init(
             "--at",
             metavar="N=HOST[,HOST]",
             help="A node ID and the host names or IP addresses in its certificate. Repeat for each node. "
-            "Default: three nodes on localhost.",
+            "The node listens on the first. Default: three nodes on localhost.",
         ),
     ] = None,
     cluster: Annotated[str, typer.Option(help="The cluster name.")] = "comity",
+    backup: Annotated[
+        str,
+        typer.Option(
+            metavar="URL",
+            help="Also write a folder that installs an encrypted backup to this target. Without --at, add "
+            "that folder to an existing directory, or change its target.",
+        ),
+    ] = "",
 ) -> None:
-    """Create a certificate authority (CA), node certificates, a cluster key and an admin user.
+    """Create a certificate authority (CA), an admin user, and a folder for each node.
 
-    Start each node with its own subdirectory: comity serve --secrets DIRECTORY/node-N.
+    A folder has the node's secrets, settings, systemd unit and installer. Nodes that share a host get only
+    their secrets: start each with comity serve --secrets DIRECTORY/node-N.
 
     \b
     Example:
       comity init --at 1=db1.example.com --at 2=db2.example.com --at 3=db3.example.com
+      comity init --backup file:///var/backups/comity
     """
+    from comity.backup.errors import BackupError
     from comity.server.errors import SettingsError
-    from comity.server.pki_dir import ADMIN, create_pki_directory
 
     try:
-        nodes = hosts_of(at or [f"{number}=localhost,127.0.0.1,::1" for number in (1, 2, 3)])
-        _, password = create_pki_directory(directory, cluster, nodes)
-    except (SettingsError, ValueError) as error:
+        if backup and not at:
+            _add_backup(directory, backup)
+        else:
+            nodes = hosts_of(at or [f"{number}=localhost,127.0.0.1,::1" for number in (1, 2, 3)])
+            _create(directory, cluster, nodes, backup)
+    except (BackupError, SettingsError, ValueError) as error:
         fail("init", str(error), 2)
-    first, hosts = next(iter(nodes.items()))
-    address = join_address(hosts[0], 6379)
+
+
+def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: str) -> None:
+    from comity.ops.hosts import backup
+    from comity.ops.hosts.nodes import REDIS_PORT, current_hosts, have_own_hosts, write_initial_folders
+    from comity.ops.hosts.rendering import install_command
+    from comity.server.pki_dir import ADMIN, PkiDirectory, create_pki_directory
+
+    installable = have_own_hosts(nodes)
+    if target:
+        backup.archive_directory(target)
+        if not installable:
+            raise ValueError("--backup needs a different host for each node in --at")
+
+    def complete(pki: PkiDirectory) -> None:
+        if installable:
+            write_initial_folders(pki)
+        if target:
+            backup.write_backup_folder(pki, target)
+
+    pki, password = create_pki_directory(
+        directory, cluster, nodes, more_users=backup.initial_user if target else None, complete=complete
+    )
+    first = next(iter(nodes))
+    if installable:
+        hosts = current_hosts(pki)
+        address = ",".join(join_address(host, REDIS_PORT) for host in hosts.values())
+        steps = [install_command(directory / f"node-{node}", host) for node, host in hosts.items()]
+        if target:
+            steps.append(install_command(directory / backup.FOLDER, "BACKUP_HOST"))
+    else:
+        address = join_address(nodes[first][0], REDIS_PORT)
+        options = ["--secrets", f"{directory}/node-{first}", "--redis", address]
+        steps = [
+            f"copy only {directory}/node-N to node N (installers need a different host for each node)",
+            f"comity serve --node {first} {shlex.join(options)} ...",
+        ]
+    listed, authority = "\n  ".join(steps), shlex.quote(f"{directory}/ca.crt")
     typer.echo(
         f"""created {directory}: a CA and certificates for nodes {", ".join(map(str, nodes))}
+store a copy of it in a safe place, and keep {directory}/ca.key off the nodes
 
 password of the user {ADMIN} (shown only once): {password}
 
 next steps:
-  copy only {directory}/node-N to node N; keep {directory}/ca.key off the nodes
-  comity serve --node {first} --secrets {directory}/node-{first} --redis {shlex.quote(address)} ...
-  export COMITY_CA={directory}/ca.crt COMITY_URL='rediss://{ADMIN}:{password}@{address}'
+  {listed}
+  export COMITY_CA={authority} COMITY_URL='rediss://{ADMIN}:{password}@{address}'
   comity status
 
-to start from a backup, run this on node {first} before any node starts:
+to start from a backup, {"install with --no-start and " * installable}run this on node {first} before any \
+node starts:
   comity restore URL --config FILE
   (if the backup has users, log in with their passwords, not with the one above)
 """
+    )
+
+
+def _add_backup(directory: Path, target: str) -> None:
+    from comity.ops.hosts import backup
+    from comity.ops.hosts.rendering import install_command
+    from comity.server.pki_dir import PkiDirectory
+
+    if not directory.exists():
+        raise ValueError(f"{directory} does not exist; for a new cluster, name its nodes with --at")
+    backup.write_backup_folder(PkiDirectory(directory), target)
+    folder, password = directory / backup.FOLDER, shlex.quote(str(backup.password_file(directory)))
+    typer.echo(
+        f"""wrote {folder}; store a copy of its backup.key in a safe place
+
+next steps (if a backup to another target is running, first run comity backup stop):
+  comity user add {backup.USER} {shlex.join(backup.RULES)} < {password}
+  {install_command(folder, "BACKUP_HOST")}"""
     )
 
 

@@ -43,7 +43,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "debug": ("comity.cli.debug", "Create a support bundle."),
     },
     "Secure": {
-        "init": ("comity.cli.init", "Create a CA, node certificates and an admin user."),
+        "init": ("comity.cli.init", "Create the secrets and installers of a cluster."),
         "certs": ("comity.cli.certs", "Issue, renew, list or revoke TLS certificates."),
         "user": ("comity.cli.user", "Manage ACL users and their passwords."),
         "token": ("comity.cli.token", "Issue or revoke expiring access tokens."),

@@ -148,11 +148,13 @@ def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str
     secrets = " --secrets DIR" if current().secure else ""
     if leader.status and leader.status.get("encrypted"):
         secrets += " --encryption-key file:KEY_FILE"
+    installer = f"or, if its folder has an installer:\n  node-{node}/install.sh {join} root@HOST\n"
     return (
         f"next, start node {node} on its machine, with an empty data directory:\n"
         f"  comity serve --config FILE {join}\n"
         "or, without a configuration file:\n"
         f"  comity serve --node {node} {join} --members {members} {listen} --data DIR{secrets}\n"
+        f"{installer if current().secure else ''}"
         "then make it a voter:\n"
         f"  comity member promote {node} --wait 10m"
     )

@@ -6,6 +6,8 @@ DIR/cluster.key, users.acl the cluster key and the initial users, copied to each
 DIR/revoked.crl            the revocation list, once a certificate has been revoked
 DIR/node-N/                the secrets of node N; see `comity.server.tls`
 DIR/user-NAME.crt, .key    user certificates
+
+`comity.ops.hosts` adds the files that install the nodes and the backup.
 """
 
 from __future__ import annotations
@@ -183,11 +185,15 @@ def create_pki_directory(
     cluster: str,
     nodes: Mapping[int, Sequence[str]],
     keep_password: Callable[[str], None] = lambda _: None,
+    *,
+    more_users: Callable[[Path], str] | None = None,
+    complete: Callable[[PkiDirectory], None] | None = None,
 ) -> tuple[PkiDirectory, str]:
     """Create a PKI directory with an admin user. Return it and that user's password.
 
-    The CA's certificate is written last, after `keep_password` has returned, so that an interrupted call can
-    be repeated. Raises `SettingsError` if the directory already has that certificate.
+    `more_users` returns further lines for users.acl, and `complete` adds files. The CA's certificate is
+    written last, after all callbacks have returned, so that an interrupted call can be repeated. Raises
+    `SettingsError` if the directory already has that certificate.
     """
     if (path / tls.CA_CERTIFICATE_FILE).exists():
         raise SettingsError(
@@ -201,6 +207,8 @@ def create_pki_directory(
     authority = certificates.create_authority(cluster, datetime.fromtimestamp(time.time(), UTC))
     password = secrets.token_urlsafe(18)
     users = f"user default off resetpass -@all\nuser {ADMIN} on {argon2_hash(password)} ~* &* +@all\n"
+    if more_users:
+        users += more_users(path)
     replace_file(path / CA_KEY_FILE, authority.key)
     replace_file(
         path / ISSUED_FILE,
@@ -211,6 +219,8 @@ def create_pki_directory(
     pki = PkiDirectory(path, authority)
     for node, hosts in nodes.items():
         pki.issue_node(node, hosts)
+    if complete:
+        complete(pki)
     keep_password(password)
     replace_file(path / tls.CA_CERTIFICATE_FILE, authority.certificate)
     return pki, password

@@ -201,7 +201,8 @@ def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> N
     else:
         report(
             f"the node needs a certificate: run `comity certs issue {node}={host}` on the machine with "
-            f"the CA, then copy the files of node-{node} into this node's --secrets directory. "
+            f"the CA, then copy the files of node-{node} into this node's --secrets directory, or run its "
+            "install.sh if the node was installed that way. "
             "Do not run `comity member add`: the rebuild adds the node"
         )
 

@@ -1,0 +1,75 @@
+"""Writes the folder that installs the continuous backup. It has none of the nodes' keys."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from urllib.parse import quote
+
+from comity.backup.targets import local_path_of
+from comity.ops.hosts.nodes import REDIS_PORT, create_secret, current_hosts
+from comity.ops.hosts.rendering import environment_value, template, unit_path, write_installer
+from comity.parsing.addresses import join_address
+from comity.security.passwords import argon2_hash
+from comity.server.pki_dir import PkiDirectory
+from comity.server.tls import CA_CERTIFICATE_FILE
+from comity.system.files import hand_over, make_directory, replace_file
+
+FOLDER, USER = "backup", "backup"
+RULES = ("%R~*", "+comity.backup", "+config", "+ping")
+_HIDDEN = ("/home", "/root", "/run", "/dev", "/tmp", "/var/tmp", "/var/lib/comity")  # noqa: S108
+"""The directories that the service cannot see, or whose contents do not last."""
+
+
+def archive_directory(target: str) -> str:
+    """Check a backup's URL, and return its directory, or "" for a bucket. Raises `BackupError` or
+    `ValueError`.
+    """
+    path = local_path_of(target)
+    if not f"{target}{path}".isprintable():
+        raise ValueError("--backup must have only printable characters")
+    if path is None:
+        return ""
+    if path.root != "/" or not path.name or os.pardir in path.parts or any(map(path.is_relative_to, _HIDDEN)):
+        raise ValueError(
+            f"the backup service cannot use {path}; name an absolute directory outside {', '.join(_HIDDEN)}"
+        )
+    return str(path)
+
+
+def password_file(directory: Path) -> Path:
+    """Return the file in a PKI directory that has the backup user's password."""
+    return directory / FOLDER / "password"
+
+
+def initial_user(directory: Path) -> str:
+    """Return the backup user's line for users.acl."""
+    return f"user {USER} on {argon2_hash(_password(directory))} {' '.join(RULES)}\n"
+
+
+def _password(directory: Path) -> str:
+    make_directory(directory / FOLDER, 0o700)
+    hand_over(directory / FOLDER, directory)
+    return create_secret(password_file(directory))
+
+
+def write_backup_folder(pki: PkiDirectory, target: str) -> None:
+    """Write the folder for this target and the present nodes. An existing one keeps its key and password."""
+    archive, folder = archive_directory(target), pki.path / FOLDER
+    nodes = ",".join(join_address(host, REDIS_PORT) for host in current_hosts(pki).values())
+    variables = {
+        "COMITY_URL": f"rediss://{USER}:{quote(_password(pki.path), safe='')}@{nodes}",
+        "COMITY_CA": f"/etc/comity-backup/{CA_CERTIFICATE_FILE}",
+        "BACKUP_URL": target,
+        "BACKUP_KEY_OPTION": "--encryption-key=file:/etc/comity-backup/backup.key",
+    }
+    lines = (f"{name}={environment_value(value)}\n" for name, value in variables.items())
+    unit = template("comity-backup.service")
+    if archive:
+        unit = unit.replace("\n\n[Service]", f"\nRequiresMountsFor={unit_path(archive)}\n\n[Service]")
+        unit = unit.replace("\nStateDirectory=", f"\nReadWritePaths={unit_path(archive)}\nStateDirectory=")
+    create_secret(folder / "backup.key")
+    replace_file(folder / CA_CERTIFICATE_FILE, pki.authority.certificate)
+    replace_file(folder / "backup.env", "".join(lines).encode())
+    replace_file(folder / "comity-backup.service", unit.encode())
+    write_installer(folder, "backup", archive=archive)

@@ -1,0 +1,108 @@
+"""Adds settings, the master key, a unit and an installer to the nodes' folders in a PKI directory.
+
+They share a folder with the node's certificate, so a renewal or a revocation needs no second copy.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from comity.ops.hosts.rendering import template, toml_string, write_installer
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
+from comity.parsing import MAX_LIST_FILE_BYTES, read_json
+from comity.parsing.addresses import WILDCARD_HOSTS, join_address
+from comity.server.certificates import NODE
+from comity.server.pki_dir import PkiDirectory
+from comity.system.files import replace_file
+
+REDIS_PORT, PEER_PORT, ADMIN_PORT = 6379, 6479, 6579
+MASTER_KEY_FILE = "master.key"
+"""Operators keep keys of their own in encryption.key, which a copy of a node's folder must not overwrite."""
+INITIAL_NODES_FILE = "initial-nodes.json"
+"""The IDs of the nodes that form the cluster. A PKI directory without this file has no installers."""
+
+
+def address_of(names: Sequence[str]) -> str:
+    """Return the name in a certificate that its node listens on: the first that is no wildcard, or ""."""
+    bare = (name.strip("[]") for name in names)
+    first = next((name for name in bare if "*" not in name and name not in WILDCARD_HOSTS), "")
+    return first.encode("idna").decode()
+
+
+def have_own_hosts(nodes: Mapping[int, Sequence[str]]) -> bool:
+    """Return whether each node has a host to itself, as the installers' ports and paths require."""
+    return len({address_of(names).lower() for names in nodes.values()} - {""}) == len(nodes)
+
+
+def current_hosts(pki: PkiDirectory) -> dict[int, str]:
+    """Return the hosts by node ID. A host belongs to the newest of its nodes that is not revoked."""
+    valid = (each for each in pki.issued if each.kind == NODE and not each.revoked)
+    hosts = {int(each.name): address_of(each.hosts) for each in valid}
+    owners = {host: node for node, host in hosts.items() if host}
+    return {node: host for host, node in owners.items()}
+
+
+def has_installers(pki: PkiDirectory) -> bool:
+    """Return whether `write_initial_folders` has run in this directory."""
+    return (pki.path / INITIAL_NODES_FILE).exists()
+
+
+def create_secret(path: Path) -> str:
+    """Return the key or password in a file, which is generated if it is missing."""
+    if not path.exists():
+        replace_file(path, secrets.token_hex(32).encode() + b"\n")
+    return path.read_text().strip()
+
+
+def write_initial_folders(pki: PkiDirectory) -> None:
+    """Complete the folders of a new cluster's nodes."""
+    nodes = sorted(current_hosts(pki))
+    replace_file(pki.path / INITIAL_NODES_FILE, msgspec.json.encode(nodes))
+    for node in nodes:
+        write_node_folder(pki, node)
+
+
+def write_node_folder(pki: PkiDirectory, node: int) -> str:
+    """Complete the folder of a node that has a certificate. Return the command that adds it to the cluster,
+    or "" for an initial or a rebuilt node. Raises `OSError` or `ValueError`.
+    """
+    listed = read_json(pki.path / INITIAL_NODES_FILE, MAX_LIST_FILE_BYTES)
+    initial = msgspec.json.decode(listed, type=list[int])
+    hosts = {int(each.name): address_of(each.hosts) for each in pki.issued if each.kind == NODE}
+    host = hosts[node]
+    earlier_ids = [
+        each
+        for each, its_host in hosts.items()
+        if each < node and (node - each) % REBUILD_ID_STEP == 0 and its_host == host
+    ]
+    configured = min(earlier_ids, default=node)  # The settings of a rebuilt node keep its first ID.
+    members = initial if configured in initial else [n for n, at in current_hosts(pki).items() if at != host]
+    settings = {
+        "cluster": pki.cluster,
+        "redis": join_address(host, REDIS_PORT),
+        "peer": join_address(host, PEER_PORT),
+        "admin": join_address(host, ADMIN_PORT),
+        "members": ",".join(
+            f"{each}={join_address(hosts[each], PEER_PORT)}/{join_address(hosts[each], REDIS_PORT)}"
+            for each in members
+        ),
+        "data": "/var/lib/comity",
+        "secrets": "/etc/comity-secrets",
+        "encryption_key": f"file:/etc/comity-secrets/{MASTER_KEY_FILE}",
+    }
+    lines = [f"node = {configured}", *(f"{name} = {toml_string(text)}" for name, text in settings.items())]
+    folder = pki.path / f"node-{node}"
+    replace_file(folder / "comity.toml", "\n".join([*lines, ""]).encode())
+    if not (folder / MASTER_KEY_FILE).exists():
+        replace_file(folder / MASTER_KEY_FILE, f"{create_secret(pki.path / MASTER_KEY_FILE)}\n".encode())
+    replace_file(folder / "comity.service", template("comity.service").encode())
+    add_command = ""
+    if node not in initial and not earlier_ids:
+        add_command = shlex.join(["comity", "member", "add", str(node), settings["peer"], settings["redis"]])
+    write_installer(folder, str(node), earlier_ids=earlier_ids, add_command=add_command)
+    return add_command

@@ -1,0 +1,60 @@
+"""Fills in the installer and the units, and quotes users' text for each kind of file."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from importlib.resources import files
+from pathlib import Path
+
+from comity.system.files import replace_file
+
+INSTALLER = "install.sh"
+
+
+def template(name: str) -> str:
+    """Return a file of this package."""
+    return files("comity.ops.hosts").joinpath(name).read_text()
+
+
+def write_installer(
+    folder: Path, own_id: str, *, earlier_ids: Iterable[int] = (), add_command: str = "", archive: str = ""
+) -> None:
+    """Write the installer for a node ID or for "backup".
+
+    It may take over a host from `earlier_ids`. `add_command` prints the join token, if the node needs one.
+    `archive` is a directory that the service must be able to write to.
+    """
+    values = {
+        "id": own_id,
+        "earlier_ids": " ".join(map(str, earlier_ids)),
+        "add_command": add_command,
+        "archive": archive,
+    }
+    lines = "\n".join(f"{name}={shlex.quote(value)}" for name, value in values.items())
+    replace_file(folder / INSTALLER, template(INSTALLER).replace("# @VALUES@", lines).encode(), 0o700)
+
+
+def install_command(folder: Path, host: str, *options: str) -> str:
+    """Return the shell command that installs a folder on a host."""
+    return shlex.join([str(folder / INSTALLER), *options, f"root@{host}"])
+
+
+def toml_string(text: str) -> str:
+    """Quote any text for TOML."""
+    escaped = (each if each.isprintable() else f"\\U{ord(each):08x}" for each in _quoted(text, '\\"'))
+    return "".join(escaped)
+
+
+def environment_value(text: str) -> str:
+    """Quote printable text for an EnvironmentFile of systemd."""
+    return _quoted(text, '\\"$`')
+
+
+def unit_path(text: str) -> str:
+    """Quote a printable path for a list of paths in a unit."""
+    return _quoted(text, '\\"').replace("%", "%%")
+
+
+def _quoted(text: str, special: str) -> str:
+    return '"' + "".join(f"\\{each}" if each in special else each for each in text) + '"'

@@ -1,0 +1,144 @@
+"""The manual's commands for deploying a cluster and replacing a node, on hosts in network namespaces."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+from tests.support.containers import Engine
+from tests.support.hosts import Hosts
+from tests.support.runbooks import commands
+from tests.support.waiting import until
+
+eventually = partial(until, retry_on=(AssertionError,), pause_s=0.3)
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    if os.geteuid() or not all(map(shutil.which, ("ip", "setpriv", "systemd-sysusers", "redis-cli"))):
+        pytest.skip("needs root, iproute2, systemd's tools and redis-cli")
+    engine = Engine(tmp_path, ipv6=False)
+    with ExitStack() as stack:
+        stack.callback(engine.close)
+        engine.open()
+        made = Hosts(engine)
+        stack.callback(made.close)
+        yield made
+
+
+def redis_cli(host: int, words: str) -> str:
+    return f"redis-cli --tls --cacert comity-secrets/ca.crt -h 10.0.0.{host} {words}"
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    found = {}
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError, IsADirectoryError), path.open("rb") as file:
+            found[path] = file.read(1 << 20)
+    return found
+
+
+def start_anonymous_client(hosts: Hosts, host: int) -> Path:
+    """Try to write without a login until the node asks for one, and return the file with the replies."""
+    log = hosts.directory / f"anonymous-{host}"
+    attempt = f"{redis_cli(host, 'SET a b')} | tee -a {log.name} | grep NOAUTH"
+    log.touch()
+    hosts.run(f"until {attempt}; do /bin/sleep 0.1; done >/dev/null 2>&1 &")
+    return log
+
+
+def follow(hosts: Hosts, page: str, heading: str) -> None:
+    """Run a section's commands. From its start on, a node must serve no client that has no login."""
+    logs = []
+    for _, line in commands(page, heading):
+        if "backup/install" in line:  # The stand-in does not restart a backup that finds no cluster.
+            until("the cluster serves", lambda: "NOAUTH" in logs[0].read_text())
+        if line.endswith("status"):
+            eventually(line, partial(hosts.run, line))
+        else:
+            hosts.run(line, typed="secret")
+        if node := re.search(r"node-(\d)/install", line):
+            logs.append(start_anonymous_client(hosts, int(node[1])))
+    until("each node asks for a login", lambda: all("NOAUTH" in log.read_text() for log in logs))
+    assert not any("OK" in log.read_text().split() for log in logs)
+
+
+def test_manual_deploys_a_secure_cluster_with_a_backup_and_replaces_a_node(hosts: Hosts) -> None:
+    lines = [line for _, line in commands("deployment.md", "Installing a cluster")]
+    assert len(lines) <= 12
+    assert not re.search(r"[;|<>`]|&&|\$\(", "".join(lines))
+    follow(hosts, "deployment.md", "Installing a cluster")
+    shop = "--user shop --pass secret"
+    assert "OK" in hosts.run(redis_cli(2, f"{shop} SET orders:1 confidential"))
+    assert "NOPERM" in hosts.run(redis_cli(2, f"{shop} GET other"))
+    assert "PONG" not in hosts.run(f"redis-cli -h 10.0.0.2 {shop} PING || true")
+
+    process = (hosts.root(1) / "run/comity.pid").read_text()
+    assert Path("/proc", process).stat().st_uid != 0
+    hosts.on(3, "systemctl stop comity")
+    follow(hosts, "replacing-a-node.md", "Replacing a node")
+    assert (hosts.root(1) / "run/comity.pid").read_text() == process
+    assert (hosts.root(1) / "etc/comity-secrets/revoked.crl").exists()
+    hosts.on(4, "systemctl stop comity")
+    hosts.run("comity-secrets/node-4/install.sh root@10.0.0.4")
+    eventually("node 4 serves", lambda: "confidential" in hosts.run(redis_cli(4, f"{shop} GET orders:1")))
+
+    hosts.run("comity backup stop")
+    verify = f"comity backup verify {hosts.root(1)}/var/backups/comity"
+    assert " 1 keys match" in hosts.run(f"{verify} --encryption-key file:comity-secrets/backup/backup.key")
+    holders = {"ca.key": [], "node-2/node.key": [2], "backup/backup.key": [1], "backup/password": [1]}
+    for host in (1, 2, 3, 4):
+        stored = contents(hosts.root(host))
+        assert not [path for path, data in stored.items() if b"confidential" in data]
+        for name, allowed in holders.items():
+            secret = (hosts.directory / "comity-secrets" / name).read_bytes().strip()
+            modes = [path.stat().st_mode & 0o777 for path, data in stored.items() if secret in data]
+            assert modes == [0o600] * (host in allowed)
+
+
+def test_installer_updates_certificates_but_keeps_what_belongs_to_the_host(hosts: Hosts) -> None:
+    def install(folder: str, *, fails: bool = False) -> str:
+        return hosts.run(f"{folder}/install.sh --no-start root@10.0.0.1", fails=fails)
+
+    archive = "/var/a b'\"$(exit)`exit`%n\\"
+    for name in ("ours", "theirs"):
+        hosts.run(f"comity init {name} --at 1=10.0.0.1 --at 2=10.0.0.2 --backup {shlex.quote(archive)}")
+    root, secrets = hosts.root(1), hosts.root(1) / "etc/comity-secrets"
+    (root / "etc/comity.toml").touch()
+    assert "without this installer" in install("ours/node-1", fails=True)
+    (root / "etc/comity.toml").unlink()
+    install("ours/node-1")
+    install("ours/backup")
+    assert (root / archive[1:]).stat().st_uid == (root / "var/lib/comity-backup").stat().st_uid != 0
+    assert hosts.on(1, '. /etc/comity-backup/backup.env; printf %s "$BACKUP_URL"') == archive
+    assert not hosts.on(1, "systemd-analyze verify --man=no comity.service comity-backup.service")
+
+    for name in ("etc/comity.toml", "etc/comity-secrets/master.key", "etc/comity-backup/backup.key"):
+        (root / name).write_text("changed by the operator")
+    (root / "var/lib/comity/data").write_text("data")
+    before = contents(root)
+    (secrets / "node.key").rename(secrets / "node.key.new")  # As after an interruption.
+    for folder in ("node-1", "backup"):
+        assert "another cluster" in install(f"theirs/{folder}", fails=True)
+        assert "kept" in install(f"ours/{folder}")
+    assert "is node 1, not node 2" in install("ours/node-2", fails=True)
+    assert contents(root) == before
+
+    hosts.run("comity certs issue 1001=10.0.0.1 --secrets ours")
+    install("ours/node-1001")
+    assert "is node 1001, not node 1" in install("ours/node-1", fails=True)
+    changed = {path.name for path, data in contents(root).items() if before[path] != data}
+    assert changed == {"node.crt", "node.key", "installed-id"}
+
+    hosts.run("comity certs issue 4=10.0.0.4 --secrets ours")
+    assert "comity member add 4" in hosts.run("ours/node-4/install.sh root@10.0.0.4", fails=True)
+    assert "needs the token" in hosts.run(
+        "ours/node-4/install.sh --join-token 'a b' root@10.0.0.4", fails=True
+    )
