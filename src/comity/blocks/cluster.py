@@ -34,6 +34,11 @@ def _is_ready(process: Process) -> bool:
     return process.host is not None and process.host.health()[0]
 
 
+def _is_reply(parsed: Any) -> bool:
+    """Return False for a RESP3 push that answers no command, such as an invalidation."""
+    return not isinstance(parsed, hiredis.PushNotification) or parsed[0].endswith(b"subscribe")
+
+
 class _Connection(RespConnection):
     """A connection with one command at a time."""
 
@@ -46,7 +51,7 @@ class _Connection(RespConnection):
         self.replies: list[Any] = []
 
     def received(self, connection: int, data: bytes) -> None:
-        self.replies.extend(self.parse_replies(data))
+        self.replies.extend(filter(_is_reply, self.parse_replies(data)))
 
     def disconnected(self) -> None:
         self.connection = 0

@@ -23,6 +23,12 @@ def _distinct(nodes: Sequence[str]) -> tuple[str, ...]:
     return names
 
 
+def _ordered(nodes: Sequence[str]) -> tuple[str, ...]:
+    if isinstance(nodes, set | frozenset):
+        raise TypeError("nodes must be a list, because the order of a set differs between processes")
+    return _distinct(nodes)
+
+
 class _ShardMap:
     def __init__(self, partition: str, nodes: tuple[str, ...], starts: Sequence[bytes] = ()) -> None:
         self._nodes = nodes
@@ -38,7 +44,7 @@ class RangePartitioner(_ShardMap):
 
     def __init__(self, nodes: Sequence[str], boundaries: Sequence[str | bytes]) -> None:
         reject_single_string("boundaries", boundaries)
-        names, starts = _distinct(nodes), [key_bytes(each) for each in boundaries]
+        names, starts = _ordered(nodes), [key_bytes(each) for each in boundaries]
         if len(starts) != len(names) - 1:
             raise ValueError(
                 f"the number of boundaries must be {len(names) - 1}, one less than that of nodes"
@@ -52,7 +58,7 @@ class HashPartitioner(_ShardMap):
     """Divides Redis Cluster's hash slots evenly. Keys with the same `{hash tag}` share a node."""
 
     def __init__(self, nodes: Sequence[str]) -> None:
-        super().__init__(HASH, _distinct(nodes))
+        super().__init__(HASH, _ordered(nodes))
 
 
 class ConsistentHashPartitioner:

@@ -18,4 +18,6 @@ def quorums(n: int, *, r: int | None = None, w: int | None = None) -> Quorums:
 
 def explain(sizes: Quorums) -> str:
     """Return what a `quorum` keyspace with these sizes guarantees, as lines of text for a person."""
+    if not isinstance(sizes, Quorums):
+        raise TypeError(f"explain takes the result of quorums(), not {sizes!r}")
     return "\n".join(quorum_promise(sizes.n, sizes.r, sizes.w, False, LAST_WRITER_WINS).reasons)

@@ -7,7 +7,7 @@ from comity.blocks.cluster import SimulatedCluster
 from comity.blocks.crdts import ORSet, PNCounter
 from comity.blocks.detectors import HeartbeatDetector, PhiAccrualDetector, SwimDetector
 from comity.blocks.partitioners import ConsistentHashPartitioner, HashPartitioner, RangePartitioner
-from comity.blocks.quorums import quorums
+from comity.blocks.quorums import explain, quorums
 from comity.blocks.tokens import TokenSigner
 
 CALLS = {
@@ -31,6 +31,8 @@ CALLS = {
     "message is malformed": lambda: SwimDetector(1, [2]).receive(2, b"junk"),
     "number of nodes": lambda: HashPartitioner([]),
     "single string": lambda: HashPartitioner("abc"),
+    "order of a set": lambda: HashPartitioner({"a", "b"}),
+    "result of quorums": lambda: explain(3),
     "distinct": lambda: ConsistentHashPartitioner(["a", "a"]),
     "count must be": lambda: ConsistentHashPartitioner(["a"]).replicas("key", 2),
     "number of boundaries": lambda: RangePartitioner(["a", "b"], []),

@@ -34,6 +34,15 @@ def test_late_reply_is_not_taken_for_that_of_the_next_command():
     assert cluster.execute(1, "PING") == b"PONG"
 
 
+def test_push_is_not_taken_for_a_reply():
+    cluster = SimulatedCluster(1)
+    for command in ("HELLO 3", "CLIENT TRACKING ON", "GET key"):
+        cluster.execute(1, *command.split())
+    cluster.submit(1, "SET", "key", 1)
+    assert cluster.execute(1, "BLPOP", "empty", 0.1) is None
+    assert cluster.execute(1, "SUBSCRIBE", "news") == [b"subscribe", b"news", 1]
+
+
 def test_seed_determines_the_run_of_a_transaction():
     def end_s(seed):
         cluster = SimulatedCluster(seed=seed)
