@@ -135,6 +135,38 @@ def begin_if_ready(catalogue: Catalogue, name: str, nodes: migrations.Members, l
     return migrations.begin(catalogue, name, nodes, leader)
 
 
+def is_unfinished(catalogue: Catalogue, name: str) -> bool:
+    """Return whether the creation of a named keyspace is queued or running, so `default` has its keys."""
+    wanted = catalogue.desired.get(name)
+    if wanted is None or wanted.drop or name == DEFAULT or is_database_keyspace(name):
+        return False
+    return not catalogue.has_keyspace(name)
+
+
+def describe_unfinished(catalogue: Catalogue, name: str) -> str:
+    """Say what an unfinished creation waits for, and how to cancel it."""
+    moves = catalogue.migrations
+    if name in moves and moves[name].targets:
+        groups = [each for each in catalogue.keyspaces.values() if each.number in moves[name].targets]
+        nodes = sorted({node for group in groups for node in group.nodes})
+        reason = f"its keys are being copied to node {', '.join(map(str, nodes))}"
+    elif migrations.may_begin(catalogue, name):
+        reason = "it is about to start"
+    else:
+        reason = f"it waits for the migration of {' or '.join(map(repr, moves))}"
+    return (
+        f"keyspace {name!r} is not created yet: {reason}; try again, or cancel it with "
+        f"KEYSPACE DROP {name} KEEP"
+    )
+
+
+def cancel(catalogue: Catalogue, name: str) -> Catalogue:
+    """Cancel an unfinished creation, which leaves its keys in `default`. Raises `KeyspaceError`."""
+    if not is_unfinished(catalogue, name):
+        raise KeyspaceError(f"the creation of keyspace {name!r} has just ended; try again")
+    return migrations.withdraw(catalogue, name)
+
+
 def check(protocols: Mapping[str, AnyProtocol], spec: KeyspaceSpec) -> None:
     """Raise `KeyspaceError` if the spec is invalid regardless of the cluster's size."""
     catalogue.check_name(spec.name)

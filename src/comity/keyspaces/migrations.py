@@ -116,6 +116,15 @@ def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
     )
 
 
+def withdraw(catalogue: Catalogue, name: str) -> Catalogue:
+    """Return the catalogue without a keyspace's desired state, and its migration unless that has cut over."""
+    move = catalogue.migrations.get(name)
+    if move is not None and move.stage != CLEARING:
+        catalogue = without_groups(catalogue, move.targets)
+        catalogue = replace(catalogue, migrations=_without(catalogue.migrations, name))
+    return replace(catalogue, desired=_without(catalogue.desired, name))
+
+
 def source_shards_of(catalogue: Catalogue, name: str) -> Shards:
     """Return the shard map that now stores a keyspace's keys; that of `default` if it does not exist yet."""
     placed = catalogue.shard_maps()

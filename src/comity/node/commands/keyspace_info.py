@@ -14,7 +14,7 @@ from comity.formats import resp
 from comity.formats.escaping import escape
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import databases, migrations
+from comity.keyspaces import creation, databases, migrations
 from comity.keyspaces import explain as spelled
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
 from comity.keyspaces.options import AnyProtocol, find_protocol, is_external
@@ -98,6 +98,8 @@ class KeyspaceInfo:
                 raise KeyspaceError(
                     f"keyspace {name!r} could not be created as requested: {catalogue.errors[name]}"
                 )
+            if creation.is_unfinished(catalogue, name):
+                raise KeyspaceError(creation.describe_unfinished(catalogue, name))
             if name not in catalogue.desired:
                 definition.find(catalogue, name)
             raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")

@@ -12,7 +12,7 @@ from comity.formats import resp
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_SHARDS
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import migrations
+from comity.keyspaces import creation, migrations
 from comity.keyspaces.catalogue import ENGINE, Catalogue, DesiredState, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import (
     MAX_SHARDS,
@@ -467,9 +467,20 @@ class KeyspaceCommands(Commands):
             raise KeyspaceError(
                 f"the keys of a database cannot move to 'default'; use KEYSPACE DROP {name} DELETE, or MOVE"
             )
+        is_unfinished = creation.is_unfinished(self.metadata.catalogue, name)
+        if is_unfinished and not is_kept:
+            raise KeyspaceError(creation.describe_unfinished(self.metadata.catalogue, name))
         if self.recorder.must_record(connection):
             self.recorder.record_node_command(connection, args, (f"KEYSPACE DROP {word}", 0, name))
             return None
+        if is_unfinished:
+            return self.updates.change(
+                connection,
+                lambda catalogue: creation.cancel(catalogue, name),
+                f"the removal of keyspace '{name}'",
+                lambda catalogue: name not in catalogue.desired and not catalogue.has_keyspace(name),
+                since=WITH_SHARDS,
+            )
         if (
             is_kept
             and is_log_replicated(find_protocol(self.protocols, before.replication))

@@ -12,7 +12,7 @@ from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.migrations import FROZEN
 from comity.node.control.migration.log_source import LogSource
-from comity.node.control.migration.worker import MigrationWorker
+from comity.node.control.migration.worker import MigrationWorker, MigrationWorkers
 from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.writes import WritePipeline
 from comity.replica import SeededRng
@@ -231,7 +231,10 @@ MUTANTS: tuple[Mutant, ...] = (
         name="moves-cross",
         wrong="two migrations move the same keys concurrently",
         rule="overlapping migrations run one after the other",
-        replacements=((migrations, "may_begin", may_always_begin),),
+        replacements=(
+            (migrations, "may_begin", may_always_begin),
+            (MigrationWorkers, "_was_interrupted", always(False)),  # A restart also keeps them apart.
+        ),
         plan=overlapping_migrations,
         duration_ms=2_000,
     ),

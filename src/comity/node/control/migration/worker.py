@@ -635,6 +635,8 @@ class MigrationWorkers:
 
     def __post_init__(self) -> None:
         self.targets = UnusedTargets(self.router.replicas)
+        self._copied_sources: dict[tuple[int, ...], set[int]] = {}
+        """For the targets of each running copy, the sources that have had a worker on this node."""
 
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Start, update and stop workers to match the catalogue's assignments for this node."""
@@ -648,6 +650,10 @@ class MigrationWorkers:
             self.workers.pop(source).stop()
         self.feeds.on_catalogue_changed(catalogue)
         self.targets.on_catalogue_changed(catalogue)
+        self._copied_sources = {
+            each.targets: self._copied_sources.get(each.targets, set())
+            for each in catalogue.migrations.values()
+        }
         for source, (name, migration) in assigned.items():
             group, worker = self.router.replicas.get(source), self.workers.get(source)
             if worker is not None and (
@@ -669,11 +675,18 @@ class MigrationWorkers:
                 self.workers[source] = MigrationWorker(
                     self.router, name, migration, open_source, spaces, self.change_feeds, self.indexes
                 )
+                if self._was_interrupted(migration, source):
+                    self.workers[source].source.error = "the copy was interrupted"
+                self._copied_sources[migration.targets].add(source)
             elif worker is not None and group is not None:
                 begins = migration.stage == CLEARING and worker.migration.stage != CLEARING
                 worker.set_stage(
                     migration, partial(self._open_source, name, migration, group) if begins else None
                 )
+
+    def _was_interrupted(self, migration: Migration, source: int) -> bool:
+        """Return whether an earlier worker had the same targets, which may then hold keys deleted since."""
+        return bool(migration.targets) and source in self._copied_sources[migration.targets]
 
     def _open_source(
         self, name: str, migration: Migration, group: Replica, on_ready: Callable[[int], None]

@@ -1,9 +1,13 @@
 """Migrations and their workers that use the same groups."""
 
+from functools import partial
+
 import pytest
 from tests.support.feed_consumer import finish_migrations, run_until
 from tests.support.memory_client import OK, Client, started
 
+from comity.blocks.cluster import CommandError, SimulatedCluster
+from comity.keyspaces import migrations
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.node.control.migration.worker import MigrationWorker
 
@@ -42,6 +46,12 @@ def test_deleted_keys_stay_deleted_when_a_change_overlaps_a_creation(stage, seco
     assert (client("GET a:1"), client("DBSIZE")) == (None, 10)
 
 
+def test_copy_restarts_if_its_worker_is_replaced(monkeypatch):
+    """A controller of an earlier release lets creations overlap."""
+    monkeypatch.setattr(migrations, "may_begin", lambda catalogue, name: name not in catalogue.migrations)
+    test_deleted_keys_stay_deleted_when_a_change_overlaps_a_creation(COPYING, "CREATE b", monkeypatch)
+
+
 @pytest.mark.parametrize("late", [0, 1])
 def test_worker_that_starts_late_deletes_no_key_that_another_has_copied(late, monkeypatch):
     cluster = started(1)
@@ -59,3 +69,33 @@ def test_worker_that_starts_late_deletes_no_key_that_another_has_copied(late, mo
     assert client("KEYSPACE ALTER a SHARDS 1") == OK
     finish_migrations(cluster)
     assert client("GET a:") == b"1"
+
+
+def stuck_creation():
+    """Return a cluster in which `a` needs a node that is down, and `b` waits for it."""
+    cluster = SimulatedCluster()
+    cluster.execute(1, "MSET", "a:1", 1, "b:1", 2)
+    cluster.crash(3)
+    cluster.execute(1, "KEYSPACE", "CREATE", "a", "REPLICAS", 1, "NODES", 3)
+    cluster.execute(1, "KEYSPACE", "CREATE", "b")
+    return cluster
+
+
+@pytest.mark.parametrize(("cancelled", "other"), ["ab", "ba"])
+def test_unfinished_creation_can_be_cancelled(cancelled, other):
+    cluster = stuck_creation()
+    keyspace = partial(cluster.execute, 2, "KEYSPACE")
+    assert keyspace("DROP", cancelled, "KEEP") == b"OK"
+    keyspace("INFO", "default")
+    if other == "a":
+        cluster.restart(3)
+    cluster.run_until(lambda: [row[::3] for row in keyspace("LIST")[1:]] == [[other.encode(), b"active"]], 5)
+    assert cluster.execute(1, "MGET", "a:1", "b:1") == [b"1", b"2"]
+
+
+def test_unfinished_creation_is_explained():
+    cluster = stuck_creation()
+    with pytest.raises(CommandError, match="waits for the migration of 'a'"):
+        cluster.execute(1, "KEYSPACE", "INFO", "b")
+    with pytest.raises(CommandError, match=r"copied to node 3.*KEYSPACE DROP a KEEP"):
+        cluster.execute(1, "KEYSPACE", "DROP", "a", "DELETE")
