@@ -2,8 +2,10 @@
 
 import functools
 import io
+import os
 import re
 import subprocess
+import sys
 import tarfile
 import textwrap
 from pathlib import Path
@@ -44,3 +46,13 @@ def write_examples(release, directory):
         if path.startswith("examples/"):
             (directory / path).parent.mkdir(parents=True, exist_ok=True)
             (directory / path).write_bytes(data)
+
+
+def environment_of(release, directory):
+    """Write the source of a release to `directory`, and return the variables that make a node run it."""
+    archive = subprocess.run(["git", "archive", release, "src"], cwd=ROOT, capture_output=True, check=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    variables = {"PYTHONPATH": str(directory / "src"), "PYTHONDONTWRITEBYTECODE": ""}
+    compile_once = [sys.executable, "-c", "import comity.server.driver"]
+    subprocess.run(compile_once, env=os.environ | variables, check=True)
+    return variables

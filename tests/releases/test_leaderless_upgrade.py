@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 
 import pytest
-from tests.releases.old_sources import LAST, LAST_FORMAT, ROOT
+from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
 from tests.releases.stored_data import format_in_force
 from tests.support.real_nodes import Nodes
 from tests.support.waiting import until
@@ -85,11 +82,7 @@ class Window:
 
 @pytest.mark.slow
 def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(tmp_path):
-    archive = subprocess.run(["git", "archive", LAST, "src"], cwd=ROOT, capture_output=True, check=True)
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
-    released = {"PYTHONPATH": str(tmp_path / "src"), "PYTHONDONTWRITEBYTECODE": ""}
-    compile_once = [sys.executable, "-c", "import comity.server.driver"]
-    subprocess.run(compile_once, env=os.environ | released, check=True)
+    released = environment_of(LAST, tmp_path)
     nodes = one, two, three = Nodes(tmp_path, 3).all
     window = Window()
 
