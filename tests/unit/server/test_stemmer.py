@@ -1,4 +1,4 @@
-"""A node computes the stems of Snowball 2.1.0, or does not start."""
+"""A node computes the stems of Snowball 2.2.0, or does not start."""
 
 import shutil
 import sys
@@ -38,7 +38,7 @@ def test_another_stemmer_stops_a_node_at_its_start_and_a_replay_at_its_first_ste
     )
     english.write_text(english.read_text().replace('"gener"', '"univers"'))
     node = Node(ServerConfig(data=str(packages / "data")), print)
-    with pytest.raises(StartError, match=r"pip install --force-reinstall snowballstemmer==2\.1\.0"):
+    with pytest.raises(StartError, match=r"pip install --force-reinstall snowballstemmer==2\.2\.0"):
         node.open(listen=False).send(None)
     assert not (packages / "data").exists()
     shards = Shards("LANGUAGE english SCHEMA t TEXT")

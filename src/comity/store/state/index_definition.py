@@ -72,7 +72,7 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     analysis: Analysis = "plain"
     """With "redis", words are stemmed, parameters are unescaped, and results are ranked by default."""
     language: str = "english"
-    """Names an algorithm of Snowball 2.1.0. One from another release would need another name."""
+    """Names an algorithm of Snowball 2.2.0. One from another release would need another name."""
     keeps_statistics: bool = False
     """Whether results can be scored. This is true of exactly the indexes created in format 11 or later."""
     score: float = 1.0

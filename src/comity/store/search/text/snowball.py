@@ -10,8 +10,8 @@ from types import ModuleType
 
 from comity.store.errors import StoreError
 
-REQUIREMENT = "snowballstemmer==2.1.0"
-FINGERPRINT = "17cb278c3e79108f0d313d8fe4f17909b0fcff945853fd55f40ff85f9061db98"
+REQUIREMENT = "snowballstemmer==2.2.0"
+FINGERPRINT = "b144c406cea03ed391ba8533b56216ebb861b92e4a4f3d47380d2daddec22f09"
 """The SHA-256 of that package's source files, in the order of their names. It is part of format 11."""
 
 
