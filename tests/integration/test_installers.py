@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -16,6 +17,9 @@ from tests.support.containers import Engine
 from tests.support.hosts import Hosts
 from tests.support.runbooks import commands
 from tests.support.waiting import until
+
+from comity.cli import certs
+from comity.cli.init import init
 
 eventually = partial(until, retry_on=(AssertionError,), pause_s=0.3)
 
@@ -86,6 +90,9 @@ def test_manual_deploys_a_secure_cluster_with_a_backup_and_replaces_a_node(hosts
     follow(hosts, "replacing-a-node.md", "Replacing a node")
     assert (hosts.root(1) / "run/comity.pid").read_text() == process
     assert (hosts.root(1) / "etc/comity-secrets/revoked.crl").exists()
+    token = hosts.placeholders["TOKEN"].encode()
+    assert [path.parent.name for path, data in contents(hosts.root(4)).items() if token in data] == ["run"]
+    assert token not in (hosts.directory / "ssh.log").read_bytes()
     hosts.on(4, "systemctl stop comity")
     hosts.run("comity-secrets/node-4/install.sh root@10.0.0.4")
     eventually("node 4 serves", lambda: "confidential" in hosts.run(redis_cli(4, f"{shop} GET orders:1")))
@@ -142,3 +149,58 @@ def test_installer_updates_certificates_but_keeps_what_belongs_to_the_host(hosts
     assert "needs the token" in hosts.run(
         "ours/node-4/install.sh --join-token 'a b' root@10.0.0.4", fails=True
     )
+
+
+def test_outdated_folder_undoes_no_renewal_or_revocation(hosts: Hosts) -> None:
+    def install(name: str, *, fails: bool = False) -> str:
+        return hosts.run(f"{name}/node-1/install.sh --no-start root@10.0.0.1", fails=fails)
+
+    ours, copy, root = hosts.directory / "ours", hosts.directory / "copy", hosts.root(1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time", partial(float, time.time() - 60))
+        init(ours, ["1=10.0.0.1", "2=10.0.0.2", "3=10.0.0.3"])
+    shutil.copytree(ours, copy)
+    certs.renew(ours, 400)
+    install("ours")
+    untouched = (root / "tmp").stat().st_mtime_ns
+    assert "newer certificate" in install("copy", fails=True)
+
+    certs.renew(copy, 400)
+    certs.revoke("node 2", ours)
+    shutil.copy(ours / "revoked.crl", root / "etc/comity-secrets")  # The manual allows this too.
+    before = contents(root)
+    assert "does not revoke" in install("copy", fails=True)
+    certs.revoke("node 3", copy)  # This list is newer and as long, but lacks node 2.
+    assert "does not revoke" in install("copy", fails=True)
+    assert contents(root) == before
+
+    install("ours")
+    assert (root / "etc/comity-secrets/revoked.crl").stat().st_uid != 0
+    certs.revoke("node 3", ours)
+    (root / "etc/comity-secrets/node.crt").write_text("damaged")
+    install("ours")
+    for name in ("node.crt", "revoked.crl"):
+        assert (root / "etc/comity-secrets" / name).read_bytes() == (ours / "node-1" / name).read_bytes()
+    assert (root / "tmp").stat().st_mtime_ns == untouched
+
+
+@pytest.mark.soak
+def test_installer_finishes_after_being_killed_at_any_sync(hosts: Hosts) -> None:
+    init(hosts.directory / "ours", ["1=10.0.0.1"])
+    install, root = "ours/node-1/install.sh --no-start root@10.0.0.1", hosts.root(1)
+    hosts.run(install)
+    complete = contents(root)
+    sync = hosts.directory / "image/opt/comity/bin/sync"
+    sync.write_text(
+        '#!/bin/sh\nseen="$1 $(ls /etc/comity* /etc/systemd/system | cksum)"\n'
+        'grep -qsxF "$seen" /run/seen || { echo "$seen" >>/run/seen; kill -9 $PPID; }\n'
+    )
+    sync.chmod(0o755)
+    shutil.rmtree(root / "etc/comity-secrets")
+    for name in ("etc/comity.toml", "etc/systemd/system/comity.service"):
+        (root / name).unlink()
+    while "status 137" in (output := hosts.run(f"{install} || echo status $?")):
+        assert not list(root.glob("run/*/master.key"))
+    assert "installed comity" in output
+    (root / "run/seen").unlink()
+    assert contents(root) == complete

@@ -27,7 +27,7 @@ class Hosts:
         self._exports = ""
         self._sandboxes = [engine.hub, *(engine.sandbox() for _ in range(4))]
         self._programs = engine.directory / "image/opt/comity/bin"
-        cases = ""
+        cases, log = "", shlex.quote(str(self.directory / "ssh.log"))
         for number, sandbox in enumerate(self._sandboxes[:-1], 1):
             root = self.root(number)
             for name in ("etc/systemd/system", "run/systemd/system", "var/lib", "tmp"):
@@ -40,7 +40,7 @@ class Hosts:
             enter = engine.command_line(sandbox, Container(shell, mounts=mounts, user="0:0"))
             cases += f'root@{sandbox.address}) exec {shlex.join(enter)} "$2" ;;\n'
         for name, text in {
-            "ssh": f"#!/bin/sh\numask 022\ncase $1 in\n{cases}esac\nexit 255\n",
+            "ssh": f'#!/bin/sh\numask 022\necho "$2" >>{log}\ncase $1 in\n{cases}esac\nexit 255\n',
             "systemctl": f"#!{sys.executable} -S\n{Path(__file__).with_name('systemctl.py').read_text()}",
             "sleep": "#!/bin/sh\n",  # The tests wait for conditions instead.
         }.items():

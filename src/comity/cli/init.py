@@ -143,5 +143,7 @@ def hosts_of(words: list[str]) -> dict[int, list[str]]:
             raise ValueError(f"--at {word!r} must be N=HOST, such as 1=db1.example.com,10.0.0.1")
         for host in named:
             check_host(host)
+        if int(number) in found:
+            typer.echo(f"warning: --at {word} names node {number} again, and replaces its hosts", err=True)
         found[int(number)] = named
     return found

@@ -46,3 +46,16 @@ def test_unusable_backup_target_creates_nothing(tmp_path, target):
     with pytest.raises(typer.Exit):
         init(tmp_path / "new", ["1=a"], backup=target)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("node", "target"), [("1=*.db", "/srv/backup"), ("1=a", "/etc/comity-backup")])
+def test_backup_that_could_not_run_gets_no_folder(tmp_path, node, target):
+    init(tmp_path, [node])
+    with pytest.raises(typer.Exit):
+        init(tmp_path, backup=target)
+    assert not (tmp_path / "backup").exists()
+
+
+def test_repeated_node_id_is_reported(tmp_path, capsys):
+    init(tmp_path, ["1=a", "1=b", "3=c"])
+    assert "names node 1 again" in capsys.readouterr().err

@@ -17,8 +17,8 @@ from comity.system.files import hand_over, make_directory, replace_file
 
 FOLDER, USER = "backup", "backup"
 RULES = ("%R~*", "+comity.backup", "+config", "+ping")
-_HIDDEN = ("/home", "/root", "/run", "/dev", "/tmp", "/var/tmp", "/var/lib/comity")  # noqa: S108
-"""The directories that the service cannot see, or whose contents do not last."""
+_HIDDEN = ("/home", "/root", "/run", "/dev", "/proc", "/sys", "/etc", "/tmp", "/var/tmp", "/var/lib/comity")  # noqa: S108
+"""The directories that the service cannot see, that hold its key, or whose contents do not last."""
 
 
 def archive_directory(target: str) -> str:
@@ -57,6 +57,8 @@ def write_backup_folder(pki: PkiDirectory, target: str) -> None:
     """Write the folder for this target and the present nodes. An existing one keeps its key and password."""
     archive, folder = archive_directory(target), pki.path / FOLDER
     nodes = ",".join(join_address(host, REDIS_PORT) for host in current_hosts(pki).values())
+    if not nodes:
+        raise ValueError(f"no node certificate in {pki.path} names an address that the backup can connect to")
     variables = {
         "COMITY_URL": f"rediss://{USER}:{quote(_password(pki.path), safe='')}@{nodes}",
         "COMITY_CA": f"/etc/comity-backup/{CA_CERTIFICATE_FILE}",

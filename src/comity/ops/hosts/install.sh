@@ -15,7 +15,7 @@ as_service() { (cd / && setpriv --reuid "$service" --regid "$service" --init-gro
 
 # put SOURCE DESTINATION [OWNER [MODE]] replaces a file atomically and durably, unless it is up to date.
 put() {
-    if cmp -s "$1" "$2"; then return; fi
+    if cmp -s "$1" "$2" && [ "$(stat -Lc %U "$2")" = "${3:-$service}" ]; then return; fi
     install -o "${3:-$service}" -m "${4:-600}" "$1" "$2.new"
     sync "$2.new"
     mv -fT "$2.new" "$2"
@@ -33,12 +33,38 @@ put_stopped() {
     put "$1" "$2" root
 }
 
+# The copy goes to /run, so that a power cut leaves none on a disk. The installer is sent last, so that it
+# never runs on a partial copy. The token stays out of the arguments, which ps shows and sudo logs.
 install_over_ssh() {
-    tar -cf - install.sh $files | ssh "$destination" "sh -ec '
-        copy=\$(mktemp -d); trap \"rm -rf \\\"\$copy\\\"\" EXIT; trap \"exit 1\" HUP INT PIPE TERM
-        tar -xmof - -C \"\$copy\"
+    { say "$token"; tar -cf - $files install.sh; } | ssh "$destination" "sh -ec '
+        read -r token
         sudo=; [ \$(id -u) = 0 ] || sudo=\"sudo -n\"
-        \$sudo sh \"\$copy/install.sh\" ${token:+--join-token $token} $no_start'"
+        copy=\$(\$sudo mktemp -d /run/comity-install.XXXXXX </dev/null)
+        trap \"\$sudo rm -rf \$copy\" EXIT; trap \"exit 1\" HUP INT PIPE TERM
+        \$sudo tar -xmof - -C \$copy
+        echo \$token | \$sudo sh \$copy/install.sh ${token:+--join-token -} $no_start'"
+}
+
+# A missing or damaged file revokes nothing, and is older than any other.
+revoked_in() { openssl crl -in "$1" -noout -text 2>/dev/null | sed -n 's/^ *Serial Number: *//p'; }
+valid_from() {
+    start=$(openssl x509 -in "$1" -noout -startdate 2>/dev/null) || start=@0
+    date -d "${start#*=}" +%s
+}
+
+check_folder_is_current() {
+    command -v openssl >/dev/null || fail "install openssl first"
+    advice="nothing was changed; use the current folder, or if it is lost, move aside"
+    revoked=$(revoked_in revoked.crl)
+    for serial in $(revoked_in "$secrets/revoked.crl"); do
+        case $revoked in
+            *"$serial"*) ;;
+            *) fail "unlike the host, this folder does not revoke certificate $serial; $advice $secrets/revoked.crl" ;;
+        esac
+    done
+    if [ "$(valid_from node.crt)" -lt "$(valid_from "$secrets/node.crt")" ]; then
+        fail "the host has a newer certificate than this folder; $advice $secrets/node.crt"
+    fi
 }
 
 check_host() {
@@ -86,9 +112,9 @@ install_node() {
     rm "$secrets/node.crt.pending"
     if [ -n "$token" ]; then
         say "COMITY_JOIN_TOKEN=$token" >"$draft"
-        put_stopped "$draft" "$secrets/join.env"
+        put_stopped "$draft" /run/comity-join.env
     else
-        rm -f "$secrets/join.env"
+        rm -f /run/comity-join.env
     fi
 }
 
@@ -102,6 +128,7 @@ while [ $# -gt 0 ]; do
     case $1 in
         --join-token)
             token=${2-}
+            if [ "$token" = - ]; then read -r token || true; fi
             case $token in '' | *[!0-9a-f.]*) fail "--join-token needs the token from comity member add" ;; esac
             shift ;;
         --no-start) no_start=$1 ;;
@@ -134,8 +161,9 @@ fi
 exec 9>/run/comity-install.lock
 flock 9
 check_host
+if [ $role = node ]; then check_folder_is_current; fi
 prepare_account
-draft=$(mktemp)
+draft=/run/comity-install.draft
 trap 'rm -f "$draft"' EXIT
 say "$id" >"$draft"
 put_stopped "$draft" "$secrets/installed-id"
