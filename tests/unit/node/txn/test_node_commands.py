@@ -51,6 +51,7 @@ def test_every_redis_node_command_is_queued_unless_it_is_no_multi(cluster):
             if "skips_multi" not in entry.flags and reply != b"+OK\r\n+QUEUED\r\n":
                 rejected.add(entry.title)
     search = {"FT.CREATE", "FT.SEARCH", "FT.INFO", "FT._LIST", "FT.DROPINDEX"}
+    search |= {"FT.AGGREGATE", "FT.CURSOR", "FT.ALTER", "FT.ALIASADD", "FT.ALIASUPDATE", "FT.ALIASDEL"}
     assert rejected == {"SAVE", "SYNC", "PSYNC", "CLIENT REPLY", "SWAPDB", *search}
 
 
