@@ -29,6 +29,8 @@ def words_of(query: Query) -> list[Word]:
 def score(scorer: str, query: Query, index: CreateIndex, text: Text, corpus: Sequence[Text]) -> float:
     """Return the score of a match. `corpus` has every document of the index."""
     words = [word for word in words_of(query) if not is_ignored(word, index)]
+    if isinstance(query, AnyOf):  # Redis first removes the alternatives that no document has.
+        words = [word for word in words if any(terms_found(word, index, each) for each in corpus)] or words
     found = [terms_found(word, index, text) for word in words]
     # A word's weight does not apply to its other forms.
     total = sum(
