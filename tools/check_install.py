@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -64,7 +65,7 @@ def oldest() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = chain.from_iterable(project["optional-dependencies"].values())
     requirements = [*project["dependencies"], *extras]
-    if unbounded := [each for each in requirements if ">=" not in each.partition(";")[0]]:
+    if unbounded := [each for each in requirements if not re.match("[^;]*[>=]=", each)]:
         raise CheckError(f"pyproject.toml has no lower bound for {', '.join(unbounded)}")
     return [each.replace(">=", "==", 1) for each in requirements]
 
