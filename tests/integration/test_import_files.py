@@ -282,11 +282,11 @@ def test_json_documents_arrive_unless_they_are_past_a_limit(destination, saved, 
 def test_json_commands_are_replayed_and_a_new_document_ends_a_rejection(destination, saved):
     text = 'json.set a . {"n":1,"l":[]};JSON.NUMINCRBY a $.n 2;JSON.SET a $.l [0.1] FPHA FP16 XX'
     for key in "bcd":
-        text += f";JSON.SET {key} $ [1];PEXPIREAT {key} {FAR_MS};JSON.DEL {key} $[?(@=~'1')]"
+        text += f";JSON.SET {key} $ [1];PEXPIREAT {key} {FAR_MS};JSON.DEL {key} $[?(@=~'[[:digit:]]')]"
     problems = destination.load(saved(aof(text + ";JSON.SET c $ 2;JSON.DEL d")))
     assert "FPHA" in problems.pop(b"a in database 0")
     ((key, reason),) = problems.items()
-    assert (key, "regular expressions" in reason) == (b"b", True)
+    assert (key, "regular expression" in reason) == (b"b", True)
     run = destination.client().execute_command
     assert run("JSON.MGET", *"abcd", ".") == [b'{"n":3,"l":[0.1]}', None, b"2", None]
     assert run("PEXPIRETIME", "c") == FAR_MS
@@ -305,6 +305,7 @@ def test_module_commands_whose_result_depends_on_the_server_are_reported(destina
     doubtful = [
         "JSON.CLEAR # $.s",
         "JSON.DEL # $.l[?(@.t!=1)]",
+        "JSON.DEL # $.l[?(@.t=~'1')]",
         "JSON.NUMINCRBY # $.n 0.5",
         "JSON.SET # $.x.y 1",
     ]
