@@ -178,7 +178,7 @@ def test_synonyms_are_rejected_and_what_cannot_be_listed_gets_a_warning(stores):
         replies |= {b"FT.SYNDUMP": []}
         extras.report(indexes)
         assert target.report.is_complete
-        assert "without aliases or phonetic" in next(problem_lines(target.report))
+        assert "lack aliases or phonetic" in next(problem_lines(target.report))
 
 
 def test_document_of_a_running_source_is_rejected_if_an_integer_would_be_rounded(stores, monkeypatch):
