@@ -149,7 +149,7 @@ def test_block_fails_while_a_node_that_is_cut_off_can_write(is_prepared):
     store = commands._store
 
     def cut_off_and_store(change, *callbacks):
-        if (change is write_state.blocked) == is_prepared:
+        if change(write_state.OPEN).is_blocked == is_prepared:
             cluster.cut |= {pair for node in (1, 2, 3) for pair in ((node, lone.node), (lone.node, node))}
         store(change, *callbacks)
 
