@@ -120,8 +120,11 @@ class Subscriber(_BackgroundClient):
         self.writer = writer
         self.seen: set[int] = set()
         """The numbers of the keys that this connection has been notified of."""
+        self.first_due = 0
+        """Earlier writes had ended before the subscription. A lagging node may still report some of them."""
 
     def begin(self) -> None:
+        self.first_due = self.writer.acknowledged + 1
         self.write(encode_command("PSUBSCRIBE", f"__keyspace@0__:{self.key}*"))
 
     def depends_on_peers(self) -> bool:
@@ -144,7 +147,8 @@ class Subscriber(_BackgroundClient):
         group = self.group()
         if not self.seen or group is None or group.guarantees.may_lose_writes:
             return
-        if missed := set(range(min(self.seen), self.writer.acknowledged + 1)) - self.seen:
+        first = max(min(self.seen), self.first_due)
+        if missed := set(range(first, self.writer.acknowledged + 1)) - self.seen:
             raise ViolationFound(
                 "waiter", f"a subscriber has missed write {min(missed)} and is still connected", self.node
             )
