@@ -39,6 +39,9 @@ class _Stream:
     """The log index up to which changes are passed on. None accepts any start."""
     is_routed: bool = False
     """Whether the catalogue has shown that the group is remote. Until then its messages wait."""
+    has_ended: bool = False
+    """Whether the last change of a group that has handed over its keys was passed on."""
+    database: int = 0
     term: int = 0
     silent_ns: int = 0
     """The time without a usable message. It counts refreshes, so a paused node can first catch up."""
@@ -105,11 +108,11 @@ class EventRelay:
             if self._is_held(number):
                 self._started_groups.add(number)
                 if (stream := self._streams.pop(number, None)) and stream.is_routed:
-                    self._interrupt(number)  # The local replica continues from another index.
+                    self._interrupt(number, stream)  # The local replica continues from another index.
             elif group.has_log and number in self.router.proxies:
                 stream = self._stream(number)
                 has_lost_replica |= stream.position is None and not stream.is_routed
-                stream.is_routed = True
+                stream.is_routed, stream.database = True, self.router.database_of(number)
                 self._pass_on(number, stream)
         if has_lost_replica:
             self._announce()
@@ -136,19 +139,22 @@ class EventRelay:
                 return
             heappop(stream.pending)
             stream.pending_bytes -= size
+            stream.has_ended |= message.is_last
             if message.term < stream.term:
                 continue
             if message.index > stream.position:
                 self.events.notify(group, message.database, message.events, is_relayed=True)
                 self.tracking.on_remote_change(message.database, message.keys)
             elif message.term > stream.term > 0:
-                self._interrupt(group)  # An asynchronous failover has replaced the end of the log.
+                self._interrupt(group, stream)  # An asynchronous failover has replaced the end of the log.
             elif message.index < stream.position or stream.pending:
                 continue  # Its sender is behind another replica.
             stream.position, stream.term, stream.silent_ns = message.index, message.term, 0
 
-    def _interrupt(self, group: int) -> None:
-        self.events.on_interruption(group, Interruption.SKIPPED)
+    def _interrupt(self, group: int, stream: _Stream) -> None:
+        owns_keys = any(each.number == group for each in self.router.groups())
+        cause = Interruption.SKIPPED if owns_keys else Interruption.SKIPPED_BEFORE_HANDOVER
+        self.events.on_interruption(group, cause, stream.database)
         self.tracking.on_remote_change(0, None)
 
     def _refresh(self) -> None:
@@ -159,11 +165,13 @@ class EventRelay:
             return
         for group, stream in list(self._streams.items()):
             stream.silent_ns += REFRESH_NS
-            if stream.silent_ns > self.context.request_timeout_ns + REFRESH_NS:
+            is_removed = stream.is_routed and group not in self.router.proxies
+            patience_ns = REFRESH_NS if is_removed else self.context.request_timeout_ns
+            if stream.silent_ns > patience_ns + REFRESH_NS:
                 del self._streams[group]
                 if stream.is_routed:
                     self._started_groups.add(group)
-                    if stream.pending or group in self.router.proxies:
-                        self._interrupt(group)
+                    if not stream.has_ended:
+                        self._interrupt(group, stream)
         self._follow_routes()
         self._announce()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
@@ -43,7 +44,7 @@ class EventSource:
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.EVENT_SOURCE, self._expire)
         self.context.settings.watch(self._configure)
-        self.router.replica_watchers.append(self._configure)
+        self.router.replica_watchers.append(self._on_routes_changed)
 
     def on_interest(self, peer: int, number: int, interest: EventInterest) -> None:
         """Adopt a peer's interest, and tell it how far each replica has come."""
@@ -60,6 +61,15 @@ class EventSource:
         for replica in receiver.positions:
             if replica.leader and replica.machine.changes is not UNWATCHED:
                 self._send(peer, replica, [], [])
+
+    def _on_routes_changed(self) -> None:
+        """End the streams of groups that are about to be removed, whose gaps no later message would show."""
+        self._configure()
+        ended = self.router.replaced_groups
+        for peer, receiver in self._receivers.items():
+            for replica in receiver.positions:
+                if replica.number in ended and isinstance(replica, LogReplica) and replica.has_last_writes:
+                    self._send(peer, replica, [], [], is_last=True)
 
     def _configure(self) -> None:
         """Choose the replicas for each peer, and collect changes only if a peer needs them."""
@@ -94,7 +104,12 @@ class EventSource:
                     self._send(peer, replica, events, keys)
 
     def _send(
-        self, peer: int, replica: LogReplicaBase, events: list[Event], keys: list[bytes] | None
+        self,
+        peer: int,
+        replica: LogReplicaBase,
+        events: list[Event],
+        keys: list[bytes] | None,
+        is_last: bool = False,
     ) -> None:
         receiver, machine = self._receivers[peer], replica.machine
         message = EntryEvents(
@@ -105,6 +120,7 @@ class EventSource:
             self.router.database_of(replica.number),
             events,
             keys,
+            is_last,
         )
         receiver.positions[replica] = machine.applied
         self.context.send(peer, replica.number, KIND_ENTRY_EVENTS, messages.encode(message))

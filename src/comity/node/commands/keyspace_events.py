@@ -83,12 +83,15 @@ class KeyspaceEvents:
         """Return all groups if there may be a subscriber of notifications."""
         return [group.number for group in self.router.groups()] if self._is_heard else ()
 
-    def on_interruption(self, group: int, cause: Interruption) -> None:
-        """Disconnect the clients whose subscriptions may match a notification of the group."""
+    def on_interruption(self, group: int, cause: Interruption, database: int | None = None) -> None:
+        """Disconnect the clients whose subscriptions may match a notification of the group.
+
+        `database` is needed for a group that the router no longer knows.
+        """
         keeps_keys = cause is not Interruption.SKIPPED_BEFORE_HANDOVER
         if keeps_keys and group not in self.awaited_groups():
             return  # It owns no keys, as while a migration fills it.
-        database = self.router.database_of(group)
+        database = self.router.database_of(group) if database is None else database
         starts = [b"%b%d__:" % (prefix, database) for at, prefix in _PREFIXES.items() if at in self._wanted]
         of_key = b"%b%d__:" % (_PREFIXES["K"], database)
 

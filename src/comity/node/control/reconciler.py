@@ -16,7 +16,7 @@ from comity.keyspaces import catalogue as definition
 from comity.keyspaces import database_swaps, databases
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue, GroupSpec, Migration
 from comity.keyspaces.config_history import effective_settings
-from comity.keyspaces.migrations import COPYING, FROZEN, METADATA_SHARDS
+from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN, METADATA_SHARDS
 from comity.keyspaces.options import AnyProtocol, has_managed_membership, is_settled, one_replica_suffices
 from comity.node.auth.acl import AccessControl
 from comity.node.control.acl_lease import AclLease
@@ -597,6 +597,12 @@ class CatalogueReconciler:
         }
         self.router.set_swap_epochs(catalogue.swap_epochs, database_by_group)
         self.router.migration_sources = {number for number, _ in _frozen_sources(catalogue)}
+        self.router.replaced_groups = {
+            source
+            for move in catalogue.migrations.values()
+            for source in move.sources
+            if move.stage == CLEARING and source not in move.retained_sources
+        }
         self.router.tables[0].kept_names = [name.encode() for name in catalogue.dropped_with_keys]
         self.factory.set_owners(
             KeyOwners(by_database, owners, database_by_group),

@@ -82,6 +82,8 @@ class KeyRouter:
         """
         self.migration_sources: Collection[int] = ()
         """The groups that may still store keys that a migration has given to other groups."""
+        self.replaced_groups: Collection[int] = ()
+        """Those of them that have handed over all their keys for good."""
         self.lineage = Lineage()
         self.swap_epochs: Mapping[int, int] = {}
         """For each database, a number that increases whenever a SWAPDB of it begins or ends."""

@@ -35,3 +35,5 @@ class EntryEvents(msgspec.Struct, frozen=True, array_like=True):
     """The class, name and key of each keyspace notification."""
     keys: list[bytes] | None
     """The keys to invalidate in client-side caches, or None for all."""
+    is_last: bool = False
+    """Whether the group has handed over all its keys, so that no client's write follows."""

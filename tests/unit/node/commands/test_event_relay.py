@@ -5,6 +5,8 @@ import random
 import pytest
 from tests.support.memory_client import OK, Client, started
 
+from comity.node.commands.event_source import EventSource
+
 
 class Listening:
     """Five nodes, and a subscriber at one that has no replica of the keyspace `k`."""
@@ -94,3 +96,19 @@ def test_consumer_that_a_read_or_claim_creates_is_announced_once():
     for command in ("XREADGROUP GROUP g a STREAMS k:s >", "XCLAIM k:s g b 0 1-1", "XAUTOCLAIM k:s g c 0 0"):
         setup.writer.pipeline(command, command)
         assert setup.heard() == ["0__:xgroup-createconsumer k:s"]
+
+
+def test_subscriber_is_disconnected_if_the_last_events_of_a_removed_shard_are_lost(monkeypatch):
+    setup, send = Listening(), EventSource._send
+    old = setup.cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].number
+
+    def send_unless_old(source, peer, replica, *args, **options):
+        if replica.number != old:
+            send(source, peer, replica, *args, **options)
+
+    assert setup.write([1]) == setup.heard()
+    monkeypatch.setattr(EventSource, "_send", send_unless_old)
+    setup.write([2])
+    assert Client(setup.cluster)("KEYSPACE ALTER k SHARDS 2") == OK
+    setup.cluster.run(3000)
+    assert setup.is_closed

@@ -141,7 +141,6 @@ class LogReplica(LogReplicaBase):
         """Whether a snapshot was installed while notifications were off. It may contain writes of clients."""
         self.handover_version = 0
         """If the group has given up keys, the least `frozen_version` that follows all writes to them."""
-        """The state machine's count of exceptions in commands when the last one was logged."""
 
     # -- commands
 
@@ -262,9 +261,14 @@ class LogReplica(LogReplicaBase):
         self._unwatched_version = context.catalogue_version
         machine.watch(context.changes if serves else UNWATCHED)
 
+    @property
+    def has_last_writes(self) -> bool:
+        """Whether this replica has applied all writes from before its group handed over keys."""
+        return self.machine.frozen_version >= self.handover_version
+
     def report_unapplied_writes(self) -> None:
         """Tell the waiting clients if this replica, which is about to be removed, lacks its last writes."""
-        if not self.is_standby and self.machine.frozen_version < self.handover_version:
+        if not (self.is_standby or self.has_last_writes):
             self.context.interruptions.report(self.number, Interruption.SKIPPED_BEFORE_HANDOVER)
 
     def requeue_unsent(self) -> None:
@@ -572,7 +576,7 @@ class LogReplica(LogReplicaBase):
         if not self.is_standby:
             cause = Interruption.SKIPPED_BEFORE_HANDOVER if self.handover_version else Interruption.SKIPPED
             self.context.interruptions.report(self.number, cause)
-        if self.machine.frozen_version >= self.handover_version:
+        if self.has_last_writes:
             self.handover_version = 0
         self.peers.members_changed()
         if self.reads.awaiting_apply:
