@@ -311,11 +311,13 @@ def test_graceful_leader_stop_causes_no_error_on_other_nodes(nodes: Nodes) -> No
 
     worker = threading.Thread(target=work)
     worker.start()
-    until("some answers", lambda: len(answers) > 20)
-    assert leader.stop() == 0
-    after = len(answers)
-    until("answers after the stop", lambda: len(answers) > after + 20)
-    stop.set()
-    worker.join()
+    try:
+        until("some answers", lambda: len(answers) > 20)
+        assert leader.stop() == 0
+        after = len(answers)
+        until("answers after the stop", lambda: len(answers) > after + 20)
+    finally:
+        stop.set()
+        worker.join()
     assert answers == list(range(1, len(answers) + 1))
     assert nodes.leader() is not leader

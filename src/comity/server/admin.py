@@ -26,6 +26,7 @@ from comity.observe.metrics import render
 from comity.parsing import TOO_DEEP, UnreadableText, is_json_too_deep
 from comity.parsing.addresses import join_address
 from comity.parsing.decoding import to_utf8
+from comity.protocols.raft.conf_change import LEADER_IS_NEW
 from comity.replica import (
     AddMember,
     Done,
@@ -61,6 +62,9 @@ MAX_ARGON2_CHECKS = 8
 MAX_CURSOR_DIGITS = 20
 """A `?since=` value with this many digits or more is treated as 0."""
 REPLY_TIMEOUT_S = 15.0
+NEW_LEADER_WAIT_S = 10.0
+"""How much of that time a membership change may wait for a new leader's first commit."""
+NEW_LEADER_RETRY_S = 0.02
 JSON = "application/json"
 PROBE_PATHS = frozenset({"/health", "/metrics"})
 """Paths that are served under any Host header, because load balancers and Prometheus send their own."""
@@ -304,7 +308,7 @@ class AdminPort:
             body: dict[str, Any] = msgspec.json.decode(_json_body(request), type=dict[str, Any])
             operation = _parse_member_operation(body)
             group = str(body.get("keyspace", "default"))
-            outcome = await self._administer(group, operation)
+            outcome = await asyncio.wait_for(self._administer(group, operation), REPLY_TIMEOUT_S)
         except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError) as error:
             return error_response(400, f"invalid request: {error}")
         except TimeoutError:
@@ -329,6 +333,15 @@ class AdminPort:
         return error_response(500, f"the outcome is unknown: {outcome}")
 
     async def _administer(self, group: str, operation: Operation) -> Outcome:
+        deadline_s = self.driver.loop.time() + NEW_LEADER_WAIT_S
+        while True:
+            outcome = await self._administer_once(group, operation)
+            is_early = isinstance(outcome, Refused) and outcome.detail == LEADER_IS_NEW
+            if not is_early or self.driver.loop.time() >= deadline_s:
+                return outcome
+            await asyncio.sleep(NEW_LEADER_RETRY_S)
+
+    async def _administer_once(self, group: str, operation: Operation) -> Outcome:
         host = self.driver.host
         if group.encode() not in host.router.by_name:
             raise ValueError(f"unknown keyspace {group!r}")
@@ -339,7 +352,7 @@ class AdminPort:
                 future.set_result(outcome)
 
         self.driver.deliver(host.administer, group, operation, done)
-        return await asyncio.wait_for(future, REPLY_TIMEOUT_S)
+        return await future
 
 
 def check_browser_request(

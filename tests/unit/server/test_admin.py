@@ -8,11 +8,13 @@ import json
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
+from tests.support.memory_client import started
 
 from comity.node.auth.acl import DEFAULT_USER_NAME
-from comity.replica import Done
+from comity.replica import Done, TransferLeadership
 from comity.security.rights import Permissions
 from comity.security.users import DEFAULT_USER
 from comity.server import http
@@ -140,6 +142,41 @@ def test_deeply_nested_body_is_rejected_with_the_limit(path: str) -> None:
         assert b"more than 100 levels" in output
 
     run(body)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_membership_change_waits_for_a_new_leaders_first_commit(monkeypatch, has_quorum) -> None:
+    cluster = started(3)
+    successor = next(node for node, host in cluster.hosts.items() if not host.default.is_leader)
+    leader = cluster.hosts[successor].default.leader
+
+    def silence_new_leader(node, _turn):
+        if node == successor and cluster.hosts[node].default.is_leader:
+            cluster.cut |= {(node, other) for other in cluster.hosts}
+
+    with patch.object(cluster, "turned", silence_new_leader):
+        cluster.hosts[leader].administer("default", TransferLeadership(successor), lambda _: None)
+        cluster.turn(leader)
+    assert cluster.hosts[successor].default.is_leader
+    if has_quorum:
+        cluster.cut.clear()
+    else:
+        monkeypatch.setattr("comity.server.admin.NEW_LEADER_WAIT_S", 0)
+
+    def administer(*args):
+        cluster.hosts[successor].administer(*args)
+        cluster.turn(successor)
+        cluster.run(100)
+
+    async def body(admin: Admin) -> None:
+        host = admin.port.driver.host
+        host.administer, host.peers = administer, cluster.hosts[successor].peers
+        change = b'{"action": "remove", "node": %d}' % leader
+        status, _, _ = await admin.request(request("POST /members", change, Content_Type="application/json"))
+        assert status == (200 if has_quorum else 409)
+
+    run(body)
+    assert (leader in cluster.hosts[successor].default.core.members.voters) != has_quorum
 
 
 def test_head_request_gets_no_body() -> None:

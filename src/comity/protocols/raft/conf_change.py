@@ -17,6 +17,9 @@ from comity.replica import (
 )
 from comity.replica.logged import Progress, Replicator
 
+CHANGE_IN_PROGRESS = "another membership change is in progress"
+LEADER_IS_NEW = "the new leader has not committed an entry yet; nothing was changed; try again"
+
 
 class ConfChanges:
     """Validates membership change requests and tracks the one in progress."""

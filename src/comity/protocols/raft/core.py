@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from comity.protocols.raft.conf_change import CHANGE_IN_PROGRESS, LEADER_IS_NEW
 from comity.protocols.raft.configurations import Change, Configurations, describe
 from comity.protocols.raft.elections import CANDIDATE, LEADER, Elections
 from comity.protocols.raft.follower import RaftFollower
@@ -376,7 +377,8 @@ class RaftCore(LoggedCore):
         elif isinstance(operation, TransferLeadership):
             self.as_leader.transfer.begin(now_ns, request, operation.node, self.members)
         elif self.as_leader.change_in_progress():
-            self.reply(request, Refused(REASON_BUSY, "another membership change is in progress", self.node))
+            detail = CHANGE_IN_PROGRESS if self.as_leader.may_serve_reads() else LEADER_IS_NEW
+            self.reply(request, Refused(REASON_BUSY, detail, self.node))
         elif (step := self.as_leader.conf_changes.begin(now_ns, request, operation)) is not None:
             self.as_leader.append_members(now_ns, step)
 
