@@ -591,6 +591,7 @@ ERROR_TEXTS = (
     "TRYAGAIN too many commands are waiting on this node: nothing was done; try again later",
     "TRYAGAIN too many large replies are pending on this node: nothing was done; request fewer keys at a time",
     "TRYAGAIN too many logins are in progress: nothing was done; try again",
+    "TRYAGAIN too many other metadata changes are running: nothing was done; try again",
     "TRYAGAIN too many short-lived clients that number their requests: nothing was done; reuse each client id for many requests, or try again in a few hours",
     "TRYAGAIN … metadata changes are in progress: nothing was done; try again later",
     "TRYAGAIN …: nothing was done; try again later",

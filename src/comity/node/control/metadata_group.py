@@ -19,7 +19,7 @@ from comity.node.control.library_changes import LibraryChanges
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD
+from comity.node.runtime.errors import CONTENDED, HELD
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Members
 from comity.store.commands.catalogue import NAME
@@ -228,11 +228,12 @@ class MetadataGroup:
             change.committed = change.is_stored = True
         if change not in self.pending_changes or reply == resp.OK:
             return
-        if (reply.startswith(b"-CONFLICT") or reply == HELD) and change.attempts < MAX_ATTEMPTS:
+        is_conflict = reply.startswith(b"-CONFLICT")
+        if (is_conflict or reply == HELD) and change.attempts < MAX_ATTEMPTS:
             self.refresh_catalogue()
             self._attempt_change(change)
             return
-        self._finish(change, reply)
+        self._finish(change, CONTENDED if is_conflict else reply)
 
     def was_dropped(self, number: int) -> bool:
         """Return whether a group with this ID once existed and has been removed."""

@@ -40,7 +40,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import UNKNOWN_CLIENT_REPLY
 from comity.node.groups.internal_requests import new_session, submit_and_gather, submit_or_fail
-from comity.node.runtime.errors import HELD, NOT_RECORDED
+from comity.node.runtime.errors import CONTENDED, HELD, NOT_RECORDED
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.commands.first_attempts import remember_command, remembered
@@ -439,7 +439,7 @@ class _Recording:
                 self._event = stored
                 self._run_command()
             else:  # After OK, the keys have moved to other groups.
-                is_transient = reply in (resp.OK, HELD) or reply.startswith(b"-CONFLICT")
+                is_transient = reply in (resp.OK, HELD, CONTENDED)
                 self.done(HELD if is_transient else NOT_RECORDED)
 
         self.recorder.edit(edit, on_reply)

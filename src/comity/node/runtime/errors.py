@@ -28,6 +28,8 @@ again. Unlike Redis Cluster's MOVED, it names no other node.
 """
 REPLICA_BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
 """The reply of a lagging replica to a proxied command. The proxying node then tries another replica."""
+CONTENDED = b"-TRYAGAIN too many other metadata changes are running: nothing was done; try again\r\n"
+"""The reply to a catalogue change whose last attempt met a conflict."""
 HELD = b"-TRYAGAIN these keys are on their way to another group: nothing was done; try again\r\n"
 """An internal signal that a command cannot run yet, for example because its keys are migrating or locked by a
 transaction. The command waits and is retried instead of failing.

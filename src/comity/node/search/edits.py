@@ -13,7 +13,7 @@ from comity.node.clients.request import ClientRequest
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.local import Commands
-from comity.node.runtime.errors import HELD
+from comity.node.runtime.errors import CONTENDED, HELD
 from comity.node.search.scope import Rejected
 from comity.store.compat import replies
 from comity.store.errors import CommandError
@@ -62,7 +62,7 @@ class Editor(Commands):
             raise KeyspaceError
 
         def on_result(reply: bytes) -> None:
-            reply = rejection or (HELD if reply.startswith(b"-CONFLICT") else reply)
+            reply = rejection or (HELD if reply == CONTENDED else reply)
             self.lease.after_expiry(self.context.now_ns, partial(done, reply))
 
         self.metadata.change(guarded, what, lambda _: True, on_result, has_started=lambda _: False)
