@@ -5,7 +5,7 @@ from __future__ import annotations
 import socketserver
 import threading
 from contextlib import closing, nullcontext, suppress
-from itertools import count
+from itertools import chain, count, repeat
 from unittest.mock import DEFAULT, patch
 
 import pytest
@@ -21,6 +21,7 @@ from comity.ops.backup import undo as undo_module
 from comity.ops.backup.differences import Comparison
 from comity.ops.backup.live_target import LiveTarget
 from comity.ops.errors import CommandError
+from comity.ops.importer import comity_source
 from comity.ops.transfer.destination import open_target
 from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetLinks
@@ -268,6 +269,38 @@ def test_restore_as_a_keyspace_waits_until_that_exists(operator):
             LiveTarget(operator.url, "old", 0).restore(undo.image, "default", no_bar)
         assert [b"old", b"active"] in [row[::3] for row in operator.run("KEYSPACE LIST")]
     assert operator.run("GET old:k") == b"v"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tool", ["undo", "restore", "import"])
+def test_tool_waits_for_the_removal_of_a_dropped_keyspaces_shards(operator, tool):
+    event = operator.event("KEYSPACE CREATE k", "SET k:a v", "KEYSPACE DROP k DELETE")
+    blocked = patch.object(migrations, "blocks_creation", wraps=migrations.blocks_creation)
+    with operator.plan(event) as undo, blocked as gate:
+        gate.side_effect = chain([True, True], repeat(DEFAULT))
+        if tool == "undo":
+            undo.apply()
+        elif tool == "restore":
+            LiveTarget(operator.url, "k", 0).restore(undo.image, "k", no_bar)
+        else:
+            replies = [[b"k", b"raft", b"linearizable", b"active"]], b"{}"
+            source = patch.object(comity_source, "_call", side_effect=replies)
+            with closing(open_target(operator.url)) as target, source:
+                comity_source.create_keyspaces(None, target)
+                target.put_string(0, b"k:a", 0, b"v")
+                target.flush()
+    assert [b"k", b"active"] in [row[::3] for row in operator.run("KEYSPACE LIST")]
+    assert operator.run("GET k:a") == b"v"
+
+
+@pytest.mark.slow
+def test_restore_gives_no_alias_to_another_index_of_the_same_name(operator):
+    event = operator.event("SELECT 5", "FT.CREATE i SCHEMA n TAG", "FT.ALIASADD a i", "HSET d n 1", "FLUSHDB")
+    operator.run("SELECT 6", "FT.CREATE i SCHEMA other TAG")
+    with operator.plan(event) as undo:
+        _, notes = LiveTarget(operator.url, "", 6).restore(undo.image, ":db5", no_bar)
+    assert "index 'i' was not restored: another index has its name" in notes
+    assert operator.run("FT.ALIASADD a i") == b"OK"
 
 
 def test_undo_without_a_pin_says_how_to_revert_a_write_that_a_swap_has_overtaken(operator, monkeypatch):

@@ -25,6 +25,8 @@ Workers = dict[int, tuple[int, int]]
 """Maps each source group of a migration to the (node, incarnation) of the worker that copies it."""
 
 MAX_SHARDS = 1024
+STILL_BEING_REMOVED = "are still being removed, which can take half a minute; try again"
+"""The end of the error for a creation that comes too soon after a drop. Tools match it, and wait."""
 
 CANDIDATE_REPLICA_COUNTS = range(1, 10)
 """The replica counts that `check` tries when a spec does not give one."""
@@ -118,10 +120,7 @@ def creation_edit(
             )
             raise KeyspaceError(f"there is a keyspace {name!r} already; {remedy}")
         if migrations.blocks_creation(catalogue, name):
-            raise KeyspaceError(
-                f"the shards of an earlier keyspace {name!r} are still being removed, which can take half a "
-                "minute; try again"
-            )
+            raise KeyspaceError(f"the shards of an earlier keyspace {name!r} {STILL_BEING_REMOVED}")
         begin = migrations.begin if name in catalogue.migrations else begin_if_ready  # See `blocks_creation`.
         return begin(migrations.with_desired_state(catalogue, name, wanted), name, nodes, leader)
 

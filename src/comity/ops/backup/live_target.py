@@ -23,6 +23,7 @@ from comity.ops.backup.events import interference_text, recorded_events
 from comity.ops.backup.siblings import restore_siblings
 from comity.ops.errors import CommandError
 from comity.ops.importer.indexes import ServerIndexes, specs_of
+from comity.ops.keyspace_creation import KEYSPACE_TIMEOUT_S, create_keyspace
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
 from comity.ops.transfer.destination import members_url, open_cluster
@@ -32,8 +33,6 @@ from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetUnreachableError
 from comity.store.engines.layout import Cell
 
-KEYSPACE_TIMEOUT_S = 60.0
-"""How long a restore waits for a keyspace that is being dropped or created."""
 PROGRESS_KEYS = 200
 WATCH_KEYS = 25 * PROGRESS_KEYS
 """After this many keys, a restore checks that no destructive command has affected its target."""
@@ -94,7 +93,7 @@ class LiveTarget:
             existing = keyspaces_by_database(query_members(self.url))
             target = existing.get(self.database, database_keyspace(self.database))
         if self.name or not self._has_keyspace(target):
-            execute(self.url, "KEYSPACE", "CREATE", target, *definition_of(image, keyspace))
+            create_keyspace(partial(execute, self.url), target, *definition_of(image, keyspace))
         else:
             notes.append(f"database {self.database} existed, and keeps its replication mode and shards")
         try:
@@ -203,8 +202,8 @@ def await_keyspace(url: str, name: str) -> bool:
 
 
 def create_indexes(target: Target, image: Image, keyspace: str) -> list[str]:
-    """Create a keyspace's search indexes in a database, unless their names are taken. Return a warning for
-    each one that the cluster rejects. Raises `redis.RedisError`.
+    """Create a keyspace's search indexes in a database. Return a warning for each one that the cluster
+    rejects, or whose name another index has. Raises `redis.RedisError`.
     """
     notes: list[str] = []
     server = ServerIndexes(target.call, target.only_database)

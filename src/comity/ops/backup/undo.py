@@ -44,6 +44,7 @@ from comity.ops.importer.indexes import (
     ServerIndexes,
     specs_of,
 )
+from comity.ops.keyspace_creation import create_keyspace
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
 from comity.ops.transfer.destination import members_url
@@ -245,7 +246,8 @@ class Undo:
         return "\n  ".join(["it is partly restored; run the same command again", *self.changes, *keys])
 
     def _change(self, *words: str) -> None:
-        self.changes.append(f"sent {' '.join(words)}")
+        if (sent := f"sent {' '.join(words)}") not in self.changes[-1:]:  # A repeated command is listed once.
+            self.changes.append(sent)
         execute(self.url, *words)
         self.changes[-1] = f"ran {' '.join(words)}"
 
@@ -258,7 +260,7 @@ class Undo:
     def _create_if_dropped(self, part: Part) -> None:
         name = part.stored_in
         if not await_keyspace(self.url, name):
-            self._change("KEYSPACE", "CREATE", name, *definition_of(self.image, part.keyspace))
+            create_keyspace(self._change, name, *definition_of(self.image, part.keyspace))
             # If the drop was still running during the comparison, it has removed the settings since.
             part.settings = dropped_settings(self.image, name, live_settings(self.url))
             if not await_keyspace(self.url, name):

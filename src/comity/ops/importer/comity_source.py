@@ -7,6 +7,8 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from comity.ops.errors import CommandError
+from comity.ops.keyspace_creation import create_keyspace
 from comity.ops.transfer.connection import BulkConnection, is_error
 from comity.ops.transfer.servers import Address, parse_address
 from comity.ops.transfer.target import Target
@@ -23,6 +25,11 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
     """Create the selected keyspaces that a comity destination lacks. If one fails, reject its keys."""
     if not target.limits.is_comity:
         return
+
+    def send(*words: str) -> None:
+        if error := target.administer(*(word.encode() for word in words)):
+            raise CommandError(error, 1)
+
     for name, mode, level, _ in _call(source, b"KEYSPACE", b"LIST"):
         wanted = _name_on_target(name, target)
         if wanted is None or target.limits.has_keyspace(wanted):
@@ -34,7 +41,9 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
         if partition := info.get("partition"):
             words += ["PARTITION", partition]
             words += ["SHARDS", str(len(info["shards"]))] if partition == "hash" else []
-        if error := target.administer(b"KEYSPACE", b"CREATE", wanted, *(word.encode() for word in words)):
+        try:
+            create_keyspace(send, wanted.decode(), *words)
+        except CommandError as error:
             target.limits.close_keyspace(wanted, f"create its keyspace on the destination first: {error}")
         else:
             target.limits.add_keyspace(wanted, mode.decode())

@@ -85,7 +85,9 @@ class ServerIndexes:
         return [alias for alias in spec.aliases or () if self.resolve(alias) is None]
 
     def restore(self, name: bytes, spec: IndexSpec) -> None:
-        """Create an index and its aliases, as far as their names are free."""
+        """Create an index and its free aliases. It is an error if another index has its name."""
+        if (present := self.read(name)) and not present.is_defined_like(spec):
+            raise redis.ResponseError("another index has its name")
         self.create(name, spec)
         self.move_aliases(self.free_aliases(spec), name)
 

@@ -1,0 +1,30 @@
+"""Lets a tool create a keyspace soon after one with the same name was dropped."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from comity.keyspaces.creation import STILL_BEING_REMOVED
+from comity.ops.errors import CommandError
+
+KEYSPACE_TIMEOUT_S = 60.0
+"""How long a tool waits for a keyspace that is being dropped or created."""
+RETRY_S = 0.1
+
+
+def create_keyspace(send: Callable[..., object], name: str, *definition: str) -> None:
+    """Send KEYSPACE CREATE, and repeat it while the shards of a dropped keyspace are in its way.
+
+    `send` takes the words of a command. Like this function, it raises `CommandError` for an error reply.
+    """
+    deadline_s = time.monotonic() + KEYSPACE_TIMEOUT_S
+    while True:
+        try:
+            send("KEYSPACE", "CREATE", name, *definition)
+        except CommandError as error:
+            if STILL_BEING_REMOVED not in str(error) or time.monotonic() > deadline_s:
+                raise
+            time.sleep(RETRY_S)
+        else:
+            return
