@@ -184,6 +184,42 @@ def test_outdated_folder_undoes_no_renewal_or_revocation(hosts: Hosts) -> None:
     assert (root / "tmp").stat().st_mtime_ns == untouched
 
 
+def test_folder_with_an_expired_or_revoked_certificate_installs_nothing(hosts: Hosts) -> None:
+    ours, install = hosts.directory / "ours", "ours/node-1/install.sh --no-start root@10.0.0.1"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time", partial(float, time.time() - 400 * 86_400))
+        init(ours, ["1=10.0.0.1"])
+    assert "has expired" in hosts.run(install, fails=True)
+    certs.renew(ours)
+    certs.revoke("node 1", ours)
+    assert "is revoked" in hosts.run(install, fails=True)
+    assert not list(hosts.root(1).glob("etc/comity*"))
+
+
+def test_outdated_folder_undoes_no_change_to_the_backup(hosts: Hosts) -> None:
+    def install(name: str, *, fails: bool = False) -> str:
+        return hosts.run(f"{name}/backup/install.sh --no-start root@10.0.0.1", fails=fails)
+
+    ours, copy, root = hosts.directory / "ours", hosts.directory / "copy", hosts.root(1)
+    init(ours, ["1=10.0.0.1"], backup="/var/first")
+    install("ours")
+    # The last round changes only the nodes' addresses.
+    for target, node in (("/var/second", ""), ("/var/first", ""), ("/var/first", "2=10.0.0.2")):
+        shutil.copytree(ours, copy, dirs_exist_ok=True)
+        if node:
+            certs.issue(node, ours)
+        init(ours, backup=target)
+        output, before = install("ours"), contents(root)
+        assert "lacks a change" in install("copy", fails=True)
+        assert contents(root) == before
+        assert f'target is "{target}"' in output
+
+    init(copy, backup="/var/third")  # This folder is newer, but lacks node 2.
+    assert "lacks a change" in install("copy", fails=True)
+    (root / "etc/comity-backup/backup.env").unlink()
+    assert "/var/third" in install("copy")
+
+
 @pytest.mark.soak
 def test_installer_finishes_after_being_killed_at_any_sync(hosts: Hosts) -> None:
     init(hosts.directory / "ours", ["1=10.0.0.1"])

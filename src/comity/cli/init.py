@@ -59,11 +59,15 @@ def init(
 
 
 def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: str) -> None:
+    from comity.node.runtime.config import check_cluster_name
     from comity.ops.hosts import backup
     from comity.ops.hosts.nodes import REDIS_PORT, current_hosts, have_own_hosts, write_initial_folders
     from comity.ops.hosts.rendering import install_command
     from comity.server.pki_dir import ADMIN, PkiDirectory, create_pki_directory
 
+    if not cluster.strip():
+        raise ValueError("--cluster is empty; give the cluster a name, or leave the option out")
+    check_cluster_name(cluster)
     installable = have_own_hosts(nodes)
     if target:
         backup.archive_directory(target)
@@ -133,14 +137,16 @@ next steps (if a backup to another target is running, first run comity backup st
 
 def hosts_of(words: list[str]) -> dict[int, list[str]]:
     """Parse `NODE=HOST,HOST` arguments into hosts by node ID. Raise `ValueError` for invalid input."""
+    from comity.node.runtime.config import check_node_id
     from comity.server.certificates import check_host
 
     found: dict[int, list[str]] = {}
     for word in words:
         number, equals, hosts = word.partition("=")
         named = [host.strip() for host in hosts.split(",") if host.strip()]
-        if not equals or not number.isdigit() or not int(number) or not named:
+        if not equals or not number.isdecimal() or not int(number) or not named:
             raise ValueError(f"--at {word!r} must be N=HOST, such as 1=db1.example.com,10.0.0.1")
+        check_node_id(int(number))
         for host in named:
             check_host(host)
         if int(number) in found:

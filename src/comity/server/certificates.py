@@ -29,7 +29,8 @@ VALIDITY_BACKDATE = timedelta(minutes=5)
 """Certificates are valid from this long before their creation, to tolerate clock skew."""
 MAX_COMMON_NAME_BYTES = 64
 _URI_HOST = re.compile(r"[\w~-]+(?:\.[\w~-]+)*", re.ASCII)
-_DNS_NAME = re.compile(r"(?:\*\.)?[\w-]{1,63}(?:\.[\w-]{1,63})*\.?", re.ASCII)
+# A name has at most 253 characters, and one of only digits and dots is a mistyped address.
+_DNS_NAME = re.compile(r"(?=.{1,253}\.?$)(?![\d.]+$)(?:\*\.)?[\w-]{1,63}(?:\.[\w-]{1,63})*\.?", re.ASCII)
 
 
 class CertificatePair(NamedTuple):

@@ -9,6 +9,7 @@ from comity.cli import certs
 from comity.cli.init import init
 from comity.ops.hosts.rendering import toml_string
 from comity.server.config import load
+from comity.server.errors import SettingsError
 
 
 def test_any_text_stays_text_in_toml():
@@ -40,7 +41,18 @@ def test_new_backup_target_changes_no_key(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "target", ["here", "/", "/tmp/a", "/srv/../root", "file:///a%0Ab", "s3://a\nb", "s3://a:b@c", "ftp://a/b"]
+    "target",
+    [
+        "here",
+        "/",
+        "/tmp/a",
+        "/srv/../root",
+        "file:///a%0Ab",
+        "s3://a\nb",
+        "s3://a:b@c",
+        "ftp://a/b",
+        "s3:///a",
+    ],
 )
 def test_unusable_backup_target_creates_nothing(tmp_path, target):
     with pytest.raises(typer.Exit):
@@ -54,6 +66,40 @@ def test_backup_that_could_not_run_gets_no_folder(tmp_path, node, target):
     with pytest.raises(typer.Exit):
         init(tmp_path, backup=target)
     assert not (tmp_path / "backup").exists()
+
+
+def test_repeat_for_the_same_backup_outdates_no_copy(tmp_path):
+    init(tmp_path, ["1=a"], backup="/srv/backup")
+    before = (tmp_path / "backup/backup.env").read_text()
+    init(tmp_path, backup="/srv/backup")
+    assert (tmp_path / "backup/backup.env").read_text() == before
+
+
+@pytest.mark.parametrize(
+    ("node", "cluster", "message"),
+    [
+        *((f"{node}=a", "a", "between 1 and 2147483647") for node in (1 << 31, 10**20 - 1)),
+        ("²=a", "a", "must be N=HOST"),
+        *((f"1={host}", "a", "not a host name") for host in ("10.0.0.256", "6379", "a." * 127 + "a")),
+        ("1=a", "", "is empty"),
+        ("1=a", "é" * 128, "at most 255 bytes"),
+        ("1=a", "\udcff", "UTF-8"),
+    ],
+    ids=lambda text: ascii(text)[1:-1][:12],
+)
+def test_unusable_node_or_cluster_name_creates_nothing(tmp_path, capsys, node, cluster, message):
+    with pytest.raises(typer.Exit):
+        init(tmp_path / "new", [node], cluster)
+    assert message in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    "flags", [{"node": 10**20}, {"members": f"1=a:1,{10**20}=b:1"}, {"cluster": "\udcff"}]
+)
+def test_node_rejects_an_identity_that_it_cannot_store(flags):
+    with pytest.raises(SettingsError, match=r"too large|UTF-8"):
+        load(None, flags, {}).host_config("")
 
 
 def test_repeated_node_id_is_reported(tmp_path, capsys):

@@ -15,10 +15,30 @@ from comity.replica import NEVER, Member
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 MAX_CLUSTER_NAME_BYTES = 255
+MAX_NODE_ID = (1 << 31) - 1
+"""The highest ID that membership changes accept."""
+MAX_STORED_NODE_ID = (1 << 63) - 1
+"""The highest ID that a log entry can hold. Earlier releases let initial members exceed `MAX_NODE_ID`."""
 
 
 class ConfigError(ValueError):
     """An invalid configuration. The message names the setting and how to correct it."""
+
+
+def check_node_id(node: int) -> None:
+    """Raise `ConfigError` unless a node with this ID can be added to a cluster and removed from it."""
+    if not 1 <= node <= MAX_NODE_ID:
+        raise ConfigError(f"node IDs must be between 1 and {MAX_NODE_ID}")
+
+
+def check_cluster_name(name: str) -> None:
+    """Raise `ConfigError` unless a node can start with this cluster name."""
+    try:
+        size = len(name.encode())
+    except UnicodeEncodeError:
+        raise ConfigError(f"cluster is {name!r}; a name must be valid UTF-8") from None
+    if size > MAX_CLUSTER_NAME_BYTES:
+        raise ConfigError(f"cluster is {name!r}; a name can have at most {MAX_CLUSTER_NAME_BYTES} bytes")
 
 
 class KeyspaceConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -190,10 +210,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.node < 1:
             raise ConfigError(f"node is {self.node}; node IDs start at 1")
-        if len(self.cluster.encode()) > MAX_CLUSTER_NAME_BYTES:
-            raise ConfigError(
-                f"cluster is {self.cluster!r}; a name can have at most {MAX_CLUSTER_NAME_BYTES} bytes"
-            )
+        check_cluster_name(self.cluster)
         names = [keyspace.name for keyspace in self.keyspaces]
         if "default" not in names:
             raise ConfigError(
@@ -207,6 +224,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
             if not name or ":" in name or not name.isprintable() or len(name) > 64:
                 raise ConfigError(f"keyspace name {name!r} must be 1 to 64 printable characters without ':'")
         nodes = [member.node for member in self.members]
+        if (highest := max([self.node, *nodes])) > MAX_STORED_NODE_ID:
+            raise ConfigError(f"node ID {highest} is too large; use one between 1 and {MAX_NODE_ID}")
         if len(set(nodes)) != len(nodes):
             raise ConfigError(f"duplicate node ID in members: {sorted(nodes)}")
         if not self.joining and self.node not in nodes:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from comity.backup.targets import local_path_of
 from comity.ops.hosts.nodes import REDIS_PORT, create_secret, current_hosts
@@ -29,6 +30,8 @@ def archive_directory(target: str) -> str:
     if not f"{target}{path}".isprintable():
         raise ValueError("--backup must have only printable characters")
     if path is None:
+        if not urlsplit(target).hostname:
+            raise ValueError("--backup must name a bucket, as in s3://BUCKET/PREFIX")
         return ""
     if path.root != "/" or not path.name or os.pardir in path.parts or any(map(path.is_relative_to, _HIDDEN)):
         raise ValueError(
@@ -53,6 +56,20 @@ def _password(directory: Path) -> str:
     return create_secret(password_file(directory))
 
 
+def _revisions(file: Path, contents: str) -> str:
+    """Return a comment for each version of the folder, up to the one with these contents.
+
+    The installer refuses a folder that lacks a revision of the host's file. Unlike a date, this needs no
+    clock, and also detects an outdated copy that has since been changed.
+    """
+    lines = file.read_text(errors="replace").splitlines() if file.exists() else []
+    revisions = [line for line in lines if line.startswith("# revision ")]
+    digest = hashlib.sha256(contents.encode()).hexdigest()[:16]
+    if not revisions or not revisions[-1].endswith(digest):
+        revisions.append(f"# revision {len(revisions) + 1}-{digest}")
+    return "".join(f"{line}\n" for line in revisions)
+
+
 def write_backup_folder(pki: PkiDirectory, target: str) -> None:
     """Write the folder for this target and the present nodes. An existing one keeps its key and password."""
     archive, folder = archive_directory(target), pki.path / FOLDER
@@ -65,13 +82,14 @@ def write_backup_folder(pki: PkiDirectory, target: str) -> None:
         "BACKUP_URL": target,
         "BACKUP_KEY_OPTION": "--encryption-key=file:/etc/comity-backup/backup.key",
     }
-    lines = (f"{name}={environment_value(value)}\n" for name, value in variables.items())
+    settings = "".join(f"{name}={environment_value(value)}\n" for name, value in variables.items())
     unit = template("comity-backup.service")
     if archive:
         unit = unit.replace("\n\n[Service]", f"\nRequiresMountsFor={unit_path(archive)}\n\n[Service]")
         unit = unit.replace("\nStateDirectory=", f"\nReadWritePaths={unit_path(archive)}\nStateDirectory=")
     create_secret(folder / "backup.key")
     replace_file(folder / CA_CERTIFICATE_FILE, pki.authority.certificate)
-    replace_file(folder / "backup.env", "".join(lines).encode())
     replace_file(folder / "comity-backup.service", unit.encode())
     write_installer(folder, "backup", archive=archive)
+    file = folder / "backup.env"  # Last, so that only a complete folder has the new revision.
+    replace_file(file, (settings + _revisions(file, settings + unit)).encode())

@@ -52,18 +52,29 @@ valid_from() {
     date -d "${start#*=}" +%s
 }
 
-check_folder_is_current() {
+outdated() { fail "$1; nothing was changed; use the current folder, or if it is lost, move aside $secrets/$2"; }
+unusable() { fail "this folder's certificate $1; nothing was changed; use the current folder, or run comity certs issue"; }
+
+check_node_folder() {
     command -v openssl >/dev/null || fail "install openssl first"
-    advice="nothing was changed; use the current folder, or if it is lost, move aside"
     revoked=$(revoked_in revoked.crl)
     for serial in $(revoked_in "$secrets/revoked.crl"); do
         case $revoked in
             *"$serial"*) ;;
-            *) fail "unlike the host, this folder does not revoke certificate $serial; $advice $secrets/revoked.crl" ;;
+            *) outdated "unlike the host, this folder does not revoke certificate $serial" revoked.crl ;;
         esac
     done
     if [ "$(valid_from node.crt)" -lt "$(valid_from "$secrets/node.crt")" ]; then
-        fail "the host has a newer certificate than this folder; $advice $secrets/node.crt"
+        outdated "the host has a newer certificate than this folder" node.crt
+    fi
+    openssl x509 -in node.crt -noout -checkend 0 >/dev/null 2>&1 || unusable "has expired or is damaged"
+    serial=$(openssl x509 -in node.crt -noout -serial)
+    case $revoked in *"${serial#*=}"*) unusable "is revoked" ;; esac
+}
+
+check_backup_folder() {
+    if grep -s '^# revision ' "$secrets/backup.env" | grep -qvxFf backup.env; then
+        outdated "this folder lacks a change to the backup's target or settings that the host has" backup.env
     fi
 }
 
@@ -121,6 +132,7 @@ install_node() {
 install_backup() {
     put_once backup.key "$secrets/backup.key"
     put_stopped backup.env "$secrets/backup.env"
+    sed -n "s/^BACKUP_URL=/the backup's target is /p" backup.env
 }
 
 token='' no_start='' destination=''
@@ -161,7 +173,7 @@ fi
 exec 9>/run/comity-install.lock
 flock 9
 check_host
-if [ $role = node ]; then check_folder_is_current; fi
+"check_${role}_folder"
 prepare_account
 draft=/run/comity-install.draft
 trap 'rm -f "$draft"' EXIT
