@@ -61,16 +61,22 @@ def start_anonymous_client(hosts: Hosts, host: int) -> Path:
 def follow(hosts: Hosts, page: str, heading: str) -> None:
     """Run a section's commands. From its start on, a node must serve no client that has no login."""
     logs = []
+
+    def wait_for_nodes() -> None:
+        until("each node asks for a login", lambda: all("NOAUTH" in log.read_text() for log in logs))
+
     for _, line in commands(page, heading):
         if "backup/install" in line:  # The stand-in does not restart a backup that finds no cluster.
-            until("the cluster serves", lambda: "NOAUTH" in logs[0].read_text())
+            wait_for_nodes()
+            read = redis_cli(1, "--user admin --pass ADMIN_PASSWORD EXISTS a | grep -x 0")
+            eventually("the cluster serves", partial(hosts.run, read))
         if line.endswith("status"):
             eventually(line, partial(hosts.run, line))
         else:
             hosts.run(line, typed="secret")
         if node := re.search(r"node-(\d)/install", line):
             logs.append(start_anonymous_client(hosts, int(node[1])))
-    until("each node asks for a login", lambda: all("NOAUTH" in log.read_text() for log in logs))
+    wait_for_nodes()
     assert not any("OK" in log.read_text().split() for log in logs)
 
 

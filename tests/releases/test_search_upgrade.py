@@ -18,6 +18,21 @@ FRESH = 20
 DEFINITION = ("PREFIX", "1", "doc:", "SCHEMA", "text", "TEXT", "state", "TAG", "number", "NUMERIC")
 
 
+def executed(node, *command):
+    """Return the reply to a command, repeating it while the node refuses it for now, as during a build."""
+
+    def attempt():
+        reply = node.call(*command)
+        assert not str(reply).startswith(("TRYAGAIN", "CLUSTERDOWN", "LOADING")), reply
+        return [reply]
+
+    return until(f"node {node.number} executes {command}", attempt, retry_on=AssertionError)[0]
+
+
+def status_of(node):
+    return until(f"the status of node {node.number}", node.status)
+
+
 class Documents:
     """Each step adds a document and rewrites an older one, which the other release may have indexed."""
 
@@ -47,8 +62,8 @@ class Documents:
             "running": keys[-FRESH:],
             '"sleeping dogs"': keys[:-FRESH],
         }.items():
-            found = node.call(
-                "FT.SEARCH", index, query, "NOCONTENT", "SORTBY", "number", "LIMIT", "0", "9999"
+            found = executed(
+                node, "FT.SEARCH", index, query, "NOCONTENT", "SORTBY", "number", "LIMIT", "0", "9999"
             )
             assert found == [len(expected), *expected], (node.number, index, query)
 
@@ -60,20 +75,21 @@ def test_indexes_of_a_mixed_cluster_find_every_write_through_upgrade_rollback_an
     documents, indexes = Documents(nodes), []
 
     def has_format(number):
-        return all(node.status()["format"] == number for node in nodes)
+        return all(status_of(node)["format"] == number for node in nodes)
 
     def is_built(node, index):
         return isinstance(node.call("FT.SEARCH", index, "*", "LIMIT", "0", "0"), list)
 
     def create_index(node):
         indexes.append(f"index{len(indexes)}")
-        assert node.call("FT.CREATE", indexes[-1], *DEFINITION) == b"OK"
+        assert executed(node, "FT.CREATE", indexes[-1], *DEFINITION) == b"OK"
         for each in nodes:
             until("the index", partial(is_built, each, indexes[-1]))
 
     def check():
         target = documents.steps + 5
-        until("more writes", lambda: documents.steps >= target)
+        until("more writes", lambda: documents.steps >= target or writer.done())
+        assert not writer.done(), writer.result()
         with documents.between_steps:
             for node, index in itertools.product(nodes, indexes):
                 documents.check(node, index)
@@ -87,7 +103,7 @@ def test_indexes_of_a_mixed_cluster_find_every_write_through_upgrade_rollback_an
                 assert node.stop() == 0
             node.environment = environment
             node.start().ready()
-            assert node.status()["newest_format"] == (LAST_FORMAT if environment else SUPPORTED.newest)
+            assert status_of(node)["newest_format"] == (LAST_FORMAT if environment else SUPPORTED.newest)
             check()
 
     with ThreadPoolExecutor(1) as pool:

@@ -16,9 +16,11 @@ from pathlib import Path
 def running(service: str) -> int:
     try:
         process = int(Path(f"/run/{service}.pid").read_text())
-        return process if Path(f"/proc/{process}/cmdline").read_bytes() else 0
+        status = Path(f"/proc/{process}/status").read_text()
     except OSError:
         return 0
+    # The ports and file locks stay in use until the last thread has exited.
+    return 0 if "(zombie)" in status and "Threads:\t1\n" in status else process
 
 
 def start(service: str) -> None:
