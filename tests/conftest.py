@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -33,8 +34,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@cache
+def _is_in_slow_folder(path: Path) -> bool:
+    return any(map(path.is_relative_to, SLOW_FOLDERS))
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep `make test` from importing the files of the slow folders that have no smoke test."""
+    is_slow_file = collection_path.match("test_*.py") and _is_in_slow_folder(collection_path)
+    if is_slow_file and config.getoption("markexpr") == "not slow and not soak":
+        return b"smoke" not in collection_path.read_bytes() or None
+    return None
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if any(map(item.path.is_relative_to, SLOW_FOLDERS)) and not item.get_closest_marker("smoke"):
+    is_later_case = item.get_closest_marker("slow_after_first") and any(item.callspec.indices.values())
+    if is_later_case or (_is_in_slow_folder(item.path) and not item.get_closest_marker("smoke")):
         item.add_marker(pytest.mark.slow)
 
 

@@ -10,6 +10,7 @@ SKIPS = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("skip", SKIPS)
 @pytest.mark.parametrize(
     ("ci", "reason", "accepted"),

@@ -6,6 +6,7 @@ Most of them appear only under faults, so they are read from the literals in the
 import ast
 import re
 from fnmatch import fnmatchcase
+from functools import cache
 
 from tests.releases.sources import CHECKOUT, callee, literals, module_names, nodes, text_of
 
@@ -23,6 +24,7 @@ def _server_modules():
     return [name for name in module_names() if not _TOOLS.match(name)]
 
 
+@cache
 def error_codes():
     """The first word of each error reply: a `-CODE text` literal, `CODE text` given to an error, or
     `CODE text` that says that nothing was done.
@@ -72,13 +74,17 @@ def _possible_texts(module, node):
     return ["*"]
 
 
+@cache
 def _first_arguments():
     """(module, call, text) for each text that a call may get as its first argument."""
-    for module in _server_modules():
-        for call in nodes(module, ast.Call):
-            for text in _possible_texts(module, call.args[0]) if call.args else ():
-                if re.search(r"[a-z]", text):
-                    yield module, call, text
+    return [
+        (module, call, text)
+        for module in _server_modules()
+        for call in nodes(module, ast.Call)
+        if call.args
+        for text in _possible_texts(module, call.args[0])
+        if re.search(r"[a-z]", text)
+    ]
 
 
 def _receiver(module, call):
@@ -89,7 +95,7 @@ def _receiver(module, call):
 
 def log_events(known=()):
     """The names of log events. A function that gets several `known` names counts as a log function too."""
-    arguments = list(_first_arguments())
+    arguments = _first_arguments()
     received = {}
     for _, call, text in arguments:
         if text in known and " " in text:

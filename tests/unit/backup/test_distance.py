@@ -86,6 +86,7 @@ def capture_under_writes(backup: DistantBackup, attempts: int) -> int:
     return complete
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("between_members", "to_backup", "pause_ms"),
     [
@@ -114,11 +115,13 @@ def capture_with_jitter(seed: int) -> int:
     return capture_under_writes(backup, 6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 def test_recovery_points_are_consistent_with_uneven_delays(seed: int) -> None:
     assert capture_with_jitter(seed) >= 3
 
 
+@pytest.mark.slow
 def test_check_catches_leaders_that_do_not_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     advance = WriteBarrier._advance
     monkeypatch.setattr(
@@ -186,6 +189,7 @@ def test_snapshot_resumes_after_lost_replies() -> None:
     assert {piece.serial for pack in packs for piece in pack.pieces if isinstance(piece, Chunk)} == {1}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_many_groups_share_round_trips(mode: str) -> None:
     created = [("KEYSPACE", "CREATE", f"k{n}", "REPLICATION", mode, "REPLICAS", 1) for n in range(32)]
@@ -200,6 +204,7 @@ def test_leaderless_keyspace_of_distant_members_is_copied() -> None:
     assert image_contents(backup.image(backup.moment())) == {b"k:a": b"1"}
 
 
+@pytest.mark.slow
 def test_log_is_fetched_faster_than_one_small_reply_per_round_trip() -> None:
     backup = start(count=1)
     backup.moment()
@@ -215,6 +220,7 @@ def test_distant_backup_works_before_the_upgrade_is_finalized() -> None:
     assert backup.cluster.longest_pause_ms <= 51
 
 
+@pytest.mark.slow
 def test_node_exports_through_distant_members(tmp_path: Path) -> None:
     backup = with_a_leader_on_each_node()
     backup.do("SET", "n3:large", bytes(200_000))

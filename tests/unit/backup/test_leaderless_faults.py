@@ -38,6 +38,7 @@ def group_record(backup, name):
     )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("fate", "delay_s"),
     [
@@ -163,6 +164,7 @@ def test_whole_recovery_point_of_paxos_has_every_earlier_acknowledged_increment(
     assert run_with_faults("paxos", seed)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("args", ["paxos", "gossip", "gossip REPLICAS 1", "quorum"])
 @pytest.mark.parametrize("late", [GetCatalogue, Changed, Read])
 def test_replies_that_miss_their_timeout_lose_no_write(args, late, monkeypatch):

@@ -29,6 +29,7 @@ from comity.replica import TransferLeadership
 MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", MODES)
 def test_recovery_point_has_earlier_acknowledged_writes_after_a_node_crash(kind: str) -> None:
     backup = start_backup()

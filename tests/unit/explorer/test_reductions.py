@@ -116,6 +116,7 @@ def compare(seed: int, depth: int) -> None:
         assert (result.verdict, len(result.counterexample)) == ("broken", expected[observation]), seed
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(12))
 def test_reductions_preserve_reachability_and_shortest_counterexamples(seed: int) -> None:
     compare(seed, DEPTH)

@@ -81,6 +81,7 @@ def test_detector_run_is_independent_of_hash_seed() -> None:
     assert len(outputs[0]) > 1000
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("contender", [HEARTBEAT, PHI], ids=lambda contender: contender.name)
 @pytest.mark.parametrize("scenario", [CRASH, LOSS, PAUSES, SLOW], ids=lambda scenario: scenario.name)
 def test_per_link_simulation_matches_whole_cluster_simulation(

@@ -71,6 +71,7 @@ def cold_node() -> SlowDiskCluster:
     return cluster
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("case", CASES)
 def test_cold_commands_do_not_read_on_the_loop(case: str) -> None:
     setup, data, commands = CASES[case]

@@ -35,6 +35,7 @@ def found(client):
     return client("FT.SEARCH i word7 LIMIT 0 0")[0]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("run", [multi, script])
 @pytest.mark.parametrize("on", WRITES)
 @pytest.mark.parametrize("elsewhere", [[], ["SET other:k 1"]])

@@ -33,6 +33,7 @@ def cached_keys(host):
     return [len(cache.hot.keys() | cache.cold.keys()) for cache in caches]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["raft", "quorum"])
 def test_shards_share_the_limit_and_a_busy_one_takes_what_idle_ones_leave(mode):
     host, client = node_with_keyspaces(f"REPLICATION {mode}")
@@ -62,6 +63,7 @@ def test_rows_of_large_collections_count_toward_the_limit():
     assert 0 < sum(node.weight for each in rows for node in (each.hot | each.cold).values()) <= POOL_BYTES
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", ["SET %d value", "HSET %d name value", "ZADD %d 1 one", "RPUSH %d one"])
 def test_cached_size_of_a_small_value_is_close_to_its_memory(command):
     replica = Replica(Log())

@@ -126,6 +126,7 @@ def test_change_on_one_node_restores_the_full_rate_for_a_while(cluster, change):
     assert cluster.rate_during(100) == IDLE_RATE
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "fault",
     [

@@ -44,6 +44,7 @@ def accepts_write(cluster: Cluster, node: int, keyspace: str) -> bool:
     return cluster.call(node, ("SET", f"{keyspace}:key", "value"), within_ms=200) == b"+OK\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("with_users", [False, True])
 @pytest.mark.parametrize("mode", MODES)
 def test_keyspace_is_ready_exactly_when_it_accepts_writes(mode: str, with_users: bool) -> None:

@@ -154,6 +154,7 @@ def test_search_for_due_jobs_sees_stored_and_deferred_scores(stored, added):
             assert as_script_sees(call(args), overlay) == as_script_sees(plain.call(args), plain)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", WITH_FORMS)
 @pytest.mark.parametrize("seeds", [12, pytest.param(200, marks=pytest.mark.soak)])
 def test_script_form_gives_the_replies_and_the_state_of_the_handler(name, seeds):

@@ -83,6 +83,7 @@ def test_proxied_pipeline_is_not_cut_short_before_the_upgrade_is_finalized():
     assert "too large to proxy" in str(replies[-1])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 @pytest.mark.parametrize("definition", ["", "REPLICAS 1", "SHARDS 4"])
 def test_large_reads_wait_for_room_in_order_while_small_ones_are_answered(definition, level):

@@ -61,6 +61,7 @@ def pipelines(prefix):
     ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("delay_ms", [0, 3000])
 def test_every_kind_of_request_outlives_an_outage(layout, delay_ms):
@@ -133,6 +134,7 @@ def test_connection_is_closed_at_the_limit_but_own_clients_get_errors():
     assert Client(cluster)("MGET held logged") in ([None, None], [None, b"1"])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("delay_ms", [0, 3000])
 def test_client_that_keeps_sending_stays_connected(layout, delay_ms):
@@ -165,6 +167,7 @@ def test_pipeline_waits_for_its_only_unavailable_shard(ending):
     assert found == (served if ending == "recovery" else ([], True, [None, b"2"]))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("layout", ["SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("change", ["nothing", "revocation", "departure"])
 def test_unsent_write_is_checked_again_before_its_first_deadline(layout, change):
@@ -269,6 +272,7 @@ def random_push(rng, key, number):
     )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(6))
 def test_random_partitions_never_repeat_or_reorder_writes(seed):
     rng = random.Random(seed)

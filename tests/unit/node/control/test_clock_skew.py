@@ -42,6 +42,7 @@ def assert_expiry_works(cluster, node, prefix=""):
         assert call(cluster, other, f"GET {prefix}hour") == b"$1\r\nx\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_one_wrong_clock_changes_no_ttl_and_loses_no_later_write(offsets, mode):
     cluster = Cluster()
@@ -60,6 +61,7 @@ def test_one_wrong_clock_changes_no_ttl_and_loses_no_later_write(offsets, mode):
             assert call(cluster, node, "GET k:last") == b"$5\r\nright\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("offset_ms", [DAY_MS, -DAY_MS])
 @pytest.mark.parametrize("stopped", [(1,), (1, 3), (1, 2, 3)])
 @pytest.mark.parametrize("third_returns", [True, False])

@@ -25,6 +25,7 @@ def alter(client, change):
     pytest.fail(f"the change did not finish: {info(client)}")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "change",
     [

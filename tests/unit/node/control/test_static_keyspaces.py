@@ -118,6 +118,7 @@ def test_only_keys_of_a_missing_keyspace_are_rejected() -> None:
     assert cluster.call(3, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("spec", "reason"),
     [
@@ -271,6 +272,7 @@ def test_keyspace_configured_twice_is_rejected() -> None:
         )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("after_ms", range(0, 60, 4))
 def test_each_keyspace_is_created_once_whenever_the_leader_crashes(after_ms: int) -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))

@@ -29,6 +29,7 @@ def has_job(replies):
     return len(replies) == 1 and "b'job'" in str(replies)
 
 
+@pytest.mark.slow_after_first
 @at_any_node
 @pytest.mark.parametrize("filled", "ab")
 @pytest.mark.parametrize(
@@ -216,6 +217,7 @@ def popping_in_an_outage(node, shards=1):
     return cluster, worker
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("node", ["leader", "follower", "no replica"])
 def test_pop_that_may_be_in_the_log_waits_for_its_outcome(node, shards):
@@ -225,6 +227,7 @@ def test_pop_that_may_be_in_the_log_waits_for_its_outcome(node, shards):
     assert cluster.write("LLEN {a};LLEN {b}") == [0, 1]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("node", ["leader", "no replica"])
 def test_pop_is_indeterminate_at_the_outage_limit(node, shards):

@@ -26,6 +26,7 @@ def has_data(replies):
     return len(replies) == 1 and isinstance(replies[0], list | bytes)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("postponed", [False, True])
 @pytest.mark.parametrize("fate", ["disconnect", "timeout", "UNBLOCK {}", "UNBLOCK {} ERROR", "KILL ID {}"])
@@ -129,6 +130,7 @@ def test_blocked_clients_follow_keys_that_do_not_exist_yet(change):
     assert all(has_data(client.receive()) for client in clients)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "fill"),
     [

@@ -34,6 +34,7 @@ def call_after_missed_change(admin, user, change, *commands):
     return user.receive(len(commands))[-1]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("change", "commands", "expected"),
     [

@@ -102,6 +102,7 @@ def test_flush_that_is_rejected_after_emptying_one_shard_is_indeterminate(comman
     assert 0 < client("DBSIZE") < 20
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "first", ["INCR a:count", "EVAL return(1) 1 a:count", "BLPOP a:list 1", "WATCH a:count"]
 )

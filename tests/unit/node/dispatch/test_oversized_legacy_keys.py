@@ -69,6 +69,7 @@ def test_a_long_key_is_repaired_on_a_replica_that_missed_it(mode: str) -> None:
     assert any(cluster.run(100) or cells.get(CLIENT + KEY) for _ in range(300))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("source", "target"), list(zip(MODES, [*MODES[1:], MODES[0]], strict=True)))
 def test_a_long_key_survives_a_migration(source: str, target: str) -> None:
     cluster = with_long_key(source)

@@ -109,6 +109,7 @@ RARE = [
 ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("shards", [1, 4])
 def test_generated_pipelines_equal_their_commands_sent_one_by_one(shards):
     cluster = new_client(shards).cluster
@@ -144,6 +145,7 @@ def test_long_script_leaves_its_bundle_and_everything_runs_once(shards):
     assert client.pipeline(*around, long, *around) == [1] * 8 + [2, 3] + [2] * 7
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("shards", [1, 4])
 @pytest.mark.parametrize("crash_ms", [10, 70, 130, 190])
 def test_contending_pipelines_keep_their_order_when_the_leader_dies(shards, crash_ms):

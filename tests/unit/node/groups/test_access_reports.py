@@ -71,6 +71,7 @@ class Cache(Cluster):
         return self.run_all(node, ("KEYS", "c:hot*")).count(b"hot")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "definition", ["", *(pytest.param(each, marks=pytest.mark.slow) for each in ("SHARDS 2", "REPLICAS 2"))]
 )

@@ -43,6 +43,7 @@ def test_unsigned_writes_require_an_open_charter(open_: bool, reply: bytes) -> N
     assert cluster.call(3, ("DBSIZE",)) == b":%d\r\n" % open_
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

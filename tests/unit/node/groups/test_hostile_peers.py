@@ -171,6 +171,7 @@ def test_follower_that_falsely_acknowledged_entries_is_sent_them_again(kind: str
         assert cluster.call(node, ("SET", "k:a", 3), ("GET", "k:a"), within_ms=2000) == b"+OK\r\n$1\r\n3\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "commands",
     [

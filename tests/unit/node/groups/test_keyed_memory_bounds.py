@@ -95,6 +95,7 @@ def test_pipelined_commands_that_create_large_values_are_throttled(kind: str) ->
     check_bounds(cluster)
 
 
+@pytest.mark.slow
 def test_large_values_created_by_many_clients_are_throttled() -> None:
     cluster = cluster_with("paxos")
     connections = [cluster.connect(1) for _ in range(COUNT)]

@@ -47,6 +47,7 @@ def test_expired_keys_are_reclaimed_unread_after_a_restart_and_other_keys_stay(m
         nodes.until(lambda: sum(name[:1] == b"k" for _, name, _ in cells.peek_walk()) == 2)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_keys_that_alter_brought_are_reclaimed(mode):
     nodes = Nodes("gossip" if mode == "paxos" else "paxos")
@@ -57,6 +58,7 @@ def test_keys_that_alter_brought_are_reclaimed(mode):
     nodes.until(lambda: not nodes.stored())
 
 
+@pytest.mark.slow
 def test_expired_hash_fields_are_reclaimed_in_paxos():
     nodes = Nodes("paxos")
     nodes.ask(1, "HSET", "k:some", "a", MARK, "b", "kept", "c", MARK)

@@ -58,6 +58,7 @@ class Wire:
         return self.sent.total() * 8 / (seconds * megabits * 1e6), queue_ns // MS
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("megabits", "round_trip_ms"), list(product((10, 200), (0, 20, 200))))
 def test_window_fills_the_link_with_a_short_queue(megabits: int, round_trip_ms: int) -> None:
     wire = Wire(CLIENTS)

@@ -53,6 +53,7 @@ def test_deletions_succeed_and_additions_fail_in_every_mode(mode: str, layout: t
     assert reply_codes(cluster, 1, ("DBSIZE",)) == [b":0"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("layout", [(), ("REPLICAS", 1), ("SHARDS", 3), ("REPLICAS", 1, "SHARDS", 3)])
 def test_a_transaction_is_accepted_only_if_it_adds_nothing(layout: tuple[str | int, ...]) -> None:
     cluster = full_cluster(*layout)

@@ -66,6 +66,7 @@ class Load:
         return took_ms
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("commands", [SCRIPT, UNDECLARED, MULTI], ids=["script", "undeclared", "multi"])
 def test_distant_nodes_take_turns(commands):
     assert Load(sharded(30), [(1 + number % 4, commands) for number in range(16)]).finish() < 4000

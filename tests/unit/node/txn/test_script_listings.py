@@ -41,6 +41,7 @@ def _empty(cluster):
     assert Client(cluster)("FLUSHALL") == OK
 
 
+@pytest.mark.slow_after_first
 @each_command
 @pytest.mark.parametrize("database", [0, SHARDED, REMOTE])
 @pytest.mark.parametrize("in_transaction", [False, True])

@@ -62,6 +62,7 @@ def cluster() -> Iterator[Cluster]:
         yield found
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("body", BODIES)
 @pytest.mark.parametrize("case", CASES)
 def test_exec_aborts_only_after_a_change_that_redis_notices(cluster: Cluster, case: str, body: str) -> None:

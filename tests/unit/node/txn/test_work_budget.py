@@ -128,6 +128,7 @@ def test_proxied_pipeline_is_carried_over_in_order():
     assert client.pipeline(*commands) == [reply for n in range(1, 21) for reply in (1000, n)]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
     ("texts", "error"),

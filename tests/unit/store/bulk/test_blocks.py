@@ -47,6 +47,7 @@ def state(replica):
     return keys, order, context.keys, context.weight, context.expiry.entries(), context.ready_keys
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(12))
 def test_a_block_equals_the_commands_for_its_keys(seed):
     chooser = random.Random(seed)
@@ -74,6 +75,7 @@ def test_a_block_equals_the_commands_for_its_keys(seed):
                 each.crash()
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(8))
 def test_staged_records_equal_written_ones_at_every_step_of_a_flush(seed, tmp_path):
     chooser, limits = random.Random(seed), StoreLimits(cache_bytes=[3000, 30_000][seed % 2])

@@ -247,6 +247,7 @@ def test_counted_work_stays_as_it_was_logged(path, visits):
 DEEP = documents.parse(b"[" * 128 + b"]" * 128)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("path", "document", "limit"),
     [
