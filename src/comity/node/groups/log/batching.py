@@ -21,7 +21,7 @@ COUNTED_BATCH_BYTES = 128 << 10
 counted.
 """
 MAX_OVERTAKEN_AGE_NS = 100 * MILLISECOND_NS
-"""A request takes over the deadline of those that it overtakes, so it stays behind older ones."""
+"""A batch's timer follows its first request, so an overtaken request can time out this much later."""
 
 _size, _count, _finish = attrgetter("size"), attrgetter("count"), attrgetter("finish")
 _commands = attrgetter("commands")
@@ -141,7 +141,6 @@ class BatchQueue:
         if len(builder.requests) > 1 and builder.commands[-1] is command:
             first, commit = builder.requests[0], builder.requests[-1]
             if commit.arrived_ns - first.arrived_ns < MAX_OVERTAKEN_AGE_NS:
-                commit.arrived_ns = first.arrived_ns  # The first request of a batch counts as its oldest.
                 builder.advance_last(0)
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
