@@ -19,9 +19,10 @@ NEWEST_PART_PREFIX = b"t"
 """With a client key, the storage key of the number of that key's newest staged part."""
 UNCONFIRMED_KEY = b"u"
 """A storage key that exists while `Membership.confirmed` is False."""
-NODE_BITS = 24
-"""The number of low bits of an origin (the ID under which a replica writes) that hold the node ID."""
-NODE_MASK = (1 << NODE_BITS) - 1
+NODE_BITS = 32
+"""The number of low bits of a new origin (the ID under which a replica writes) that hold the node ID."""
+NODE_MASK = (1 << 24) - 1
+"""The bits that every origin shares with its node's ID. Earlier releases kept only these."""
 
 
 class Transfer(msgspec.Struct, array_like=True):

@@ -107,7 +107,7 @@ class ClientRequests:
         if dominates(self.vector, seen):
             return True
         # Once the view has settled, writes that only removed nodes had will never arrive.
-        everyone = self.metadata.view.everyone()
+        everyone = {node & NODE_MASK for node in self.metadata.view.everyone()}
         lacking = [origin for origin, count in seen.items() if self.vector.get(origin, 0) < count]
         gone = all(origin & NODE_MASK not in everyone for origin in lacking)
         return gone and self.membership.settled() == self.metadata.view.epoch

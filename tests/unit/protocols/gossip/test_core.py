@@ -274,6 +274,36 @@ def test_readded_node_discards_its_state_and_resurrects_no_keys() -> None:
     assert cluster.digest(1) == cluster.digest(2) == cluster.digest(3) == {}
 
 
+def joined_by(node: int, cluster: Cluster, epoch: int) -> Cluster:
+    cluster.add(node)
+    for view in View(epoch, (1, 2, 3), (node,)), View(epoch + 1, (1, 2, 3, node)):
+        cluster.issue_view(view)
+        cluster.run(3000 * MS)
+    return cluster
+
+
+def test_session_waits_for_the_write_of_a_node_with_a_large_id() -> None:
+    node = 167772165  # 10.0.0.5 as a number.
+    cluster = joined_by(node, ready(), 2)
+    cluster.partition((node,), (1, 2, 3))
+    token = token_of(cluster.do(node, "SET", "k", "v"))
+    assert isinstance(cluster.do(2, "GET", "k", writes=False, token=token), Refused)
+
+
+def test_origin_of_a_readded_node_is_not_the_id_of_another() -> None:
+    cluster, node = ready(), 3 << 24 | 3
+    for view in View(2, (1, 2)), View(3, (1, 2, 3)):
+        cluster.issue_view(view)
+        cluster.run(3000 * MS)
+    joined_by(node, cluster, 4)
+    cluster.partition((node,), (1, 2, 3))
+    cluster.do(3, "SET", "a", "v")
+    cluster.do(node, "SET", "b", "v")
+    cluster.partition()
+    cluster.run(3000 * MS)
+    assert [sorted(cluster.digest(each)) for each in (1, 3, node)] == [[b"a", b"b"]] * 3
+
+
 def test_first_write_after_restart_depends_on_all_earlier_deliveries() -> None:
     """No earlier batch lists the deltas delivered between the last write and the crash as dependencies."""
     cluster = ready()
