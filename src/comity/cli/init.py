@@ -65,8 +65,6 @@ def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: 
     from comity.ops.hosts.rendering import install_command
     from comity.server.pki_dir import ADMIN, PkiDirectory, create_pki_directory
 
-    if not cluster.strip():
-        raise ValueError("--cluster is empty; give the cluster a name, or leave the option out")
     check_cluster_name(cluster)
     installable = have_own_hosts(nodes)
     if target:

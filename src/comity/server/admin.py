@@ -20,6 +20,7 @@ import msgspec
 
 from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.node.clients.audit import ADMINISTRATION, DENIED, LOGIN
+from comity.node.runtime.config import check_node_id
 from comity.node.runtime.spans import is_trace_id
 from comity.node.status.redaction import hide_data
 from comity.observe.metrics import render
@@ -441,6 +442,5 @@ def _parse_member_operation(body: dict[str, Any]) -> Operation:
 
 def _parse_node_id(body: dict[str, Any]) -> int:
     node = int(body["node"])
-    if not 1 <= node < 1 << 31:
-        raise ValueError(f"node IDs must be between 1 and {(1 << 31) - 1}")
+    check_node_id(node)
     return node

@@ -81,7 +81,6 @@ def test_repeat_for_the_same_backup_outdates_no_copy(tmp_path):
         *((f"{node}=a", "a", "between 1 and 2147483647") for node in (1 << 31, 10**20 - 1)),
         ("²=a", "a", "must be N=HOST"),
         *((f"1={host}", "a", "not a host name") for host in ("10.0.0.256", "6379", "a." * 127 + "a")),
-        ("1=a", "", "is empty"),
         ("1=a", "é" * 128, "at most 255 bytes"),
         ("1=a", "\udcff", "UTF-8"),
     ],
