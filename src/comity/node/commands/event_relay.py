@@ -80,7 +80,7 @@ class EventRelay:
             return
         if any(wanted) != any(self._wanted):
             self._epoch, self._streams = self._sequence + 1, {}
-            self._started_groups = {group.number for group in self.router.groups()}
+            self._started_groups = set(self.router.owning_groups)
         self._wanted = wanted
         self._follow_routes()
         self._announce()
@@ -103,13 +103,12 @@ class EventRelay:
     def _follow_routes(self) -> None:
         """Start and end streams, because groups have been created or have moved."""
         has_lost_replica = False
-        for group in self.router.groups() if any(self._wanted) else ():
-            number = group.number
+        for number in self.router.owning_groups if any(self._wanted) else ():
             if self._is_held(number):
                 self._started_groups.add(number)
                 if (stream := self._streams.pop(number, None)) and stream.is_routed:
                     self._interrupt(number, stream)  # The local replica continues from another index.
-            elif group.has_log and number in self.router.proxies:
+            elif number in self.router.proxies and self.router.proxies[number].has_log:
                 stream = self._stream(number)
                 has_lost_replica |= stream.position is None and not stream.is_routed
                 stream.is_routed, stream.database = True, self.router.database_of(number)
@@ -165,9 +164,7 @@ class EventRelay:
             return
         for group, stream in list(self._streams.items()):
             stream.silent_ns += REFRESH_NS
-            is_removed = stream.is_routed and group not in self.router.proxies
-            patience_ns = REFRESH_NS if is_removed else self.context.request_timeout_ns
-            if stream.silent_ns > patience_ns + REFRESH_NS:
+            if stream.silent_ns > self.context.request_timeout_ns + REFRESH_NS:
                 del self._streams[group]
                 if stream.is_routed:
                     self._started_groups.add(group)

@@ -65,11 +65,14 @@ class EventSource:
     def _on_routes_changed(self) -> None:
         """End the streams of groups that are about to be removed, whose gaps no later message would show."""
         self._configure()
-        ended = self.router.replaced_groups
         for peer, receiver in self._receivers.items():
             for replica in receiver.positions:
-                if replica.number in ended and isinstance(replica, LogReplica) and replica.has_last_writes:
-                    self._send(peer, replica, [], [], is_last=True)
+                if self._has_ended(replica):
+                    self._send(peer, replica, [], [])
+
+    def _has_ended(self, replica: LogReplicaBase) -> bool:
+        is_replaced = replica.number in self.router.replaced_groups
+        return is_replaced and isinstance(replica, LogReplica) and replica.has_last_writes
 
     def _configure(self) -> None:
         """Choose the replicas for each peer, and collect changes only if a peer needs them."""
@@ -104,12 +107,7 @@ class EventSource:
                     self._send(peer, replica, events, keys)
 
     def _send(
-        self,
-        peer: int,
-        replica: LogReplicaBase,
-        events: list[Event],
-        keys: list[bytes] | None,
-        is_last: bool = False,
+        self, peer: int, replica: LogReplicaBase, events: list[Event], keys: list[bytes] | None
     ) -> None:
         receiver, machine = self._receivers[peer], replica.machine
         message = EntryEvents(
@@ -120,7 +118,7 @@ class EventSource:
             self.router.database_of(replica.number),
             events,
             keys,
-            is_last,
+            self._has_ended(replica),
         )
         receiver.positions[replica] = machine.applied
         self.context.send(peer, replica.number, KIND_ENTRY_EVENTS, messages.encode(message))

@@ -88,7 +88,12 @@ class KeyspaceEvents:
 
         `database` is needed for a group that the router no longer knows.
         """
-        keeps_keys = cause is not Interruption.SKIPPED_BEFORE_HANDOVER
+        if cause is Interruption.SKIPPED_GROUP:
+            prefixes = [prefix for at, prefix in _PREFIXES.items() if at in self._wanted]
+            self.disconnect(lambda kind, name: any(_may_start_with(kind, name, each) for each in prefixes))
+            return
+        is_source = group in self.router.migration_sources
+        keeps_keys = cause is not Interruption.SKIPPED_BEFORE_HANDOVER and not is_source
         if keeps_keys and group not in self.awaited_groups():
             return  # It owns no keys, as while a migration fills it.
         database = self.router.database_of(group) if database is None else database

@@ -51,6 +51,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import LOADING_ERROR, NOT_A_MEMBER
+from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.timers import TimerId
 from comity.node.storage.health import DiskHealth
 from comity.placement import UNLABELLED, Shards
@@ -378,6 +379,9 @@ class CatalogueReconciler:
                 log.requeue_unsent()
         if version > next_version:
             self._reroute_writes()
+            if skipped := _skipped_owners(before, catalogue):
+                self.context.changes.invalidate_all()
+                self.context.interruptions.report(min(skipped), Interruption.SKIPPED_GROUP)
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
         self.feeds.on_catalogue_changed(catalogue)
@@ -596,6 +600,7 @@ class CatalogueReconciler:
             if (database := databases.database_of(catalogue, name))
         }
         self.router.set_swap_epochs(catalogue.swap_epochs, database_by_group)
+        self.router.owning_groups = [number for shards in shard_maps.values() for number in shards.groups]
         self.router.migration_sources = {number for number, _ in _frozen_sources(catalogue)}
         self.router.replaced_groups = {
             source
@@ -759,6 +764,18 @@ def _groups_losing_keys(before: Catalogue, now: Catalogue) -> set[int]:
     for database in database_swaps.changed_databases(before, now):
         numbers.update(database_swaps.group_numbers(before, database))
     return numbers
+
+
+def _skipped_owners(before: Catalogue, now: Catalogue) -> set[int]:
+    """Return the groups that own keys in neither catalogue, but may have in a version between them."""
+    had, have = ({DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()} for catalogue in (before, now))
+    numbers = {definition.FIRST_GROUP_ID + number for number in range(before.numbers, now.numbers)}
+    for name, migration in before.migrations.items():
+        if name not in had or had[name] != have.get(name):  # Otherwise it has not cut over.
+            numbers.update(migration.targets)
+    return numbers.difference(
+        *(shards.groups for shards in have.values()), *(move.targets for move in now.migrations.values())
+    )
 
 
 def _frozen_sources(catalogue: Catalogue) -> set[tuple[int, int]]:

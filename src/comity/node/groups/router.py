@@ -80,6 +80,8 @@ class KeyRouter:
         """The local replicas of Byzantine keyspaces, by name. A signed charter defines each, and the metadata
         group has no authority over them.
         """
+        self.owning_groups: Collection[int] = ()
+        """The groups in the shard maps. Unlike `groups`, it has those that a migration or swap has frozen."""
         self.migration_sources: Collection[int] = ()
         """The groups that may still store keys that a migration has given to other groups."""
         self.replaced_groups: Collection[int] = ()

@@ -20,6 +20,8 @@ class Interruption(Enum):
     """The group still serves commands here, but this node will never see some of its changes one by one."""
     SKIPPED_BEFORE_HANDOVER = auto()
     """Like `SKIPPED`, but the changes may be to keys that a migration has since taken from the group."""
+    SKIPPED_GROUP = auto()
+    """The group may have got keys of any database, and lost them, in catalogues that this node skipped."""
     UNAVAILABLE = auto()
     """This node's replica does not keep up with the group. It is reported again for as long as that lasts."""
 

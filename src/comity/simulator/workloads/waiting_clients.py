@@ -143,15 +143,24 @@ class Subscriber(_BackgroundClient):
         self.seen = set()
 
     def check(self) -> None:
-        """Check, after recovery, that no write since the first notification was missed."""
+        """Check, after recovery, that each write since the first notification arrives, or that the node
+        disconnects the subscriber once it has waited a request timeout for the rest.
+        """
+        world, host = self.cluster.world, self.cluster.processes[self.node].host
+        limit_ns = world.now_ns + (host.context.request_timeout_ns if host else 0) + GRACE_NS
+        while missed := self._missed_writes():
+            if world.now_ns > limit_ns:
+                raise ViolationFound(
+                    "waiter", f"a subscriber has missed write {min(missed)} and is still connected", self.node
+                )
+            world.run_until(world.now_ns + TICK_NS)
+
+    def _missed_writes(self) -> set[int]:
         group = self.group()
         if not self.seen or group is None or group.guarantees.may_lose_writes:
-            return
+            return set()
         first = max(min(self.seen), self.first_due)
-        if missed := set(range(first, self.writer.acknowledged + 1)) - self.seen:
-            raise ViolationFound(
-                "waiter", f"a subscriber has missed write {min(missed)} and is still connected", self.node
-            )
+        return set(range(first, self.writer.acknowledged + 1)) - self.seen
 
 
 def start_waiting_clients(cluster: Cluster) -> list[Subscriber]:

@@ -5,14 +5,19 @@ import random
 import pytest
 from tests.support.memory_client import OK, Client, started
 
+from comity.keyspaces import migrations
+from comity.node import NodeLimits
 from comity.node.commands.event_source import EventSource
+from comity.node.control.migration import coordinator
+from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS, KIND_EVENT_INTEREST
+from comity.units import SECOND_NS
 
 
 class Listening:
     """Five nodes, and a subscriber at one that has no replica of the keyspace `k`."""
 
-    def __init__(self, options=""):
-        self.cluster = cluster = started(5)
+    def __init__(self, options="", bounds=None):
+        self.cluster = cluster = started(5, bounds=bounds)
         assert Client(cluster)("CONFIG SET notify-keyspace-events EA comity-balance no") == OK
         assert Client(cluster)(f"KEYSPACE CREATE k REPLICAS 3 {options}") == OK
         cluster.run(1000)
@@ -30,6 +35,31 @@ class Listening:
         for number in numbers:
             assert self.writer(f"SET k:{number} 1") == OK
         return [f"0__:set k:{number}" for number in numbers]
+
+    def hold(self, kind):
+        """Delay the peer messages of one kind until the returned function is called."""
+        held, hosts = [], self.cluster.hosts
+        handlers = {node: host.peer_input.handlers[kind] for node, host in hosts.items()}
+        for node, host in hosts.items():
+            host.peer_input.handlers[kind] = lambda *message, node=node: held.append((node, message))
+
+        def release():
+            for node, host in hosts.items():
+                host.peer_input.handlers[kind] = handlers[node]
+            for node, message in held:
+                handlers[node](*message)
+                self.cluster.turn(node)
+
+        return release
+
+    def await_stage(self, name, stage):
+        """Run until a keyspace's migration is in a stage, or has ended if that is None."""
+        for _ in range(1000):
+            self.cluster.run(20)
+            migration = self.cluster.hosts[self.writer.node].metadata_group.catalogue.migrations.get(name)
+            if (migration and migration.stage) == stage:
+                return
+        raise AssertionError(migration)
 
     @property
     def is_closed(self):
@@ -110,5 +140,108 @@ def test_subscriber_is_disconnected_if_the_last_events_of_a_removed_shard_are_lo
     monkeypatch.setattr(EventSource, "_send", send_unless_old)
     setup.write([2])
     assert Client(setup.cluster)("KEYSPACE ALTER k SHARDS 2") == OK
-    setup.cluster.run(3000)
+    setup.cluster.run(8000)
     assert setup.is_closed
+
+
+@pytest.mark.parametrize("change", ["ALTER k SHARDS 2", "DROP k DELETE"])
+def test_subscriber_waits_for_the_late_events_of_a_removed_shard(change):
+    setup = Listening()
+    release = setup.hold(KIND_ENTRY_EVENTS)
+    expected = setup.write([1])
+    assert setup.writer(f"KEYSPACE {change}") == OK
+    setup.cluster.run(4000)
+    release()
+    setup.cluster.run(8000)
+    assert (setup.heard(), setup.is_closed) == (expected, False)
+
+
+def stall(monkeypatch, step):
+    monkeypatch.setattr(migrations, step, lambda *_: None)
+
+
+@pytest.mark.slow
+def test_subscriber_stays_if_replicas_learn_of_it_after_a_cutover(monkeypatch):
+    setup = Listening()
+    setup.subscriber("PUNSUBSCRIBE")
+    setup.cluster.run(1100)
+    release = setup.hold(KIND_EVENT_INTEREST)
+    setup.subscriber("PSUBSCRIBE __keyevent@*")
+    stall(monkeypatch, "finish")
+    setup.writer.send("KEYSPACE DROP k DELETE")
+    setup.await_stage("k", migrations.CLEARING)
+    setup.cluster.run(200)
+    release()
+    monkeypatch.undo()
+    setup.cluster.run(8000)
+    assert not setup.is_closed
+
+
+@pytest.mark.slow
+def test_subscription_that_begins_during_a_freeze_continues_when_it_is_lifted(monkeypatch):
+    setup = Listening()
+    setup.subscriber("PUNSUBSCRIBE")
+    setup.cluster.run(1100)
+    stall(monkeypatch, "cut_over")
+    Client(setup.cluster).send("KEYSPACE ALTER k SHARDS 2")
+    setup.await_stage("k", migrations.FROZEN)
+    setup.cluster.run(200)
+    setup.subscriber("PSUBSCRIBE __keyevent@*")
+    monkeypatch.setattr(migrations, "cut_over", lambda now, name, _: migrations.abort(now, name, "test"))
+    assert setup.write([1]) == setup.heard()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("replicas", "outage"), [(3, "cut off"), (5, "cut off"), (5, "late")])
+@pytest.mark.parametrize(
+    ("step", "stage"), [("cut_over", migrations.FROZEN), ("finish", migrations.CLEARING), (None, None)]
+)
+def test_events_of_a_shard_that_the_node_never_routed_to_are_not_lost_silently(
+    monkeypatch, replicas, outage, step, stage
+):
+    # The deadline is longer than the outage, so that no other shard times out.
+    setup = Listening(bounds=NodeLimits(request_deadline_ns=15 * SECOND_NS))
+    cluster, host = setup.cluster, setup.cluster.hosts[setup.node]
+    monkeypatch.setattr(coordinator, "CLEANUP_GRACE_NS", SECOND_NS // 2)
+    stall(monkeypatch, "freeze")
+    if outage == "cut off":
+        cluster.cut = {pair for node in cluster.hosts for pair in [(node, setup.node), (setup.node, node)]}
+        cluster.run(2000)
+    setup.writer.send(f"KEYSPACE CREATE n REPLICAS {replicas}")
+    setup.await_stage("n", migrations.COPYING)
+    cluster.run(200)
+    host.reconciler.adopt_catalogue = lambda: None
+    monkeypatch.undo()
+    setup.await_stage("n", None)
+    writer = Client(cluster, setup.writer.node)
+    assert writer("SET n:1 1") == OK
+    if step:
+        stall(monkeypatch, step)
+    writer.send("KEYSPACE DROP n DELETE")
+    cluster.run(500)
+    setup.await_stage("n", stage)
+    assert not setup.is_closed
+    cluster.cut.clear()
+    cluster.run(500)
+    del host.reconciler.adopt_catalogue
+    cluster.run(500)
+    monkeypatch.undo()
+    for _ in range(100):
+        if setup.is_closed or setup.heard() == ["0__:set n:1"]:
+            return
+    pytest.fail("the subscriber has missed a notification")
+
+
+def test_subscriber_stays_if_its_node_learns_late_of_a_cancelled_migration(monkeypatch):
+    setup = Listening()
+    stall(monkeypatch, "freeze")
+    Client(setup.cluster).send("KEYSPACE ALTER k SHARDS 2")
+    setup.await_stage("k", migrations.COPYING)
+    setup.cluster.run(200)
+    reconciler = setup.cluster.hosts[setup.node].reconciler
+    reconciler.adopt_catalogue = lambda: None
+    Client(setup.cluster, setup.writer.node).send("CONFIG SET slowlog-max-len 5")
+    monkeypatch.setattr(migrations, "freeze", lambda now, name, *_: migrations.abort(now, name, "test"))
+    setup.await_stage("k", None)
+    del reconciler.adopt_catalogue
+    assert (setup.write([1]), False) == (setup.heard(), setup.is_closed)
