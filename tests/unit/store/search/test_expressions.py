@@ -68,6 +68,8 @@ def test_expression_has_the_value_that_redis_gives(text, expected):
         ("consider using EXISTS", b"@gone"),
         ("Error converting string 'Red fox'", b"@t < 1"),
         ("nesting", b"!" * (MAX_NESTING + 1) + b"1"),
+        ("time formats", b"==".join(b"parsetime('1', '%%Y%d')" % n for n in range(17))),
+        ("work of an expression", b"==".join([b"split(@long)"] * 5)),
         ("tokens", b"1+" * MAX_TOKENS),
         ("work of an expression", b"contains(@long, substr(@long, 0, 9000))"),
         ("work of an expression", b"format(''" + b",@long" * 20 + b")"),

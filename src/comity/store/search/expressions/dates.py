@@ -13,6 +13,8 @@ from comity.store.search.expressions.values import VALUE_BYTES, Meter, Plain, as
 from comity.store.search.options import over_limit, unsupported
 
 MAX_FORMAT_BYTES = 256
+MAX_PARSED_FORMATS = 16
+"""The different formats in one evaluation. `strptime` compiles each, which takes up to a millisecond."""
 MAX_DATE_BYTES = 1023
 MAX_SECONDS = 1 << 55
 DAY_S = 86_400
@@ -61,6 +63,9 @@ def format_time(meter: Meter, value: Plain, layout: bytes = b"%FT%TZ") -> bytes 
 def parse_time(meter: Meter, text: bytes, layout: bytes) -> float | None:
     """Read a time. Like C's `strptime`, ignore what follows it, and take a missing day as day 0."""
     expanded, date = _expanded(meter, layout, _SPELLED_OUT), text[:MAX_FORMAT_BYTES].decode(errors="replace")
+    meter.time_formats.add(layout)
+    if len(meter.time_formats) > MAX_PARSED_FORMATS:
+        raise over_limit(b"the number of time formats that an expression parses", MAX_PARSED_FORMATS)
     seen: set[str] = set()
     for directive in _DIRECTIVE.findall(expanded):
         if directive not in _PARSED or directive in seen - {"%%"}:

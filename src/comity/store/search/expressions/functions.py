@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import islice
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -90,13 +91,13 @@ def _format(meter: Meter, layout: bytes, *values: Plain) -> bytes:
 
 
 def _split(meter: Meter, text: bytes, separators: bytes = b",", padding: bytes = b" ") -> Items:
-    meter.add(len(text) * (len(padding) // VALUE_BYTES))
+    meter.add(len(text) * (2 + len(padding) // VALUE_BYTES))  # It translates, splits and strips.
     parts = [text]
     if first := separators[:1]:
         text = text.translate(bytes.maketrans(separators, first * len(separators)))
         meter.add(VALUE_BYTES * text.count(first))
         parts = text.split(first)
-    return items_of([stripped for part in parts if (stripped := part.strip(padding))][:MAX_SPLIT_PARTS])
+    return items_of(list(islice(filter(None, (part.strip(padding) for part in parts)), MAX_SPLIT_PARTS)))
 
 
 def _position(values: Iterator[Plain]) -> tuple[float, float] | None:

@@ -58,6 +58,7 @@ class Expression(NamedTuple):
     def evaluate(self, row: Row) -> Value:
         """Return the value for a row, or raise `CommandError`."""
         self.meter.used_bytes = self.length + VALUE_BYTES * self.tokens
+        self.meter.time_formats.clear()
         return self.root(row)
 
 

@@ -48,6 +48,7 @@ class Meter:
 
     def __init__(self) -> None:
         self.used_bytes = 0
+        self.time_formats: set[bytes] = set()
 
     def add(self, size: int) -> None:
         """Count some work, and raise `CommandError` at the limit."""
