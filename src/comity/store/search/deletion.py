@@ -10,8 +10,9 @@ from comity.formats.versions import WITH_SEARCH
 from comity.store.command import command
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.search.extraction import covers, values_of
+from comity.store.search.extraction import covers, extract
 from comity.store.search.pages import State, payload_of
+from comity.store.search.text.stems import unstemmed
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
 from comity.store.values.rows import encode
@@ -97,7 +98,7 @@ def is_document(definition: Definition, key: bytes, value: object, now_ms: int) 
     """Return whether DD deletes a key that has this value."""
     if not isinstance(value, Value) or not covers(definition, key, value):
         return False
-    return values_of(definition, value, now_ms) is not None
+    return extract(definition, value, now_ms, unstemmed) is not None
 
 
 # fmt: off

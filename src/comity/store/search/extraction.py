@@ -7,7 +7,6 @@ exception. As in Redis, a document with one unsuitable field is not indexed at a
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from comity.store.compat.case_folding import fold
@@ -15,7 +14,7 @@ from comity.store.errors import CommandError
 from comity.store.search.geo.points import geohash_of
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
 from comity.store.search.sources import SOURCES, Source, source_of
-from comity.store.search.text.stems import DocumentStems
+from comity.store.search.text.stems import DocumentStems, Stemmer, stem_of
 from comity.store.search.tokens import number_of, tags_of, words_of
 from comity.store.state.index_definition import Definition, Field
 from comity.store.values.value import Value
@@ -28,8 +27,6 @@ A field that exists but has nothing to find is an empty list, as for JSON's null
 Values = list[FieldValue | None]
 """One for each field of the definition. None means that the field is missing."""
 SortValue = float | bytes | None
-OnStemming = Callable[[int], None] | None
-"""Receives the bytes of words that are about to be stemmed."""
 
 _NUMBER_TYPES = frozenset({int, float})
 _STRUCT_CODES = {"FLOAT16": "e", "FLOAT32": "f", "FLOAT64": "d"}
@@ -130,10 +127,10 @@ def _vector(field: Field, selected: list[Any]) -> FieldValue:
         raise _UnsuitableError from None
 
 
-def _extract(definition: Definition, source: Source, on_stemming: OnStemming) -> Extracted:
+def _extract(definition: Definition, source: Source, stemmer: Stemmer) -> Extracted:
     select, remaining_bytes = source.select, MAX_INDEXED_BYTES
     stop_words = frozenset(definition.stop_words)
-    stems = DocumentStems(definition.language, on_stemming) if definition.analysis == "redis" else None
+    stems = DocumentStems(definition.language, stemmer) if definition.analysis == "redis" else None
     values: Values = []
     sort_values: list[SortValue] = []
     for field in definition.fields:
@@ -182,21 +179,15 @@ def _score(selected: list[Any]) -> float | None:
 
 
 def extract(
-    definition: Definition, value: Value, now_ms: int, on_stemming: OnStemming = None
+    definition: Definition, value: Value, now_ms: int, stemmer: Stemmer = stem_of
 ) -> Extracted | None:
     """Read a value that an index covers. Return None if it cannot be indexed."""
-    return extract_from(definition, source_of(definition, value, now_ms), on_stemming)
+    return extract_from(definition, source_of(definition, value, now_ms), stemmer)
 
 
-def extract_from(definition: Definition, source: Source, on_stemming: OnStemming = None) -> Extracted | None:
+def extract_from(definition: Definition, source: Source, stemmer: Stemmer) -> Extracted | None:
     """Like `extract`, for a caller that needs the work which the source has counted."""
     try:
-        return _extract(definition, source, on_stemming)
+        return _extract(definition, source, stemmer)
     except (_UnsuitableError, CommandError):
         return None
-
-
-def values_of(definition: Definition, value: Value, now_ms: int) -> Values | None:
-    """Return only the values of `extract`."""
-    found = extract(definition, value, now_ms)
-    return None if found is None else found.values

@@ -44,7 +44,7 @@ def _has_phrase(texts: list[list[bytes]], phrase: tuple[bytes, ...]) -> bool:
 
 
 def matches(condition: Condition, values: Sequence[Any], is_near: Callable[[Near], bool]) -> bool:
-    """Evaluate a condition on the result of `extraction.values_of`. Of a vector, only None is significant."""
+    """Evaluate a condition on the values of `extraction.extract`. Of a vector, only None is significant."""
     match condition:
         case Term():
             found = values[condition.field]

@@ -56,7 +56,7 @@ class FieldOrder:
             return changed.sort_values[self._field]
         value = (indexed or self._selector.record(key)).sort_values[self._field]
         if value is True:
-            extracted = self._visible.extracted(key)
+            extracted = self._visible.extracted(key, has_stems=False)
             assert extracted is not None
             value = extracted.sort_values[self._field]
             self._effort.hold(len(value) // BYTES_PER_HELD_KEY if isinstance(value, bytes) else 0)

@@ -80,6 +80,10 @@ class Selector:
             self._costs[id(condition)] = condition, self._estimate(condition)
         return self._costs[id(condition)][1]
 
+    def is_costlier(self, condition: Condition, documents: int) -> bool:
+        """Return whether to `narrow` this many documents, rather than `select` a `simplified` condition."""
+        return condition != And(()) and self._run(condition) is None and self._cost(condition) > documents
+
     def _estimate(self, condition: Condition) -> int:
         count = len(self.documents)
         match condition:

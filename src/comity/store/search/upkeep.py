@@ -10,6 +10,7 @@ steps of background indexing end, so the constants here are part of the cluster 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -24,6 +25,7 @@ from comity.store.search.limits import (
 from comity.store.search.ranking.frequencies import frequencies_of, text_weights
 from comity.store.search.sources import Source, source_of
 from comity.store.search.terms import prefixes_of, split_text
+from comity.store.search.text.stems import stem_of, stems_in
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.values.rows import encode
@@ -106,7 +108,7 @@ class Upkeep:
         indexed = Indexed(expires_ms, (value.kind.has_field_ttls and value.metadata) or 0, [], [])
         vectors: dict[int, bytes | None] = dict.fromkeys(index.vectors)
         source = source_of(definition, value, 0)
-        if (found := self._extract(value, source)) is not None:
+        if (found := self._extract(value, source, old_record)) is not None:
             indexed.values = found.values
             indexed.sort_values = [
                 True if isinstance(each, bytes) and len(each) > MAX_STORED_SORT_BYTES else each
@@ -144,23 +146,36 @@ class Upkeep:
             self._set_vector(field, key, vector)
         return work
 
-    def _extract(self, value: Value, source: Source) -> Extracted | None:
+    def _extract(self, value: Value, source: Source, old_record: bytes | None) -> Extracted | None:
         definition, size = self.index.definition, value.rows.content_bytes
         if size > LARGE_VALUE_BYTES and definition.on == "HASH":
             select = source_of(definition, value, 0).select
             size = sum([len(data) for field in definition.fields for data in select(field.identifier)])
         self._announce(size)
+        stemmer = partial(self._stem, self._stored_stems(old_record))
         try:
-            return extract_from(definition, source, self._count_stemming)
+            return extract_from(definition, source, stemmer)
         except msgspec.DecodeError:
             return None  # A migration or a transaction stores a large document in parts.
         except Exception as error:  # noqa: BLE001 - a document that stopped one replica would stop all
             self._on_failure(error)
             return None
 
-    def _count_stemming(self, size: int) -> None:
-        self._stemmed_bytes += size
+    def _stored_stems(self, record: bytes | None) -> dict[bytes, bytes]:
+        """Return the stems in a document's record, which are much cheaper to read than to compute."""
+        definition = self.index.definition
+        if record is None or definition.analysis != "redis":
+            return {}
+        self._announce(len(record))
+        fields = zip(definition.fields, decode_indexed(record).values, strict=False)
+        return stems_in(
+            text for field, texts in fields if texts and definition.stems(field) for text in texts
+        )
+
+    def _stem(self, stored: dict[bytes, bytes], language: str, word: bytes) -> bytes:
+        self._stemmed_bytes += len(word)
         self.index.nodes.rows.step()
+        return stored[word] if word in stored else stem_of(language, word)
 
     def _announce(self, size: int) -> None:
         """Report in advance the work on `size` bytes, so that other nodes do not take it for a failure."""

@@ -27,6 +27,7 @@ from comity.store.search.matching import matches
 from comity.store.search.query import EVERYTHING, And, Condition, Missing, Near, Nearest, Not, Or, Proximity
 from comity.store.search.selection import Selector, simplified, size_of
 from comity.store.search.text.cost import EFFORT_PER_STEMMED_BYTE, TextCost
+from comity.store.search.text.stems import stem_of, unstemmed
 from comity.store.types.large_sort import large_sorted
 from comity.store.values.field_ttl import has_expired
 from comity.store.values.value import Value
@@ -46,11 +47,13 @@ class Visible:
         self.changed: dict[bytes, Extracted] = {}
         """The present values of the matches that have expired fields."""
 
-    def matching(self, condition: Condition, only_keys: frozenset[bytes] | None = None) -> KeySet:
-        """Return the documents that match now."""
+    def matching(
+        self, condition: Condition, only_keys: frozenset[bytes] | None = None, window: KeySet | None = None
+    ) -> KeySet:
+        """Return the documents that match now. Indexed ones outside a `window` may be left out."""
         selector, effort, condition = self.selector, self._effort, simplified(condition)
         if only_keys is None:
-            found = selector.select(condition)
+            found = selector.select(condition) if window is None else selector.narrow(window, condition)
         else:
             named = intersection(Listed(large_sorted(list(only_keys))), selector.documents, effort)
             found = selector.narrow(named, condition)
@@ -135,7 +138,7 @@ class Visible:
         self._effort.spend_on_bytes(value.rows.content_bytes)
         return value
 
-    def extracted(self, key: bytes) -> Extracted | None:
+    def extracted(self, key: bytes, *, has_stems: bool = True) -> Extracted | None:
         """Return the present values of an indexed key, unless it is hidden or cannot be indexed."""
         if (value := self.value(key)) is None:
             return None
@@ -143,12 +146,13 @@ class Visible:
         self._effort.spend(LOOKUP * fields // 4 + value.rows.content_bytes // EXTRACTED_BYTES_PER_EFFORT)
         stemming = 0
 
-        def on_stemming(size: int) -> None:
+        def stem(language: str, word: bytes) -> bytes:
             nonlocal stemming
-            stemming += size * EFFORT_PER_STEMMED_BYTE
+            stemming += len(word) * EFFORT_PER_STEMMED_BYTE
             self._effort.expect(stemming)
+            return stem_of(language, word)
 
-        found = extract(self._index.definition, value, self._ctx.now_ms, on_stemming)
+        found = extract(self._index.definition, value, self._ctx.now_ms, stem if has_stems else unstemmed)
         self._effort.spend(stemming)  # Raises again what `extract` took for an unsuitable document.
         return found
 

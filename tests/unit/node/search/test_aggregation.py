@@ -10,6 +10,7 @@ from tests.support.searching import CREATE, cluster_with_index, keys
 
 from comity.formats.versions import SUPPORTED, WITH_FULL_TEXT, Formats
 from comity.node.search import aggregation, cursors, runner
+from comity.store.search import selection
 from comity.store.search.aggregation import budget, feed
 
 NOT_FOUND = "Cursor not found"
@@ -118,6 +119,34 @@ def test_expired_keys_and_fields_are_in_no_row():
     client.pipeline("PEXPIRE o:0 1", "HPEXPIRE o:1 1 FIELDS 1 n")
     cluster.run(2)
     assert client("FT.AGGREGATE i * LOAD 1 n") == [1, [], [b"n", b"2"]]
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_ROWS", 4), ("MAX_BUFFERED_BYTES", 250)])
+def test_later_batches_do_not_test_every_match_again(limit, value, monkeypatch):
+    _, client = cluster_with_index(nodes=1, create="FT.CREATE i SCHEMA t TEXT")
+    client.pipeline(*(["HSET", key, "t", "red bike"] for key in keys(range(80))))
+    tested = []
+    monkeypatch.setattr(feed, "MAX_ROWS", 1000)
+    monkeypatch.setattr(feed, limit, value)
+    monkeypatch.setattr(selection, "matches", lambda *args: not tested.append(args))
+    assert client(["FT.AGGREGATE", "i", '"red bike"', "LIMIT", 0, 0]) == [80]
+    assert 80 <= len(tested) < 3 * 80
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 6))])
+def test_rows_are_the_hits_of_a_search_however_the_matches_are_spread(seed):
+    rng, setup = random.Random(seed), f"KEYSPACE CREATE o SHARDS {1 + seed % 2}"
+    cluster, client = cluster_with_index(setup, nodes=1, create="FT.CREATE i SCHEMA t TEXT n NUMERIC")
+    writes, expiries, text = [], [], "red bike"
+    for key in keys(range(100, 180)):
+        text = rng.choice([*[text] * 9, "red bike", "bike red", "bell"])
+        writes.append(["HSET", key, "t", text, "n", rng.choice("1234x")])
+        expiries += rng.choice([[], [], [f"PEXPIRE {key} 1"], [f"HPEXPIRE {key} 1 FIELDS 1 n"]])
+    client.pipeline(*writes, *expiries)
+    cluster.run(2)
+    for query in ('"red bike"', '-"red bike"', "-bell", "bi* -@n:[1 2]", "bell|@n:[3 4]", "red", "*"):
+        rows = client(["FT.AGGREGATE", "i", query, "LOAD", 1, "__key"])[1:]
+        assert [row[1] for row in rows] == client(["FT.SEARCH", "i", query, "NOCONTENT", "LIMIT", 0, 99])[1:]
 
 
 def test_aggregation_needs_the_finalized_upgrade():

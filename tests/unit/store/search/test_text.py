@@ -3,7 +3,7 @@
 import random
 from fnmatch import fnmatchcase
 from functools import cache
-from itertools import pairwise
+from itertools import chain, pairwise
 
 import msgspec
 import pytest
@@ -12,6 +12,7 @@ from tests.support.search_shards import Shards, search_words
 from comity.store.errors import CommandError
 from comity.store.search import limits
 from comity.store.search.create_syntax import parse_definition
+from comity.store.search.deletion import is_document
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.text import stems
 from comity.store.search.text.languages import LANGUAGES
@@ -77,7 +78,7 @@ def test_spacing_with_which_redis_loses_matches_is_rejected(query):
 @pytest.mark.parametrize("words_per_document", [20_000, 100])
 def test_stemming_the_vocabulary_of_a_book_keeps_reporting_progress(words_per_document, monkeypatch):
     shards, stemmed, reports = Shards("LANGUAGE english SCHEMA t TEXT"), [], [0]
-    monkeypatch.setattr(stems, "stem_of", lambda _, word: stemmed.append(word) or word)
+    monkeypatch.setattr(stems, "_snowball_stem", lambda _, word: stemmed.append(word) or word)
     shards.machine.on_progress = lambda _: reports.append(len(stemmed))
     words = [b"w%07d" % n for n in range(min(20_000, 15 * words_per_document))]
     starts = range(0, len(words), words_per_document)
@@ -86,6 +87,29 @@ def test_stemming_the_vocabulary_of_a_book_keeps_reporting_progress(words_per_do
     )
     assert stemmed == words
     assert max(b - a for a, b in pairwise([*reports, len(words)])) <= STEPS_PER_REPORT
+
+
+def test_only_words_that_are_new_to_a_document_are_stemmed(monkeypatch):
+    schema, rng, stemmed = "LANGUAGE english SCHEMA t TEXT u TEXT w TEXT NOSTEM", random.Random(1), []
+    monkeypatch.setattr(stems, "_snowball_stem", lambda _, word: stemmed.append(word) or word.rstrip(b"s"))
+    shards, fields, known = Shards(schema), {}, set()
+    pool = [b"bike", b"bikes", b"hills", b"bell", b"ssss", b"long" * 31 + b"s"]
+    for _ in range(40):
+        fields[rng.choice([b"t", b"u", b"w", b"x"])] = b" ".join(rng.choices(pool, k=rng.randrange(4)))
+        write = [[b"HSET", b"k", *chain.from_iterable(fields.items())]]
+        (fresh := Shards(schema)).write(write)
+        words = set(stemmed)
+        stemmed.clear()
+        shards.write(write)
+        context = shards.machine.context
+        assert context.search_indexes[1].indexed(b"k") == fresh.machine.context.search_indexes[1].indexed(
+            b"k"
+        )
+        assert found(shards, "*", "SORTBY t") == [b"k"]
+        assert is_document(shards.definition, b"k", context.cell(b"k")[0], 0)
+        assert set(stemmed) == words - known
+        known = words
+        stemmed.clear()
 
 
 def test_every_language_stems_any_bytes():

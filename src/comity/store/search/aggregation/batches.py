@@ -41,6 +41,8 @@ class Wanted(msgspec.Struct, array_like=True):
     max_rows: int
     max_bytes: int
     """A batch ends with the row that reaches this size."""
+    window: int | None = None
+    """The shard may end the batch after this many of its documents, even if none of them matches."""
 
 
 class Batch(msgspec.Struct, array_like=True):
@@ -52,9 +54,12 @@ class Batch(msgspec.Struct, array_like=True):
     """Each is encoded by itself, so that the node can decode them in slices."""
     distances: list[float] = []
     size_bytes: int = 0
-    has_more: bool = False
+    next_key: bytes | None = None
+    """Where the next batch starts, unless this is the last."""
     transactions: list[TxnId] = []
     """Those that have made the state LOCKED."""
+    passed: int = 0
+    """The documents, matching or not, from the wanted first key to `next_key`."""
 
 
 _decode_batch = msgspec.msgpack.Decoder(Batch).decode

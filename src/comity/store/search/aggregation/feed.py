@@ -1,14 +1,16 @@
 """Merges the shards' batches into one stream of rows.
 
 Shards keep no state between batches. The place in the stream is a key, which means the same however the keys
-are divided, so a migration neither repeats nor skips a row. A shard evaluates the query for each batch. So
-batches grow: a small LIMIT reads little, and a large result needs few.
+are divided, so a migration neither repeats nor skips a row. Batches grow, so that a small LIMIT reads little,
+and a large result needs few. A shard evaluates the query for each batch, but after the first only in a window
+of documents that is likely to fill it. Otherwise the cost would grow with the square of the matches.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from heapq import heappop, heappush
+from math import ceil
 
 import msgspec
 
@@ -33,8 +35,8 @@ class Feed:
         self._shards: Sequence[Hashable] | None = None
         self._first_key = b""
         """All lower keys have been yielded."""
-        self._drained: dict[int, int] = {}
-        """For each shard that must be asked, the number of rows."""
+        self._drained: dict[int, Wanted] = {}
+        """The request for each shard that must be asked."""
         self._batches: dict[int, Batch] = {}
         self._heads: list[tuple[float, bytes, int, int]] = []
         """A heap with the next row of each batch: its distance, key, shard and position."""
@@ -49,11 +51,16 @@ class Feed:
         if shards != self._shards:
             self._budget.hold(-sum(batch.size_bytes for batch in self._batches.values()))
             self._shards, self._batches, self._heads = shards, {}, []
-            self._drained = dict.fromkeys(range(len(shards)), FIRST_ROWS)
-        return {
-            at: Wanted(self._columns, self._first_key, count, MAX_BUFFERED_BYTES // len(shards))
-            for at, count in self._drained.items()
-        }
+            self._drained = {
+                at: Wanted(self._columns, self._first_key, FIRST_ROWS, self._batch_bytes)
+                for at in range(len(shards))
+            }
+        return dict(self._drained)
+
+    @property
+    def _batch_bytes(self) -> int:
+        assert self._shards
+        return MAX_BUFFERED_BYTES // len(self._shards)
 
     def add(self, shard: int, batch: Batch) -> None:
         """Take a batch that was `wanted`."""
@@ -86,5 +93,8 @@ class Feed:
             heappush(self._heads, (distance, batch.keys[at], shard, at))
             return
         self._budget.hold(-self._batches.pop(shard).size_bytes)
-        if batch.has_more:
-            self._drained[shard] = min(GROWTH * at, MAX_ROWS)
+        if batch.next_key is not None:
+            rows = min(max(GROWTH * at, FIRST_ROWS), MAX_ROWS)
+            growth = min(GROWTH, rows / at, self._batch_bytes / batch.size_bytes) if at else GROWTH
+            window = max(1, ceil(growth * batch.passed))
+            self._drained[shard] = Wanted(self._columns, batch.next_key, rows, self._batch_bytes, window)

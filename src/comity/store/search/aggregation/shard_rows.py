@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import islice
 
@@ -16,19 +17,21 @@ from comity.store.search.aggregation.loading import Loader, check_size
 from comity.store.search.effort import LOOKUP, Effort
 from comity.store.search.expressions.values import VALUE_BYTES, Row, size_of
 from comity.store.search.hits import ShardSearch
-from comity.store.search.key_sets import KeySet, Run, keys_in, lowest
+from comity.store.search.key_sets import KeySet, Listed, Run, keys_in, lowest
 from comity.store.search.pages import Page, State
 from comity.store.search.query import Search
 from comity.store.search.ranking.ranker import Ranker
 from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.search_syntax import parse_search
-from comity.store.search.selection import Selector
+from comity.store.search.selection import Selector, simplified
 from comity.store.search.shard_search import Scope, locking, scope_of
 from comity.store.search.visibility import Visible
 from comity.store.state.context import CommandContext
 
 ROWS = b"COMITY.ROWS"
 ROW_EFFORT = LOOKUP // 4
+WINDOW_DIVISOR = 8
+"""A window has at most this fraction of the keys that a search may hold."""
 
 _encode = msgspec.msgpack.encode
 _decode_wanted = msgspec.msgpack.Decoder(Wanted).decode
@@ -66,10 +69,12 @@ def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statist
     unranked = search._replace(has_content=False, is_ranked=False, with_scores=False)
     hits = ShardSearch(visible, unranked._replace(count=nearest.count if nearest else 0))
     if nearest is None:
-        matching = visible.matching(search.condition, search.only_keys)
-        page = Page(State.READY, keys=_keys_from(matching, wanted.first_key, wanted.max_rows + 1, effort))
+        window, end = _window(visible.selector, search, wanted)
+        matching = visible.matching(search.condition, search.only_keys, window)
+        keys = _keys_from(matching, wanted.first_key, wanted.max_rows + 1, effort)
+        page = Page(State.READY, keys=keys if end is None else keys[: bisect_left(keys, end)])
     else:
-        page = hits.page(None)
+        page, end = hits.page(None), None
     effort.expect(min(ROW_EFFORT * len(page.keys), effort.remaining))
     measures: dict[int, Callable[[bytes], float | None]] = {}
     for column in wanted.columns if page.keys else ():
@@ -78,12 +83,12 @@ def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statist
         elif column.origin is Origin.SCORE:
             measures[column.slot] = Ranker(visible, search, statistics).score
     loader = Loader(visible, wanted.columns, search.dialect)
-    batch = Batch(State.READY, distances=page.distances)
+    batch = Batch(State.READY, distances=page.distances, next_key=end)
     reserve = effort.remaining // 2  # For the last row, whose cost is known only afterwards.
     for key in page.keys:
         is_full = len(batch.keys) == wanted.max_rows or batch.size_bytes >= wanted.max_bytes
         if nearest is None and (is_full or effort.remaining < reserve):
-            batch.has_more = True
+            batch.next_key = key
             break
         effort.spend(ROW_EFFORT + len(wanted.columns))
         batch.size_bytes += VALUE_BYTES * len(measures) + size_of(key)
@@ -95,7 +100,24 @@ def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statist
         batch.keys.append(key)
         batch.rows.append(_encode(row))
         effort.spend_on_bytes(len(batch.rows[-1]))
+    if batch.next_key is not None:
+        rank = visible.selector.index.documents.rank
+        batch.passed = rank(batch.next_key) - rank(wanted.first_key)
     return batch
+
+
+def _window(selector: Selector, search: Search, wanted: Wanted) -> tuple[KeySet | None, bytes | None]:
+    """Return the documents to examine, or None for all, and the key that follows them, if any."""
+    if wanted.window is None:
+        return None, None
+    documents = selector.documents
+    start = documents.rank(wanted.first_key)
+    stop = min(start + wanted.window, len(documents))
+    fits = stop - start <= selector.ctx.max_elements // WINDOW_DIVISOR
+    if not fits or not selector.is_costlier(simplified(search.condition), stop - start):
+        return None, None
+    window = Listed(keys_in(documents.between(start, stop)))
+    return window, documents.at(stop) if stop < len(documents) else None
 
 
 def _keys_from(keys: KeySet, first_key: bytes, count: int, effort: Effort) -> list[bytes]:

@@ -5,8 +5,9 @@ So a stem is a term like any other, and no stemmer is needed to remove or to tes
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
+from itertools import pairwise
 
 from comity.store.search.limits import MAX_DOCUMENT_STEMMED_BYTES, MAX_STEMMED_WORD_BYTES
 from comity.store.search.options import over_limit
@@ -17,6 +18,9 @@ MIN_STEMMED_WORD_BYTES = 4
 CACHED_STEMS = 16_384
 STEM_MARK = b"\x01"
 """No word contains a control character."""
+
+Stemmer = Callable[[str, bytes], bytes]
+"""Takes the place of `stem_of`, to count or to avoid its work."""
 
 
 @lru_cache(CACHED_STEMS)
@@ -37,12 +41,26 @@ def stem_of(language: str, word: bytes) -> bytes:
     return _snowball_stem(language, word) if len(word) <= MAX_STEMMED_WORD_BYTES else word
 
 
+def unstemmed(_language: str, word: bytes) -> bytes:
+    """Return the word. This `Stemmer` is for a caller that does not use the terms of a document."""
+    return word
+
+
+def stems_in(texts: Iterable[list[bytes]]) -> dict[bytes, bytes]:
+    """Return the stem that `DocumentStems` gave each word of some texts."""
+    return {
+        term: following.removeprefix(STEM_MARK) if is_stem(following) else term
+        for terms in texts
+        for term, following in dict(pairwise([*terms, b""])).items()
+        if not is_stem(term)
+    }
+
+
 class DocumentStems:
     """Stems the texts of one document."""
 
-    def __init__(self, language: str, charge: Callable[[int], None] | None) -> None:
-        """`charge` receives the length of each word before it is stemmed, whether or not it is cached."""
-        self._language, self._charge = language, charge
+    def __init__(self, language: str, stemmer: Stemmer) -> None:
+        self._language, self._stemmer = language, stemmer
         self._terms: dict[bytes, tuple[bytes, ...]] = {}
         self._remaining_bytes = MAX_DOCUMENT_STEMMED_BYTES
 
@@ -58,8 +76,6 @@ class DocumentStems:
         if self._remaining_bytes < 0:
             raise over_limit(b"the length of the words to stem", MAX_DOCUMENT_STEMMED_BYTES)
         for word in new:
-            if self._charge is not None:
-                self._charge(len(word))
-            stem = stem_of(self._language, word)
+            stem = self._stemmer(self._language, word)
             terms[word] = (word,) if stem == word else (word, STEM_MARK + stem)
         return [term for word in words for term in terms.get(word) or (word,)]
