@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.store.search.query import Returned, Search
-from comity.store.search.sources import source_of
+from comity.store.search.sources import DIALECT_WITH_ALL_MATCHES, json_as_text, source_of
 from comity.store.state.index_definition import Definition
 from comity.store.values.value import Value
 
@@ -29,11 +29,14 @@ def content_of(
     if wanted is None:  # As in Redis, the sort field precedes the document.
         wanted = (Returned(search.sort_by, search.sort_by),) if search.sort_by else ()
     identifiers = {field.name: field.identifier for field in definition.fields}
+    bare_names = _bare_names(definition, search)
     content: dict[bytes, bytes | None] = {}
     for item in wanted:
         if item.source not in search.distance_names:
             visits, size = source.visits, 0
-            for found in source.returned(identifiers.get(item.source, item.source), search.dialect):
+            identifier = identifiers.get(item.source, item.source)
+            bare = _bare(source.select(identifier)) if item.source in bare_names else None
+            for found in source.returned(identifier, search.dialect) if bare is None else [bare]:
                 content[item.name], size = found, len(item.name) + len(found or b"")
             if charge is not None:
                 charge(1 + source.visits - visits, size)
@@ -44,3 +47,20 @@ def content_of(
     if definition.score_field:  # Redis never returns it under its own name.
         content.pop(definition.score_field, None)
     return list(content.items())
+
+
+def _bare_names(definition: Definition, search: Search) -> set[bytes]:
+    """Return the fields whose only value Redis shows without an array, because it takes the sort value."""
+    if definition.analysis != "redis" or definition.on != "JSON" or search.dialect < DIALECT_WITH_ALL_MATCHES:
+        return set()
+    return {field.name for field in definition.fields if field.is_sortable}
+
+
+def _bare(selected: list[object]) -> bytes | None:
+    match selected:
+        case [bool(flag)]:
+            return b"true" if flag else b"false"
+        case [str() | int() | float() as only]:
+            return json_as_text(only)
+        case _:
+            return None

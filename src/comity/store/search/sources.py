@@ -97,7 +97,7 @@ class _Json:
         if not identifier.startswith(b"$"):
             return []
         if dialect < DIALECT_WITH_ALL_MATCHES:
-            return list(map(_as_text, self.select(identifier)[:1]))
+            return list(map(json_as_text, self.select(identifier)[:1]))
         found = paths.parse(identifier).values(self._document(), self._charge)
         return [documents.render(found)] if found and found[0] != [] else []
 
@@ -106,7 +106,7 @@ class _Json:
         return [(b"$", text if dialect < DIALECT_WITH_ALL_MATCHES else b"[%b]" % text)]
 
 
-def _as_text(found: Any) -> bytes | None:
+def json_as_text(found: Any) -> bytes | None:
     """Show a JSON value as Redis does: a string without quotes, and a boolean as 1 or 0.
 
     Unlike Redis, keep all digits of a fraction.

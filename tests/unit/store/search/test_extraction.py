@@ -17,6 +17,7 @@ from comity.store.search.create_syntax import parse_definition
 from comity.store.search.extraction import covers, extract
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
 from comity.store.search.query import And, Returned, Search
+from comity.store.search.search_syntax import parse_search
 from comity.store.search.tokens import SEPARATORS, number_of, tags_of, words_of
 from comity.store.state.index_definition import Definition, Field, VectorSpace
 
@@ -210,3 +211,17 @@ def test_json_results_show_the_first_match_before_dialect_3():
     first, whole = content_of(index, Search(And(()), sort_by=b"a"), value, now_ms)
     assert (first, whole[0], json.loads(whole[1])) == ((b"a", b"x"), b"$", document)
     assert json.loads(content_of(index, Search(And(()), dialect=3), value, now_ms)[0][1]) == [document]
+
+
+@pytest.mark.parametrize(
+    ("kind", "found", "shown"),
+    [("NUMERIC", 1.5, b"1.5"), ("TEXT", "A b", b"A b"), ("TAG", True, b"true"), ("NUMERIC", [2], b"[[2]]")],
+)
+def test_dialect_3_shows_one_sortable_value_bare_under_the_redis_analysis(kind, found, shown):
+    listed = json.dumps([found]).encode()
+    for analysis, expected in (("redis", shown), ("plain", listed)):
+        create = f"FT.CREATE i ON JSON ANALYSIS {analysis} SCHEMA $.a AS a {kind} SORTABLE $.a AS b {kind}"
+        index = parse_definition(1, create.encode().split())
+        search = parse_search(index, b"FT.SEARCH i * RETURN 3 a b $.a DIALECT 3".split())
+        content = content_of(index, search, *stored_json({"a": found}))
+        assert content == [(b"a", expected), (b"b", listed), (b"$.a", listed)]
