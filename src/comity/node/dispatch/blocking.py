@@ -5,7 +5,7 @@ A client blocks on the node that it is connected to. If an attempt finds nothing
 clients in arrival order, and disconnected clients are never retried.
 
 An attempt to pop begins with a `Peek`, unless a key is known to have data. The command itself then runs in
-its group, or as a transaction if it needs several.
+its group, or as a transaction if it needs several. `busy_queues` saves rounds while writes keep coming.
 
 A change wakes clients for each data type and consumer group that they wait for: one for each element if a
 local replica can count those, and otherwise one. Each client that succeeds wakes up to two more. This serves
@@ -33,6 +33,7 @@ from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, READ
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
+from comity.node.dispatch.busy_queues import MAX_DEFERRAL_NS, Arrivals, Handoffs
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.lost_pops import LostPop
 from comity.node.dispatch.peeks import Peek
@@ -58,6 +59,7 @@ from comity.node.dispatch.waiters import (
 from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.key_subscriptions import KeySubscriptions
 from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.interruptions import Interruption
@@ -124,6 +126,8 @@ class BlockedClients(Commands):
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.on_timer)
         self.subscriptions = KeySubscriptions(self.context, self.router, self.peers, self)
+        self.arrivals = Arrivals(self._is_behind_others, self._block_if_empty, self._resume)
+        self._handoffs = Handoffs(self._next_in_line, self._retry)
 
     # -- attempts
 
@@ -134,7 +138,10 @@ class BlockedClients(Commands):
         waiter = Waiter(request, args, arrival=self._arrivals, wait_class=wait_class_of(request.info, args))
         if request.info.kind == READ and (ends := last_ids_command(args)):
             self._submit(waiter, self._route(waiter), ends, partial(self._on_last_ids, waiter))
-        else:
+        elif not (self._idle and self._defer(waiter)):
+            if self.arrivals.queues:
+                self._register(waiter)
+                self.arrivals.resume_rivals(waiter)
             self._attempt(waiter)
 
     def _attempt(self, waiter: Waiter, filled: bytes | None = None) -> None:
@@ -406,6 +413,73 @@ class BlockedClients(Commands):
         self._finish(waiter)
         self.clients.requeue_commands(waiter.request.connection, [waiter.args], hold=True)
 
+    # -- busy queues
+
+    def _defer(self, waiter: Waiter) -> bool:
+        """Leave a new client to `Arrivals`. Return False if it needs an attempt now."""
+        group = self._route(waiter)
+        if not (isinstance(group, LogReplica) and group.writes.complete_batch and self._is_valid_pop(waiter)):
+            return False
+        self._register(waiter)
+        if waiter.request.connection.input.half_closed or not self.arrivals.accepts(group, waiter):
+            return False
+        if request := self._admit(waiter, group, waiter.args, partial(self._on_reply, waiter)):
+            request.begin(request.mode, group.number)
+            self.arrivals.add(group, waiter)
+            self.timer.advance(request.arrived_ns + MAX_DEFERRAL_NS)
+        return True
+
+    def _is_behind_others(self, waiter: Waiter) -> bool:
+        """Return whether idle clients would get the next element of each of a waiter's keys."""
+        return all(waiter.wait_class in self._idle.get(wait_key, ()) for wait_key in waiter.keys)
+
+    def _block_if_empty(self, waiter: Waiter, recent: LogReplica) -> bool:
+        """Block a deferred client and return True, if a replica that is recent enough lacks its keys."""
+        request, connection = waiter.request, waiter.request.connection
+        if connection.closed or connection.input.half_closed or waiter.has_missed_changes:
+            return False
+        if recent is not self._route(waiter) or recent.has_locks or recent.installing_snapshot:
+            return False
+        for wait_key in waiter.keys:
+            if recent.is_cold(wait_key[1]) or not self._is_missing(wait_key):
+                return False
+        recent.advance_session(connection.session)
+        request.done, request.finish = True, None
+        waiter.in_flight, waiter.found_nothing = False, True
+        self._begin_blocking(waiter)
+        self._begin_idling(waiter)
+        return True
+
+    def _resume(self, waiter: Waiter) -> None:
+        """Make the first attempt of a deferred client, unless it may have left."""
+        connection = waiter.request.connection
+        if connection.closed or connection.input.half_closed:
+            self.clients.deliver([waiter.request], [HELD])
+        else:
+            self._attempt(waiter)
+
+    def _next_in_line(self, wait_key: WaitKey, count: int, protocol: int) -> list[Waiter]:
+        """Return up to `count` idle clients of a list whose pops can join a batch in arrival order. They
+        must not overtake a client with an attempt in flight either, because that may find nothing.
+        """
+        if (queue := self._idle.get(wait_key, {}).get(b"list ")) is None:
+            return []
+        idle = queue.first(min(count, MAX_WOKEN_CONSUMERS))
+        chosen = []
+        keys, group = idle[0].keys, self.router.serving_handle(wait_key[0])
+        for place in zip(idle, *[self._waiters_by_key[each].values() for each in keys], strict=False):
+            waiter = place[0]
+            if not (
+                len(set(place)) == 1
+                and waiter.keys == keys
+                and waiter.found_nothing
+                and waiter.request.executor is group
+                and waiter.request.protocol == protocol
+            ):
+                break
+            chosen.append(waiter)
+        return chosen
+
     # -- XREAD with the ID $
 
     def _on_last_ids(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
@@ -478,6 +552,7 @@ class BlockedClients(Commands):
         return True
 
     def _begin_idling(self, waiter: Waiter) -> None:
+        waiter.is_idle = True
         for wait_key in waiter.keys:
             queues = self._idle.setdefault(wait_key, {})
             if waiter.wait_class not in queues:
@@ -518,6 +593,9 @@ class BlockedClients(Commands):
 
     def _end_idling(self, waiter: Waiter) -> None:
         """Remove a waiter from the queues of those that a change can wake."""
+        if not waiter.is_idle:
+            return
+        waiter.is_idle = False
         for wait_key in waiter.keys:
             queues = self._idle.get(wait_key, {})
             if (queue := queues.get(waiter.wait_class)) is not None:
@@ -538,7 +616,9 @@ class BlockedClients(Commands):
             self._timeouts.discard(waiter)
             self._polls.discard(waiter)
         if not self.waiters:
-            self.timer.set(min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank))
+            self.timer.set(
+                min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank, self.arrivals.due_ns)
+            )
         elif waiter.owes_wake and not waiter.in_flight:
             waiter.owes_wake = False
             for wait_key in waiter.keys:
@@ -632,10 +712,14 @@ class BlockedClients(Commands):
                 if is_gated or self._wait_keys(waiter) != waiter.keys:
                     self._retry(waiter)
         self.subscriptions.tick()
+        if self.arrivals.queues:
+            self.arrivals.tick(self.context.now_ns)
 
     def on_key_changed(self, number: int, key: bytes, exists: bool, is_recent: bool) -> None:
         """Wake the first clients of a key. Only those of a consumer group care about its deletion."""
-        wait_key = (number, key)
+        wait_key, group = (number, key), self.router.serving_handle(number)
+        if wait_key in self._idle and isinstance(group, LogReplica) and self.joins_transactions(group):
+            self._handoffs.on_key_changed(group)
         if exists or wait_key in self._consumer_counts:
             self._last_changes[wait_key] = self._changes = self._changes + 1
             if is_recent:
@@ -657,6 +741,10 @@ class BlockedClients(Commands):
 
         An attempt may fail at once and wake further clients. They are queued, so that calls do not nest.
         """
+        if wait_class not in self._idle.get(wait_key, ()):
+            return
+        if not wait_class.startswith(b"stream ") and self._is_missing(wait_key):
+            return  # The write that creates the key wakes them. Only the deletion of a stream is an event.
         wakes = self._wakes
         wakes.append((wait_key, wait_class, is_passed_on))
         if len(wakes) == 1:
@@ -669,11 +757,14 @@ class BlockedClients(Commands):
 
     def _wake_now(self, wait_key: WaitKey, wait_class: bytes, is_passed_on: bool) -> None:
         waiters = self._idle.get(wait_key, {}).get(wait_class)
-        if not waiters or (not wait_class.startswith(b"stream ") and self._is_missing(wait_key)):
-            return  # The write that creates the key wakes them. Only the deletion of a stream is an event.
-        are_readers = waiters.first(1)[0].request.info.kind == READ
+        if not waiters:
+            return
+        are_readers, protocol = waiters.first(1)[0].request.info.kind == READ, 0
         count = len(waiters) if are_readers else self._consumers_to_wake(wait_key, wait_class, is_passed_on)
         for waiter in waiters.first(count):
+            if not are_readers and waiter.request.protocol < protocol:
+                break  # Its batch would leave first. The earlier clients pass their wake-ups on.
+            protocol = waiter.request.protocol
             self._retry(waiter, None if is_passed_on else wait_key[1])
 
     def _consumers_to_wake(self, wait_key: WaitKey, wait_class: bytes, is_passed_on: bool) -> int:
@@ -734,5 +825,6 @@ class BlockedClients(Commands):
         for pop in self._lost_pops.up_to(now_ns):
             self._lost_pops.discard(pop)
             pop.settle()
+        self.arrivals.tick(now_ns)
         schedules = self._timeouts, self._polls, self._awaited_pops, self._lost_pops
-        self.timer.set(min([each.lowest_rank for each in schedules]))
+        self.timer.set(min(self.arrivals.due_ns, *[each.lowest_rank for each in schedules]))

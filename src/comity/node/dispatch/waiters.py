@@ -71,6 +71,8 @@ class Waiter(msgspec.Struct, eq=False):
     """Whether a subscription was interrupted during the latest attempt."""
     in_flight: bool = False
     """Whether an attempt has been submitted and is not answered yet."""
+    is_idle: bool = False
+    """Whether the client is in the queues of those that a change can wake."""
     deadline_ns: int = NEVER
     """The time at which the command's own timeout ends."""
     found_nothing: bool = False

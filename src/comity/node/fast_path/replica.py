@@ -158,7 +158,10 @@ class StableReplica:
             replica.committed_entries
             or jobs.needs_tick
             or jobs.at_unflushed_limit
-            or (self.node.key_subscriptions.shards and replica.machine.context.ready_keys)
+            or (
+                self.node.key_subscriptions.shards
+                and (replica.machine.context.ready_keys or self.node.blocked_clients.arrivals.queues)
+            )
         ):
             self.leave()
 

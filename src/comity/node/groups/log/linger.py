@@ -94,6 +94,12 @@ class BatchLinger:
         self._seen_commands, self._all_commands = waiting, waiting + self._answered_commands
         self.until_ns = now_ns + min(max(now_ns - arrived_ns, MIN_LINGER_NS), max_ns)
 
+    def on_returned(self) -> None:
+        """Count a client that has returned without a command for the batch."""
+        self.enough_commands -= 1
+        self._seen_commands -= 1
+        self._all_commands -= 1
+
     def is_lingering(self, waiting: int) -> bool:
         """Return whether a batch with `waiting` commands should keep lingering."""
         return self.until_ns != NEVER and waiting < self.enough_commands

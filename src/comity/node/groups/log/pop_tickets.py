@@ -65,6 +65,10 @@ class PopTickets:
         if request.pop_position:  # Adjacent pops need only one claim.
             batch.advance_last(shared.first_place + request.pop_position)
 
+    def close(self) -> None:
+        """Give further pops a new ticket."""
+        self._open = None
+
     def _ticket_for(self, request: ClientRequest, batch: BatchBuilder) -> _SharedTicket:
         fits = batch.size + request.size <= self._replica.context.bounds.batch_bytes
         if (

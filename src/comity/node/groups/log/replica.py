@@ -132,7 +132,7 @@ class LogReplica(LogReplicaBase):
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = self._expiry_timer_ns = 0
         self._snapshot_replies: messages.SnapshotReplies | None = None
-        self._pop_tickets = PopTickets(self)
+        self.pop_tickets = PopTickets(self)
         self._logged_faults = 0
         self._next_notice_request_ns = 0
         self._unwatched_version = 0
@@ -531,7 +531,7 @@ class LogReplica(LogReplicaBase):
 
     def submit_pop(self, request: ClientRequest) -> None:
         if self.context.format >= WITH_TICKETS and isinstance(self.core, LoggedCore):  # Not Byzantine.
-            self._pop_tickets.submit(request, self.writes.queue.builders[request.protocol])
+            self.pop_tickets.submit(request, self.writes.queue.builders[request.protocol])
         else:
             self.submit(request)
 

@@ -87,6 +87,10 @@ class WritePipeline:
         self.linger = BatchLinger()
         self.wave: Wave | None = None
         """The wave in which the batches travel, if the group is a shard."""
+        self.complete_batch: Callable[[BatchBuilder], bool] | None = None
+        """May submit more commands just before an open batch leaves, unless another is ahead of it. It
+        returns False if it has done more than add to that batch.
+        """
         self.proposer = Proposer(log, entries, self.inflight_batches, self._on_refused, combines_batches)
 
     # -- the event loop
@@ -173,6 +177,18 @@ class WritePipeline:
                 return True
         return self.linger.until_ns != NEVER and self.linger.is_lingering(self.queue.waiting_commands)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether another batch is likely to leave soon."""
+        return bool(self.queue.waiting_commands or self.inflight_batches) or self.linger.until_ns != NEVER
+
+    def on_client_returned(self) -> None:
+        """Stop lingering for a client whose next command needs no place in the batch."""
+        if self.linger.until_ns != NEVER:
+            self.linger.on_returned()
+            if self.queue.waiting_commands and not self.held:
+                self.context.dirty_groups[self.replica.key] = None
+
     def _close_batches(self, leader: int) -> None:
         """Give the batches that are ready their sequence numbers, as far as the limit in flight allows."""
         inflight, closed = self.inflight_batches, self.queue.closed_batches
@@ -182,7 +198,9 @@ class WritePipeline:
                     return
                 for builder in self.queue.builders.values():
                     if builder.commands:
-                        self.queue.close_batch(builder)
+                        if self.complete_batch and leader and not (inflight or closed):
+                            self.complete_batch(builder)
+                        self.queue.close_batch(self.queue.builders[builder.protocol])
             if not leader or not closed:
                 return
             self._put_in_flight(closed.popleft())
@@ -267,6 +285,7 @@ class WritePipeline:
             or self.proposer.gathering.busy_until_ns
             or (self.linger.until_ns != NEVER and self.held)
             or (context.tracer.open_spans and any(map(_trace_of, builder.requests)))
+            or (self.complete_batch and not self.complete_batch(builder))
         ):
             return None
         self.queue.builders[builder.protocol] = BatchBuilder(builder.protocol)
