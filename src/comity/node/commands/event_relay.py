@@ -69,7 +69,7 @@ class EventRelay:
     def __post_init__(self) -> None:
         self._arrivals = count()
         self._timer = self.context.timers.register(TimerId.EVENT_RELAY, self._refresh)
-        self.router.replica_watchers.append(self._follow_routes)
+        self.router.replica_watchers.append(self._on_routes_changed)
 
     def update(self) -> None:
         """Tell the peers if what the clients listen to has changed."""
@@ -84,6 +84,15 @@ class EventRelay:
         self._wanted = wanted
         self._follow_routes()
         self._announce()
+
+    def _on_routes_changed(self) -> None:
+        if any(self._wanted):
+            self._follow_routes()
+            return
+        self.update()  # Clients may have been listening since before the upgrade was finalized.
+        for group, stream in list(self._streams.items()):
+            if stream.is_routed and group in self.router.replicas:
+                self._interrupt(group, stream)  # A standby replica has served them, up to another index.
 
     def _is_held(self, group: int) -> bool:
         return group in self.router.replicas and group not in self.router.proxies

@@ -365,6 +365,8 @@ class CatalogueReconciler:
             self.static_keyspaces.check_catalogue()
         if changed or gone or _routing_state(before) != _routing_state(self.metadata.catalogue):
             self._update_routing(changed)
+        elif before.format != catalogue.format:
+            self._notify_replica_watchers()
         stages = {
             source: migration.stage
             for migration in catalogue.migrations.values()
@@ -617,6 +619,9 @@ class CatalogueReconciler:
         arriving = {target for migration in catalogue.migrations.values() for target in migration.targets}
         for log in self.router.log_replicas():
             log.set_notifications(log.number not in arriving)
+        self._notify_replica_watchers()
+
+    def _notify_replica_watchers(self) -> None:
         for watcher in self.router.replica_watchers:
             watcher()
 

@@ -5,6 +5,7 @@ import random
 import pytest
 from tests.support.memory_client import OK, Client, started
 
+from comity.formats.versions import FIRST, SUPPORTED, WITH_RELAYED_EVENTS, Formats
 from comity.keyspaces import migrations
 from comity.node import NodeLimits
 from comity.node.commands.event_source import EventSource
@@ -16,8 +17,8 @@ from comity.units import SECOND_NS
 class Listening:
     """Five nodes, and a subscriber at one that has no replica of the keyspace `k`."""
 
-    def __init__(self, options="", bounds=None):
-        self.cluster = cluster = started(5, bounds=bounds)
+    def __init__(self, options="", bounds=None, cluster=None):
+        self.cluster = cluster = cluster or started(5, bounds=bounds)
         assert Client(cluster)("CONFIG SET notify-keyspace-events EA comity-balance no") == OK
         assert Client(cluster)(f"KEYSPACE CREATE k REPLICAS 3 {options}") == OK
         cluster.run(1000)
@@ -245,3 +246,28 @@ def test_subscriber_stays_if_its_node_learns_late_of_a_cancelled_migration(monke
     setup.await_stage("k", None)
     del reconciler.adopt_catalogue
     assert (setup.write([1]), False) == (setup.heard(), setup.is_closed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_standby", [False, True])
+def test_subscriber_misses_nothing_silently_when_the_upgrade_is_finalized(has_standby):
+    cluster = started(5, formats=Formats(FIRST, WITH_RELAYED_EVENTS - 1))
+    cluster.run(1000)
+    cluster.formats = SUPPORTED
+    for node in list(cluster.hosts):
+        cluster.kill(node)
+        cluster.start(node)
+    cluster.elect()
+    cluster.run(1500)
+    setup = Listening(cluster=cluster)
+    if has_standby:
+        setup.node = setup.holders[-1]
+        host = cluster.hosts[setup.node]
+        host.reconciler.factory.serve_by_proxy(host.metadata_group.catalogue.keyspaces["k"])
+        setup.subscriber = Client(cluster, setup.node)
+        setup.subscriber("PSUBSCRIBE __keyevent@*")
+        assert setup.write([0]) == setup.heard()
+    assert setup.writer("COMITY.FINALIZE") == SUPPORTED.newest
+    cluster.run(100)
+    expected = setup.write([1])
+    assert (setup.heard(), setup.is_closed) == (([], True) if has_standby else (expected, False))
