@@ -15,8 +15,9 @@ from tests.support.waiting import until
 
 UNDO_REFUSALS = (
     "may lack its last writes|has no copy of it|does not show the index|"
-    "its maxmemory is|(swapped|created) since|dropped by event|another `restore"
+    "its maxmemory is|swapped since|dropped by event|another `restore"
 )
+NEWER_KEYSPACE = "which was created later"
 KEPT_EVENTS = 64
 RETENTIONS_S = range(100, 200)
 SWAP_TIMEOUT_S = 3.0
@@ -220,8 +221,17 @@ def _restore(world, random, event: Event, changes: dict, wanted: dict) -> None:
     def observe() -> dict:
         return {area: area.read() for area in changes}
 
+    def restore(*options, refusals=UNDO_REFUSALS) -> None:
+        world.tool(random, *words, *options, steps=80, refusals=refusals, observe=observe)
+
     try:
-        world.tool(random, *words, steps=80, refusals=UNDO_REFUSALS, observe=observe)
+        try:
+            restore(refusals=f"{UNDO_REFUSALS}|{NEWER_KEYSPACE}")
+        except Refused as refusal:
+            if str(refusal) != NEWER_KEYSPACE:
+                raise
+            restore("--database", 0)  # As the error advises.
+            restore()
     except Refused:  # An attempt that was killed, or that said so, may have changed keys.
         for area, found in observe().items():
             changes[area].after = area.state if found == views(area.state) else None
