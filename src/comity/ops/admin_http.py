@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import urllib.error
+from http.client import HTTPException
 from typing import Any
 
 from comity.ops.login import current
@@ -11,6 +12,7 @@ from comity.parsing.addresses import with_brackets
 from comity.server.http_client import open_url
 
 TIMEOUT_S = 20.0
+_FAILURES = OSError, ValueError, HTTPException
 
 ADMIN_SCHEME = "admin://"
 """The `--url` scheme for giving admin-port addresses instead of Redis addresses."""
@@ -22,7 +24,7 @@ def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | Non
         with _open(address, path, None, timeout_s) as answer:
             found = json.loads(answer.read())
             return found if isinstance(found, dict) else None
-    except (OSError, ValueError, urllib.error.URLError):
+    except _FAILURES:
         return None
 
 
@@ -46,7 +48,10 @@ def post_json(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[
     except urllib.error.HTTPError as error:
         try:
             return error.code, json.loads(error.read())
-        except ValueError:
+        except _FAILURES:
             return error.code, {"error": str(error)}
-    except (OSError, ValueError, urllib.error.URLError) as error:
+    except urllib.error.URLError as error:
         return 0, {"error": f"the admin port {address} is unreachable: {error}"}
+    except _FAILURES as error:
+        problem = f"the admin port {address} gave no valid answer: {error}"
+        return 0, {"error": f"{problem}; the change may have taken effect, so check before retrying"}

@@ -42,6 +42,30 @@ def test_redirected_post_counts_as_failed(status):
 
 
 @pytest.mark.parametrize(
+    ("response", "status"),
+    [
+        (b"", 0),
+        (b"HTT", 0),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n", 0),
+        (b"HTTP/1.1 409 Conflict\r\nContent-Length: 9\r\n\r\n", 409),
+    ],
+)
+def test_node_that_stops_while_it_answers_does_not_crash_a_tool(response, status):
+    class Stopping(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.wfile.write(response)
+
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.do_GET()
+
+    with serving(HTTPServer(("127.0.0.1", 0), Stopping)) as port:
+        assert admin_http.ask(f"127.0.0.1:{port}", "/status") is None
+        found, answer = admin_http.post_json(f"127.0.0.1:{port}", "/members", {})
+    assert (found, "may have taken effect" in answer["error"]) == (status, not status)
+
+
+@pytest.mark.parametrize(
     ("trusted", "host", "logs_in"),
     [(True, "127.0.0.1", True), (False, "127.0.0.1", False), (True, "mail.example.org", False)],
 )
