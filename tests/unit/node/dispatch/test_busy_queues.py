@@ -118,10 +118,13 @@ def test_deferred_worker_is_not_overtaken_by_a_later_one():
     assert elements(*queue.idle, queue.served, later) == [b"a", b"b", None]
 
 
-def test_deferred_worker_that_leaves_takes_nothing():
+@pytest.mark.parametrize("batch_follows", [False, True])
+def test_deferred_worker_that_leaves_takes_nothing(batch_follows):
     queue = Queue()
     queue.rejoin()
     queue.host.client_input.on_disconnect(queue.served.connection)
+    if batch_follows:
+        assert Client(queue.cluster, queue.node)("SET k v") == OK
     Client(queue.cluster, queue.leader).send("RPUSH jobs a b c")
     assert elements(*queue.idle) == [b"a", b"b"]
     assert Client(queue.cluster)("LPOP jobs") == b"c"
@@ -151,6 +154,22 @@ def test_stale_replica_gives_no_null_reply():
     assert queue.served.receive(within_ms=150) == []
     queue.cluster.cut = set()
     assert queue.served.receive()[0][0] == b"jobs"
+
+
+def test_deferred_worker_gets_no_null_reply_while_a_transaction_pushes():
+    queue = Queue()
+    cluster, writer = queue.cluster, Client(queue.cluster, queue.node % 3 + 1)
+    assert writer.pipeline("KEYSPACE CREATE q", "SET q:k v") == [OK, OK]
+    assert queue.producer("RPUSH jobs second") == 1
+    writer.send("MULTI", "RPUSH jobs a b", "SET q:k v", "EXEC")
+    cluster.run(1)
+    cluster.cut |= {(writer.node, queue.leader)}  # The decision cannot reach the log.
+    queue.rejoin(seconds=0.001)
+    queue.producer.send("SET k v")
+    assert queue.served.receive(within_ms=20) == []
+    assert queue.host.router.tables[0].route_key(b"jobs").has_locks
+    cluster.cut = set()
+    assert queue.served.receive() == [[b"jobs", b"b"]]
 
 
 def replies_to(cluster, client):
