@@ -115,9 +115,11 @@ class Area(History):
             return
         generated = (wire(self._generator.step())[0] for _ in itertools.count())
         amount, document = random.randrange(1, 1000), f"{prefix}doc-{random.randrange(4)}"
+        with self.lock:  # The client and the operators share the generator.
+            commands = list(itertools.islice(filter(_is_usable, generated), size))
         self.write(
             [
-                *itertools.islice(filter(_is_usable, generated), size),
+                *commands,
                 words("DECRBY", payer, amount),
                 words("INCRBY", payee, amount),
                 words("HSET", document, "colour", amount) if amount % 5 else words("DEL", document),
