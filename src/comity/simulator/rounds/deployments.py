@@ -26,6 +26,7 @@ SHARE = 0.7
 GATEWAY = NODES + 1
 APPLICATION_ROUNDS, FAULTY_ROUNDS = 4, 2
 CROWD_SHARE, CROWD_CLIENTS = 0.3, 7
+BUSY_QUEUE_SHARE, BUSY_WORKERS = 0.7, 5
 HANG_MS = 2_000
 """Long enough for the other nodes to give up on a silent replica."""
 
@@ -66,7 +67,29 @@ def with_deployment(case: Case) -> Case:
         if number < FAULTY_ROUNDS and not case.settings.earlier:
             faults += _incident(stream, rounds[at], NODES + has_gateway)
     case = replace(case, rounds=tuple(rounds), faults=tuple(faults))
-    return _with_gateway(stream, case) if has_gateway else case
+    return _with_busy_queue(_with_gateway(stream, case) if has_gateway else case)
+
+
+def _with_busy_queue(case: Case) -> Case:
+    """In some cases, give a round to the producers and workers of one queue, mostly at one node."""
+    stream = SeededRng(case.seed, "generated busy queue")
+    if len(case.rounds) < 3 or not stream.chance(BUSY_QUEUE_SHARE):
+        return case
+    node, other = stream.shuffled(list(range(1, NODES + 1)))[:2]
+    jobs = count(1)
+
+    def producer(at: int, pushes: int) -> Session:
+        return Session(node=at, steps=tuple(command("RPUSH", "_busy", next(jobs)) for _ in range(pushes)))
+
+    def pop() -> Command:
+        return command("BLPOP", "_busy", stream.pick((0, 0, 0, 0.002)))
+
+    workers = [Session(node=node, steps=(pop(), pop(), pop())) for _ in range(BUSY_WORKERS)]
+    sessions = *workers, producer(node, 7), producer(stream.pick((node, other)), 3)
+    rounds, at = list(case.rounds), stream.between(1, len(case.rounds) - 2)
+    unchecked = [session for session in rounds[at].sessions if not session.is_checked]
+    rounds[at] = replace(rounds[at], sessions=(*sessions, *unchecked), pause_ms=stream.between(1, 4))
+    return replace(case, rounds=tuple(rounds))
 
 
 def _with_gateway(stream: SeededRng, case: Case) -> Case:
