@@ -189,7 +189,7 @@ def test_up_skips_removed_member_and_starts_added_member(
             assert line.startswith(f"ready redis={','.join(nodes)} ")
             second.wait_for_stderr("node 3 was removed from the cluster")
             code, table = status(second)
-            assert code == 0
+            assert code == 0, table
             assert re.findall(r"127\S+", table) == nodes
             third = Up(data, "--no-probe", base=second.base)
             _, err = third.process.communicate(timeout=TIMEOUT_S)

@@ -26,6 +26,7 @@ PROBE_STOP_TIMEOUT_S = 2.0
 PROBE_IDLE_RATE = 0.5
 """The probe's operations per second while the cluster is idle."""
 KEYSPACES_TIMEOUT_S = 15.0
+ADDRESSES_TIMEOUT_S = 5.0
 SLOW_START_S = 3.0
 """The time after which to warn about members without a data directory, even if the nodes are not
 ready yet.
@@ -251,20 +252,30 @@ class LocalCluster:
         That happens with another --base-port, or if a node was added with other ports.
         """
         status = self._status()
-        known = status.get("addresses", {})
         places = {number: place for place, number in self.node_ids.items()}
         for place in self.children:
             node, now = self.node_ids[place], {"peer": self.address(place, 100), "redis": self.address(place)}
-            if now.items() <= known.get(str(node), now).items():
+            if not _has_other_addresses(status, node, now):
                 continue
             leads = status["groups"]["default"]["leader"]
             leader = self.address(places.get(leads, leads), 200)
             code, answer = post_json(leader, "/members", {"action": "add", "node": node, **now})
-            if code != 200:
+            if code == 200:
+                self._wait_addresses(node, now)
+            else:
                 print_status(
                     f"could not update the address of node {node}: {answer['error']}; run: comity member "
                     f"update {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
                 )
+
+    def _wait_addresses(self, node: int, addresses: dict[str, str]) -> None:
+        """Wait until the nodes that lag behind the majority give out a node's new addresses too."""
+        deadline_s = time.monotonic() + ADDRESSES_TIMEOUT_S
+        for place in self.children:
+            while _has_other_addresses(ask(self.address(place, 200), "/status") or {}, node, addresses):
+                if self.stopping or time.monotonic() > deadline_s:
+                    return
+                time.sleep(0.02)
 
     def _stop_removed_nodes(self) -> bool:
         """Stop the nodes that are no longer members. Return False if the membership is unknown."""
@@ -442,6 +453,10 @@ class LocalCluster:
         for child in children:
             if not child.wait_or_kill(max(0.1, deadline - time.monotonic())):
                 print_status(f"node {child.node} did not stop in {STOP_TIMEOUT_S:g} s; killed")
+
+
+def _has_other_addresses(status: dict[str, Any], node: int, addresses: dict[str, str]) -> bool:
+    return not addresses.items() <= status.get("addresses", {}).get(str(node), addresses).items()
 
 
 def _members_in(status: dict[str, Any]) -> set[int]:
