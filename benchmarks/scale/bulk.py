@@ -137,10 +137,11 @@ def _costs(program: Program, port: int, source: Server, secure: bool) -> Figures
 @contextmanager
 def whole_data_set(system: System, port: int, is_mixed: bool) -> Iterator[Round]:
     """Move strings, or a mix of types with TLS and encryption. The cost of moving one key is subtracted."""
-    with _source(port + 1, 1, is_mixed) as source:
-        fixed = _costs(system, port, source, is_mixed)
-    with _source(port + 1, KEYS, is_mixed) as source:
-        yield lambda: {
-            f"{step} (µs)": (cost - fixed[step]) / KEYS
-            for step, cost in _costs(system, port, source, is_mixed).items()
-        }
+    with _source(port + 1, KEYS, is_mixed) as source, _source(port + 2, 1, is_mixed) as one_key:
+
+        def measure() -> Figures:
+            # In each round, because starting a tool costs as much as some steps, and that cost drifts.
+            fixed, costs = (_costs(system, port, each, is_mixed) for each in (one_key, source))
+            return {f"{step} (µs)": (cost - fixed[step]) / KEYS for step, cost in costs.items()}
+
+        yield measure
