@@ -336,16 +336,19 @@ def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browse
     browser.get(f"http://{other.endpoint.admin_address}/#events")
     wait_for_text(browser, "3 of 3 nodes healthy")
     leader.kill()
-    wait_for_text(browser, f"Node {leader.number} is unreachable.")
-    wait_for_text(browser, "Lost the connection to a peer")
-    browser.get(f"http://{other.endpoint.admin_address}/#overview")
-    wait_for_text(browser, "Last seen")
-    assert "Leads" not in browser.find_element(By.CSS_SELECTOR, ".node.down").text
-    assert "Under-replicated\n1 of 1" in browser.find_element(By.CSS_SELECTOR, ".tiles").text
-    browser.get(f"http://{other.endpoint.admin_address}/#nodes/{leader.number}")
-    wait_for_text(browser, "The charts show what it reported until then.")
-    assert "Uptime" not in browser.find_element(By.ID, "view").text
-    leader.start()
+    try:
+        wait_for_text(browser, f"Node {leader.number} is unreachable.")
+        wait_for_text(browser, "Lost the connection to a peer")
+        browser.get(f"http://{other.endpoint.admin_address}/#overview")
+        wait_for_text(browser, "Last seen")
+        assert "Leads" not in browser.find_element(By.CSS_SELECTOR, ".node.down").text
+        assert "Under-replicated\n1 of 1" in browser.find_element(By.CSS_SELECTOR, ".tiles").text
+        browser.get(f"http://{other.endpoint.admin_address}/#nodes/{leader.number}")
+        wait_for_text(browser, "The charts show what it reported until then.")
+        assert "Uptime" not in browser.find_element(By.ID, "view").text
+    finally:
+        leader.start()
+        cluster.wait_ready()
     wait_for_text(browser, "3 of 3 nodes healthy", within_s=30.0)
 
 

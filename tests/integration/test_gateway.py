@@ -35,7 +35,12 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
             ):
                 nodes, _, _ = client.execute_command("COMITY.ROUTES")
                 assert sorted(node[0] for node in nodes) == [1, 2, 3], "no client is sent to a gateway"
-                assert client.execute_command("SENTINEL", "CKQUORUM", "default")[:4] in (b"OK 2", b"OK 3")
+                quorum = until(
+                    "the gateway is connected to a majority",
+                    lambda: client.execute_command("SENTINEL", "CKQUORUM", "default"),
+                    retry_on=redis.ResponseError,
+                )
+                assert quorum[:4] in (b"OK 2", b"OK 3")
                 longest = 0.0
                 for number in range(400):
                     if number == 100:

@@ -114,8 +114,13 @@ def test_keys_and_scan_match_keyspace_prefix(nodes: Nodes, name: str) -> None:
             lambda client=client: set(client.keys(f"{name}:listed:*")) == wanted,  # type: ignore[misc]
         )
         assert sorted(client.scan_iter(f"{name}:listed:*", count=4)) == sorted(wanted)
-        assert json.loads(client.execute_command("KEYSPACE", "INFO", name))["keys"] >= len(wanted)
         assert set(client.keys("*")) >= wanted
+        until(
+            "the node's own replica counts all keys",
+            lambda client=client: (  # type: ignore[misc]
+                json.loads(client.execute_command("KEYSPACE", "INFO", name))["keys"] >= len(wanted)
+            ),
+        )
 
 
 def test_cli_creates_explains_alters_and_drops_keyspace(nodes: Nodes) -> None:
@@ -142,7 +147,13 @@ def test_cli_creates_explains_alters_and_drops_keyspace(nodes: Nodes) -> None:
     assert json.loads(out)["level"] == "session"
     code, out, _ = comity("keyspace", "info", "carts", *node)
     assert json.loads(out)["replication"] == "chain"
+
+    def counts_one_key() -> bool:
+        (keyspace,) = json.loads(comity("shards", "carts", "--json", *node)[1])
+        return [shard["keys"] for shard in keyspace["shards"] if shard["keys"] != 0] == [1]
+
     connect(nodes, 0).set("carts:17", "x")
+    until("the replica that the tools ask counts the key", counts_one_key)
     code, _, err = comity("keyspace", "drop", "carts", *node)
     assert (code, err) == (
         2,
@@ -154,7 +165,7 @@ def test_cli_creates_explains_alters_and_drops_keyspace(nodes: Nodes) -> None:
     (known,) = json.loads(out)
     assert (code, known["partition"], known["state"]) == (0, "hash", "active")
     assert [shard["start"] for shard in known["shards"]] == [0, 8192]
-    assert sum(shard["keys"] for shard in known["shards"]) == 1
+    until("the new shards count the key", counts_one_key)
     assert comity("keyspace", "drop", "carts", "--delete", "--wait", *node)[0] == 0
     code, _, err = comity("explain", "carts", *node)
     assert code == 2

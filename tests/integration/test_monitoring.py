@@ -142,14 +142,16 @@ def test_proxied_cross_shard_transaction_exports_one_span_tree(
 
         def whole() -> list[str] | None:
             names = [name for of, _, name in spans_of(received).values() if of == trace]
-            wanted = {"MSET": 3, "prepare": 6, "WAL write": 6}
+            wanted = {"MSET": 3, "prepare": 6, "WAL write": 6, "proxy": 1}
             return names if all(names.count(name) >= count for name, count in wanted.items()) else None
 
+        def is_one_tree() -> bool:
+            found = {span: above for span, (of, above, _) in spans_of(received).items() if of == trace}
+            return {above for above in found.values() if above not in found} == {parent}
+
         names = until("all steps of three transactions", whole)
-    found = {span: above for span, (of, above, _) in spans_of(received).items() if of == trace}
+        until("the parent of every span has arrived", is_one_tree)
     assert names.count("MSET") == 3
-    assert "proxy" in names
-    assert {above for above in found.values() if above not in found} == {parent}
 
 
 def test_probe_detects_node_that_serves_stale_reads(tmp_path: Path) -> None:

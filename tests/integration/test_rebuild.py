@@ -80,7 +80,7 @@ def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path)
 
         assert "'carts' acknowledges writes on one replica" in output
         assert (tmp_path / "node-3/damaged-3/wal" / segment).read_bytes() == content
-        assert voters(base) == voters(base, "fixed") == [1, 2, 1003]
+        until("node 1 knows the new voters", lambda: voters(base) == voters(base, "fixed") == [1, 2, 1003])
         for name in KINDS:
             assert 1003 in json.loads(execute(base, "KEYSPACE", "INFO", name))["view"]["nodes"], name
         # Now quorums need the replacement, which is the only replica of `pinned`.
@@ -102,7 +102,7 @@ def test_interrupted_rebuild_resumes_and_node_keeps_its_settings(tmp_path: Path)
         assert "is not finished" in output_of("doctor", "--data", third.data, code=1)
         third.start()
         output_of("rebuild", 3, "--data", third.data, "--seconds", 30)
-        assert voters(third.port) == [1, 2, 1003]
+        until("node 1003 knows the new voters", lambda: voters(third.port) == [1, 2, 1003])
 
         third.kill()
         # Simulate a new disk: the node starts under an ID that is no longer a member.
@@ -113,7 +113,8 @@ def test_interrupted_rebuild_resumes_and_node_keeps_its_settings(tmp_path: Path)
         third.start()
         output_of("rebuild", 3, "--data", third.data, "--seconds", 30)
         first.stop()
-        assert (voters(third.port), execute(third.port, "GET", "kept")) == ([1, 2, 2003], "yes")
+        assert execute(third.port, "GET", "kept") == "yes"
+        until("node 2003 knows the new voters", lambda: voters(third.port) == [1, 2, 2003])
 
 
 @pytest.mark.soak

@@ -265,6 +265,11 @@ def member(nodes: Nodes, *words: str) -> str:
     return done.stdout if done.returncode == 0 else f"failed {done.returncode}: {done.stderr}"
 
 
+def has_original_voters(nodes: Nodes) -> bool:
+    statuses = [each.status() for each in nodes.all]
+    return all(each and each["groups"]["default"]["members"]["voters"] == [1, 2, 3] for each in statuses)
+
+
 def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(nodes: Nodes, tmp_path: Path) -> None:
     assert nodes.all[0].call("SET", "before", "1") in OK
     redis_port, peer_port, admin_port = free_ports(3)
@@ -296,6 +301,11 @@ def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(nodes: Nodes, tmp_
     finally:
         fourth.kill()
         del nodes.all[3:]
+        # With a dead fourth voter, a later test that stops a node would lose the quorum.
+        until(
+            "node 4 is no longer a voter",
+            lambda: has_original_voters(nodes) or member(nodes, "remove", "4") == "node 4 was removed\n",
+        )
 
 
 def test_graceful_leader_stop_causes_no_error_on_other_nodes(nodes: Nodes) -> None:
