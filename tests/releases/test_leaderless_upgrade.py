@@ -99,6 +99,9 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
             node.kill()
             target = window.steps + 8
             until("writes that the node misses", lambda: window.steps >= target)
+            with connect(writer) as connection:  # Soon after a transfer, the log has four times its room.
+                for digit in "0123456789":
+                    connection.require("SET", "gossip:padding", digit * 1000)
             node.environment = environment
             node.start().ready()
         converge()
