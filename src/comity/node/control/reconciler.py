@@ -416,11 +416,16 @@ class CatalogueReconciler:
         plus one.
         """
         now, replicas = self.metadata.catalogue, self.router.replicas
-        freezing = {each for move in now.migrations.values() if move.stage == FROZEN for each in move.sources}
-        frozen_earlier = {number for number, _ in _frozen_sources(before)} - freezing
-        for number in _groups_losing_keys(before, now) - frozen_earlier:
+        frozen = [move for move in now.migrations.values() if move.stage == FROZEN]
+        freezes = {source: move.since for move in frozen for source in move.sources}
+        losing = _groups_losing_keys(before, now)
+        # Three versions have room to lift a freeze, freeze again and cut over, so no older freeze counts.
+        oldest_final = self.metadata.version - 2 if before is not definition.EMPTY else 0
+        if oldest_final < next_version:
+            losing -= {number for number, _ in _frozen_sources(before)} - freezes.keys()
+        for number in losing:
             if isinstance(replica := replicas.get(number), LogReplica):
-                replica.handover_version = next_version
+                replica.handover_version = freezes.get(number, max(next_version, oldest_final))
         for group in leaving:
             if isinstance(replica := replicas.get(group.number), LogReplica):
                 replica.report_unapplied_writes()

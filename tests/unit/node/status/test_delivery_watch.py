@@ -7,7 +7,9 @@ from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
+from tests.support.waiting import run_until
 
+from comity.keyspaces import migrations
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.interruptions import Interruption
 from comity.units import MILLISECOND_NS
@@ -264,3 +266,47 @@ def test_interrupted_pop_that_is_in_the_log_is_reported_as_indeterminate(mode, w
     context.interruptions.report(replica.number, Interruption.UNAVAILABLE)
     assert client.receive(within_ms=2 * DEADLINE_MS) == []
     assert client.receive(within_ms=2 * DEADLINE_MS)[0].startswith("INDETERMINATE")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sees_first_freeze", [False, True])
+@pytest.mark.parametrize("sees_second_freeze", [False, True])
+def test_source_that_stopped_at_a_lifted_freeze_disconnects_subscribers(
+    sees_first_freeze, sees_second_freeze, monkeypatch
+):
+    cluster = cluster_with(deadline_ms=60_000)
+    leaders = {cluster.replica(1).leader, cluster.hosts[1].router.default.leader}
+    node = min(set(cluster.hosts) - leaders)
+    source, reconciler = cluster.replica(node), cluster.hosts[node].reconciler
+    subscriber = waiting(cluster, node, "SUBSCRIBE __keyspace@0__:q:l")
+    metadata, adopt = cluster.hosts[source.leader].metadata_group, reconciler.adopt_catalogue
+
+    def reach(stage):
+        run_until(cluster.run, lambda: metadata.catalogue.migrations["q"].stage == stage)
+
+    monkeypatch.setattr(migrations, "cut_over", lambda *_: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "freeze", lambda *_: None)
+        Client(cluster, source.leader).send("KEYSPACE ALTER q SHARDS 2")
+        cluster.run(1000)
+    reconciler.adopt_catalogue = lambda: None
+    run_until(cluster.run, lambda: source.machine.frozen_version)
+    source.apply_entries = lambda limit: False
+    if sees_first_freeze:
+        adopt()
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "freeze", lambda *_: None)
+        patch.setattr(migrations, "cut_over", lambda now, name, _: migrations.unfreeze(now, name))
+        assert Client(cluster, source.leader)("RPUSH q:l job") == 1
+    reach(migrations.FROZEN)
+    cluster.run(200)
+    if sees_second_freeze:
+        adopt()
+    for target in metadata.catalogue.migrations["q"].targets:  # They would disconnect it for their own gaps.
+        cluster.hosts[node].router.replicas[target].set_notifications = lambda serves: None
+    monkeypatch.undo()
+    reach(migrations.CLEARING)
+    del reconciler.adopt_catalogue
+    run_until(cluster.run, lambda: source.number not in cluster.hosts[node].router.replicas)
+    assert b"rpush" not in received(subscriber)
+    assert cluster.closed == {subscriber.connection}
