@@ -14,7 +14,7 @@ from comity.cli.value_options import duration_option
 from comity.observe.tables import format_table
 from comity.ops.admin_http import ask, post_json
 from comity.ops.login import current
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
 
 ELECTION_WAIT_S = 3.0
 PROMOTE_RETRY_S = 0.25
@@ -332,9 +332,8 @@ def _leader(url: str, keyspace: str) -> NodeStatus:
             fail(
                 "member", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(sorted(known))}", 2
             )
-        for each in seen:
-            if each.keyspaces.get(keyspace, {}).get("leader") == each.node:
-                return each
+        if leader := leader_among(seen, keyspace):
+            return leader
         if time.monotonic() > deadline:
             leaders = {each.keyspaces.get(keyspace, {}).get("leader") for each in seen}
             for each in seen:

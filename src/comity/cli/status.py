@@ -180,8 +180,8 @@ def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
     if any(each.status.get("insecure") for each in seen if each.status is not None):
         notes.append("insecure: a node runs with --insecure; see docs/operating/security.md")
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
-    errors = {name: found["error"] for settings in wanted for name, found in settings.items()}
-    return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items() if error]
+    errors = {name: found["error"] for each in wanted for name, found in each.items() if found["error"]}
+    return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items()]
 
 
 def _availability_notes(seen: Sequence[NodeStatus]) -> list[str]:

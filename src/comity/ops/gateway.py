@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 
 from comity.ops.admin_http import post_json
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.node_status import NoNodeReachableError, leader_among, query_members
 from comity.server.config import ServerConfig
 from comity.server.errors import SettingsError
 
@@ -55,7 +55,7 @@ def _request_membership(url: str, settings: ServerConfig) -> str:
         seen = query_members(url)
     except (NoNodeReachableError, ValueError) as error:
         return str(error)
-    leader = next((each for each in seen if _leads(each)), None)
+    leader = leader_among(seen, "default")
     if leader is None:
         return "the cluster has no leader"
     if settings.node in leader.addresses:
@@ -65,7 +65,3 @@ def _request_membership(url: str, settings: ServerConfig) -> str:
     where = {"node": settings.node, "peer": settings.peer, "redis": settings.redis}
     status, answer = post_json(leader.admin, "/members", {"action": "add", "keyspace": "default", **where})
     return "" if status == 200 else str(answer.get("error", answer))
-
-
-def _leads(seen: NodeStatus) -> bool:
-    return seen.keyspaces.get("default", {}).get("leader") == seen.node

@@ -85,6 +85,12 @@ def query_addresses(
     return _match_replies(members, answers.items())
 
 
+def leader_among(seen: Iterable[NodeStatus], log: str) -> NodeStatus | None:
+    """Return the node that claims to lead a keyspace in the highest term, or None."""
+    leaders = [each for each in seen if each.keyspaces.get(log, {}).get("leader") == each.node]
+    return max(leaders, key=lambda each: each.keyspaces[log].get("term", 0), default=None)
+
+
 def quorum_loss(seen: Iterable[NodeStatus]) -> str:
     """Return a node's report that the quorum is lost, or "" if a responding node may still reach one."""
     reports = [each.status.get("quorum_lost", "") for each in seen if each.status is not None]

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from comity.cli import status
+from comity.cli import member, status
 from comity.cli.main import main
 from comity.ops.doctor.cluster import check_keyspaces
 from comity.ops.node_status import NodeStatus
@@ -137,3 +137,17 @@ def test_wildcard_admin_address_uses_redis_host() -> None:
     assert NodeStatus(1, "10.0.0.1:6379", {"addresses": addresses}).admin == "10.0.0.1:6579"
     addresses["1"]["admin"] = ""
     assert not NodeStatus(1, "10.0.0.1:6379", {"addresses": addresses}).admin
+
+
+def test_error_of_a_configured_keyspace_is_shown_if_only_one_node_knows_it(capsys, monkeypatch):
+    seen = [
+        node(number, "follower", 1, catalogue={"settings": {"carts": {"error": error}}})
+        for number, error in [(1, "too few nodes"), (2, "")]
+    ]
+    assert "configured keyspace 'carts': too few nodes" in run(capsys, monkeypatch, seen)[1]
+
+
+def test_member_command_asks_the_leader_of_the_highest_term(monkeypatch):
+    seen = [node(each, "leader", 1, groups={"default": {"leader": each, "term": each}}) for each in (1, 2)]
+    monkeypatch.setattr(member, "query_members", lambda url: seen)
+    assert member._leader("", "default").node == 2

@@ -9,7 +9,7 @@ from typing import Any
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.options import guarantees_of, is_chartered, one_replica_suffices
 from comity.ops.keyspace_status import KeyspaceStatus
-from comity.ops.node_status import NodeStatus
+from comity.ops.node_status import NodeStatus, leader_among
 from comity.protocols import load
 
 PROTOCOLS = load()
@@ -175,12 +175,6 @@ class ClusterState:
             if view.get("outgoing") or any(node not in members or self.is_healthy(node) for node in coming):
                 names.add(each.name)
         return sorted(names)
-
-
-def leader_among(seen: Collection[NodeStatus], log: str) -> NodeStatus | None:
-    """Return the node that claims to lead a Raft keyspace in the highest term, or None."""
-    leaders = [each for each in seen if each.keyspaces.get(log, {}).get("leader") == each.node]
-    return max(leaders, key=lambda each: each.keyspaces[log]["term"], default=None)
 
 
 def _format_nodes(nodes: Collection[int]) -> str:

@@ -20,8 +20,8 @@ from comity.ops.errors import CommandError
 from comity.ops.keyspace_status import query_keyspaces
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.login import current
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
-from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState, leader_among
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState
 from comity.ops.redis_connection import execute, resolve_url
 from comity.parsing.addresses import host_in
 from comity.server import pki_dir
