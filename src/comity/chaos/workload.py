@@ -200,7 +200,10 @@ class Client(threading.Thread):
             try:
                 answers = pipe.execute(raise_on_error=False)
             except redis.RedisError as error:
-                answers = [error] * len(steps)
+                # redis-py raises a LOADING reply and discards the others, which may have been successes.
+                for process in processes:
+                    self._complete(process, error, is_unknown=True)
+                return
         for process, answer in zip(processes, answers, strict=True):
             self._complete(process, answer)
 
@@ -219,14 +222,14 @@ class Client(threading.Thread):
         """Record the invocation of an operation in the history, without sending it."""
         self._recorder.invoke(process, step.f, step.key, step.value, time_ns=time.monotonic_ns())
 
-    def _complete(self, process: int, answer: Any) -> None:
+    def _complete(self, process: int, answer: Any, *, is_unknown: bool = False) -> None:
         """Record an operation's outcome from its reply or exception, and disconnect if that is necessary."""
         now_ns = time.monotonic_ns()
         if not isinstance(answer, Exception):
             self._recorder.ok(process, to_history_value(answer), time_ns=now_ns)
             self._on_outcome(Outcome.OK)
             return
-        outcome = outcome_of(answer)
+        outcome = Outcome.INFO if is_unknown else outcome_of(answer)
         if outcome is Outcome.FAIL:
             self._recorder.fail(process, time_ns=now_ns)
         else:

@@ -32,6 +32,8 @@ WIDTH = 100
 """The number of columns in the SVG image. Every line of a successful run is shorter."""
 FAULT_STYLE = "yellow"
 BUCKETS_PER_SECOND = 4
+MAX_BUCKETS = WIDTH - 2
+"""The chart of a slow run has longer buckets, so that it fits beside its indentation."""
 BARS = " ▁▂▃▄▅▆▇█"
 SVG_TEMPLATE = """<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" role="img">
 <title>comity demo</title>
@@ -191,6 +193,7 @@ class Demo:
         times = [at_ns for at_ns in write_ack_times_ns(history) if at_ns >= since_ns]
         if not times:
             return
+        width_ns *= (times[-1] - since_ns) // (width_ns * MAX_BUCKETS) + 1
         counts = [0] * ((times[-1] - since_ns) // width_ns + 1)
         for at_ns in times:
             counts[(at_ns - since_ns) // width_ns] += 1

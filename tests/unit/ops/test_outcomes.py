@@ -10,6 +10,8 @@ import pytest
 import redis
 
 from comity.chaos.cluster import connect
+from comity.chaos.scenario import Workload
+from comity.chaos.workload import Step
 from comity.checkers.history import Outcome
 from comity.client.errors import reply_code
 from comity.ops.outcomes import connection_usable, outcome_of, unexpected_error_text
@@ -85,6 +87,15 @@ def test_indeterminate_reply_keeps_connection_usable(server: Scripted) -> None:
     assert outcome_of(error) is Outcome.INFO
     assert unexpected_error_text(error) is None
     assert connection_usable(error)
+
+
+def test_workload_does_not_blame_a_whole_pipeline_for_one_loading_reply(server: Scripted) -> None:
+    server.answers = [b":1\r\n-LOADING not now\r\n:2\r\n"]
+    workload = Workload([("127.0.0.1", server.port)], clients=1, rate=1, seed=0)
+    with client_of(server) as client:
+        workload._clients[0]._pipeline(client, [Step("INCR", "key", None, ("INCR", "key"))] * 3)
+    assert workload.counts == {Outcome.INFO: 3}
+    assert list(workload.errors()) == ["LOADING not now"]
 
 
 def test_a_lost_connection_is_indeterminate(server: Scripted) -> None:

@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from comity.checkers import Status, analyse, open_history
+from comity.checkers.inputs import JsonLinesWriter
 from comity.ops.probe.keyspace import KEYS_PER_HISTORY, MAX_HISTORY_OPERATIONS, KeyspaceProbe
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session
 from comity.store.state.probe_keys import is_probe_key
@@ -73,6 +74,19 @@ def test_stale_reads_are_detected_and_history_is_saved(pool: ThreadPoolExecutor,
     analysis = analyse(reading.history, "register", models=["linearizable"])
     assert analysis.models["linearizable"] is Status.VIOLATION
     assert probe.max_staleness_ms > 0
+
+
+def test_interrupted_probe_leaves_no_partial_history(pool, tmp_path, monkeypatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    store, probe = Store(stale=(2,)), KeyspaceProbe("orders", "linearizable", tmp_path)
+    probe.burst([store.session(node) for node in (1, 2, 3)], pool)
+    monkeypatch.setattr(JsonLinesWriter, "write", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        probe.check()
+    assert not list(tmp_path.iterdir())
+    assert not probe.verdict.holds
 
 
 @pytest.mark.slow

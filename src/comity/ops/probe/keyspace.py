@@ -11,12 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Event, Lock
 
-from comity.checkers import Analysis, Limits, Recorder, Status, analyse, write_history
+from comity.checkers import Analysis, Limits, Recorder, Status, analyse
+from comity.checkers.inputs import JsonLinesWriter
 from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.formats.keyspace_names import key_prefix
 from comity.node.runtime.messages import Verdict
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, RoamingSession, Session
 from comity.store.state.probe_keys import make_probe_key
+from comity.system.files import replacing
 
 Client = Session | RoamingSession
 KEYS_PER_HISTORY = 4
@@ -276,7 +278,11 @@ class KeyspaceProbe:
             self.analysis, self.violation_at_s = analysis, time.time()
             self._directory.mkdir(parents=True, exist_ok=True)
             self.history_path = self._directory / f"{self.name}-{int(self.violation_at_s)}.jsonl"
-            write_history(history, self.history_path)
+            # A partial history would lack the violation, and pass `comity check`.
+            with replacing(self.history_path, 0o666) as file:
+                writer = JsonLinesWriter(file)
+                for event in history.events():
+                    writer.write(event)
         late = time.monotonic() - self._began_s > KEY_TTL_S / 2  # Start a new history before the keys expire.
         if broken or late or self._history_operations >= MAX_HISTORY_OPERATIONS:
             self.operations += self._history_operations
