@@ -23,7 +23,7 @@ import pytest
 import redis
 from tests.support.waiting import until
 
-from comity.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster, Node
 
 JOBS = 1000
 EXAMPLES = Path(__file__).parents[2] / "examples" / "applications"
@@ -38,14 +38,20 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def follower_ports(cluster: Cluster) -> list[int]:
-    """Return the Redis ports of the followers."""
-    leader = cluster.wait_leader()
+@pytest.fixture
+def leader(cluster: Cluster) -> Node:
+    """The node to kill. It is chosen once, because an election could make a client's node the leader."""
+    return cluster.wait_leader()
+
+
+@pytest.fixture
+def ports(cluster: Cluster, leader: Node) -> list[int]:
+    """The Redis ports of the followers."""
     return [node.endpoint.redis_port for node in cluster.nodes if node is not leader]
 
 
-def kill_the_leader_soon(cluster: Cluster, after_s: float) -> threading.Timer:
-    timer = threading.Timer(after_s, cluster.wait_leader().kill)
+def kill_soon(leader: Node, after_s: float) -> threading.Timer:
+    timer = threading.Timer(after_s, leader.kill)
     timer.start()
     return timer
 
@@ -56,8 +62,7 @@ def all_at_once(count: int, work: Callable[[int], Any]) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_lock_stays_exclusive_when_leader_is_killed(cluster: Cluster) -> None:
-    ports = follower_ports(cluster)
+def test_lock_stays_exclusive_when_leader_is_killed(leader: Node, ports: list[int]) -> None:
     held: list[int] = []
     inside = 0
 
@@ -71,7 +76,7 @@ def test_lock_stays_exclusive_when_leader_is_killed(cluster: Cluster) -> None:
                 time.sleep(0.002)
                 inside -= 1
 
-    timer = kill_the_leader_soon(cluster, 0.2)
+    timer = kill_soon(leader, 0.2)
     all_at_once(20, contend)
     timer.join()
     assert held == [1] * 100
@@ -95,17 +100,15 @@ QUEUES = {
     ("library", "jobs"), [("rq", 100), *(pytest.param(each, JOBS, marks=pytest.mark.soak) for each in QUEUES)]
 )
 def test_job_queue_runs_each_job_once_when_leader_is_killed(
-    cluster: Cluster, library: str, jobs: int
+    leader: Node, ports: list[int], library: str, jobs: int
 ) -> None:
     pytest.importorskip(library)
-    ports = follower_ports(cluster)
     producer, words = QUEUES[library]
     workers = [
         started([sys.executable, *[word.format(url=f"redis://127.0.0.1:{port}") for word in words]], port)
         for port in ports
     ]
     try:
-        leader = cluster.wait_leader()
         given = started([sys.executable, producer, str(jobs)], ports[0])
         with redis.Redis(port=ports[0], socket_timeout=20) as client:
             until("the first job has run", lambda: client.exists("visits:0"))
@@ -116,13 +119,16 @@ def test_job_queue_runs_each_job_once_when_leader_is_killed(
         for worker in workers:
             worker.terminate()
         for worker in workers:
-            worker.wait(30)
+            with suppress(subprocess.TimeoutExpired):
+                worker.wait(10)
+            worker.kill()
+            worker.wait()
 
 
 @pytest.mark.soak
-def test_rq_deletes_100_of_5000_jobs_in_one_pipeline_and_leaves_no_orphan(cluster: Cluster) -> None:
+def test_rq_deletes_100_of_5000_jobs_in_one_pipeline_and_leaves_no_orphan(ports: list[int]) -> None:
     rq = pytest.importorskip("rq")
-    client = redis.Redis(port=follower_ports(cluster)[0], socket_timeout=60)
+    client = redis.Redis(port=ports[0], socket_timeout=60)
     queue = rq.Queue(connection=client)
     jobs = queue.enqueue_many([queue.prepare_data("math.sqrt", [number]) for number in range(5000)])
     with client.pipeline() as pipeline:
@@ -134,13 +140,15 @@ def test_rq_deletes_100_of_5000_jobs_in_one_pipeline_and_leaves_no_orphan(cluste
 
 
 @pytest.mark.soak
-def test_bullmq_runs_each_job_once_when_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
+def test_bullmq_runs_each_job_once_when_leader_is_killed(
+    leader: Node, ports: list[int], tmp_path: Path
+) -> None:
     if shutil.which("npm") is None:
         pytest.skip("npm is not installed")
     shutil.copy(EXAMPLES / "bullmq_jobs.mjs", tmp_path)
     subprocess.run(["npm", "install", "--silent", "bullmq", "ioredis"], cwd=tmp_path, check=True, timeout=120)
-    port = follower_ports(cluster)[0]
-    timer = kill_the_leader_soon(cluster, 1.0)
+    port = ports[0]
+    timer = kill_soon(leader, 1.0)
     environment = {**os.environ, "REDIS_URL": f"redis://127.0.0.1:{port}/0"}
     subprocess.run(
         ["node", "bullmq_jobs.mjs", str(JOBS)], cwd=tmp_path, env=environment, check=True, timeout=120
@@ -150,13 +158,15 @@ def test_bullmq_runs_each_job_once_when_leader_is_killed(cluster: Cluster, tmp_p
 
 
 @pytest.mark.soak
-def test_langgraph_run_continues_from_its_last_checkpoint_when_leader_is_killed(cluster: Cluster) -> None:
+def test_langgraph_run_continues_from_its_last_checkpoint_when_leader_is_killed(
+    leader: Node, ports: list[int]
+) -> None:
     pytest.importorskip("langgraph.checkpoint.redis")
-    first, second = follower_ports(cluster)
+    first, second = ports
     command = [sys.executable, "langgraph_run.py"]
     with started(command, first, stdout=subprocess.PIPE) as run:
         assert [run.stdout.readline() for _ in range(5)][-1] == b"step 5\n"
-        cluster.wait_leader().kill()
+        leader.kill()
         assert [run.stdout.readline() for _ in range(3)][-1] == b"step 8\n"
         run.kill()
         last_begun = 8 + len(run.stdout.readlines())
@@ -181,10 +191,10 @@ def visits(port: int, timeout_s: float, jobs: int = JOBS) -> list[int]:
 
 @pytest.mark.soak
 def test_django_cache_and_sessions_survive_leader_kill(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    leader: Node, ports: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("django_redis")
-    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{follower_ports(cluster)[0]}/0")
+    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{ports[0]}/0")
     example = runpy.run_path(str(EXAMPLES / "django_cache.py"))
     import_module("django.conf").settings.configure(
         **{name: value for name, value in example.items() if name.isupper()}
@@ -193,7 +203,7 @@ def test_django_cache_and_sessions_survive_leader_kill(
     session_store = import_module("django.contrib.sessions.backends.cache").SessionStore
     cache = import_module("django.core.cache").cache
     cache.set("hits", 0, timeout=None)
-    timer = kill_the_leader_soon(cluster, 0.5)
+    timer = kill_soon(leader, 0.5)
 
     def visit(number: int) -> str:
         session = session_store()
@@ -212,12 +222,12 @@ def test_django_cache_and_sessions_survive_leader_kill(
 
 @pytest.mark.soak
 def test_flask_rate_limit_stays_exact_when_leader_is_killed(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    leader: Node, ports: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("flask_limiter")
-    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{follower_ports(cluster)[0]}/0")
+    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{ports[0]}/0")
     app = runpy.run_path(str(EXAMPLES / "flask_limits.py"))["app"]
-    timer = kill_the_leader_soon(cluster, 0.2)
+    timer = kill_soon(leader, 0.2)
 
     def ask(_: int) -> list[int]:
         client = app.test_client()

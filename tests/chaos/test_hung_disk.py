@@ -65,6 +65,11 @@ class Writer(threading.Thread):
         return max(end - start for start, end in itertools.pairwise([*self.times_s, time.monotonic()]))
 
 
+def await_writes(writers: list[Writer], count: int) -> None:
+    wanted = {writer: len(writer.times_s) + count for writer in writers}
+    until(f"{count} more writes", lambda: all(len(each.times_s) > wanted[each] for each in writers), 120)
+
+
 def resident_mib(node: Node) -> int:
     return int(re.findall(r"VmRSS:\s+(\d+)", Path(f"/proc/{node.pid}/status").read_text())[0]) >> 10
 
@@ -78,14 +83,13 @@ def test_clients_resume_when_the_leaders_disk_hangs(on_loop: bool, secure: bool,
     network = PatchedNodes(range(1, 4), tmp_path, patch, where=range(1, 4))
     with Cluster(3, network=network, secure=secure) as cluster, webhook_server() as (url, alerts):
         cluster.start()
-        sick = cluster.wait_leader()
-        with sick.client(10.0) as admin:
+        first_leader = cluster.wait_leader()
+        with first_leader.client(10.0) as admin:
             admin.config_set("comity-alert-to", url)
             options = {"ssl": True} if secure else {}
             given = admin.connection_pool.connection_kwargs
             options |= {name: given[name] for name in ("username", "password", "ssl_ca_certs") if secure}
-        # The stalled node is the first sentinel, and no timeout helps the Sentinel client.
-        nodes = sorted(cluster.nodes, key=lambda node: node is not sick)
+        nodes = sorted(cluster.nodes, key=lambda node: node is not first_leader)
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in nodes]
         plain = {**options, "socket_timeout": None, "retry": Retry(NoBackoff(), 0)}
         sentinel = Sentinel(addresses, sentinel_kwargs=plain, **plain)
@@ -94,24 +98,21 @@ def test_clients_resume_when_the_leaders_disk_hangs(on_loop: bool, secure: bool,
             Writer(sentinel.master_for("default"), "sentinel"),
         ]
         try:
-            until(
-                "the writers have started", lambda: all(len(writer.times_s) > 200 for writer in writers), 40
+            await_writes(writers, 200)
+            sick = cluster.wait_leader()
+            # The stalled node is the first sentinel, and no timeout helps the Sentinel client.
+            sentinel.sentinels = sorted(
+                sentinel.sentinels,
+                key=lambda each: each.get_connection_kwargs()["port"] != sick.endpoint.redis_port,
             )
-            assert cluster.wait_leader() is sick
             before_mib = resident_mib(sick)
             hang = tmp_path / f"hang-{sick.number}"
             hang.touch()
             until("the alert", lambda: any(each["alert"] == "disk-stalled" for each in alerts), 40)
-            stalled_mib, counts = resident_mib(sick), [len(writer.times_s) for writer in writers]
-            until(
-                "writes continue",
-                lambda: all(
-                    len(each.times_s) > count + 500 for each, count in zip(writers, counts, strict=True)
-                ),
-                40,
-            )
+            stalled_mib = resident_mib(sick)
+            await_writes(writers, 500)
             after_mib = resident_mib(sick)
-            assert (sick.admin_get("/readyz") or (0,))[0] == (0 if on_loop else 503)
+            assert (sick.admin_get("/readyz", 1 if on_loop else 30) or (0,))[0] == (0 if on_loop else 503)
             hang.unlink()
             until("the node recovers", sick.healthy, 40)
             gaps_s = {writer.name: round(writer.longest_gap_s(), 2) for writer in writers}

@@ -34,7 +34,7 @@ class RedisServer:
 
     def start(self) -> None:
         self.process.start()
-        until("redis-server", lambda: "Ready to accept" in self.process.tail(3), 10)
+        until("redis-server", lambda: "Ready to accept" in self.process.output())
 
 
 @pytest.fixture
@@ -61,6 +61,8 @@ def run(
         if restart:
             server.process.kill()
             trial.record_fault("kill", "redis-server")
+            # An idle client would reconnect to the restarted server without an error.
+            until("an operation of unknown outcome", lambda: trial.counts[Outcome.INFO])
             server.start()
             seen = trial.counts[Outcome.OK]
             until("operations", lambda: trial.counts[Outcome.OK] > seen + operations)
@@ -76,7 +78,6 @@ def test_durable_server_keeps_every_acknowledged_write_after_sigkill(
     account = account_for_writes(trial.history(), trial.final_values)
     assert account.problems == ()
     assert account.acknowledged > 500
-    assert trial.counts[Outcome.INFO] > 0, "kill -9 under load leaves operations of unknown outcome"
     assert not trial.unexpected_errors()
     written = read_history(tmp_path / "history.jsonl")
     assert written.outcomes() == trial.history().outcomes()
