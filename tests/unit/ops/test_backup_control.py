@@ -1,15 +1,15 @@
-"""Stopping a backup waits for a recovery point that has every earlier write."""
+"""Stopping a backup and undoing an event wait for a recovery point that has every earlier write."""
 
 from types import SimpleNamespace
 
 import pytest
 
 from comity.node.runtime.backup_messages import Progress
-from comity.ops.backup import control
+from comity.ops.backup import control, undo
 
 
-def stop(monkeypatch, points_ms, ends_ms=10**6):
-    """Stop at 10 s a backup whose captures end at `points_ms`, each beginning when the last one ends."""
+def run_backup(monkeypatch, points_ms, ends_ms=10**6):
+    """From 10 s on, fake a backup whose captures end at `points_ms`. Each begins when the last one ends."""
     now_ms = 10_000
 
     def sleep(seconds):
@@ -20,8 +20,13 @@ def stop(monkeypatch, points_ms, ends_ms=10**6):
         newest_ms = max(each for each in points_ms if each <= now_ms)
         return Progress(newest_ms=newest_ms, age_ms=now_ms - newest_ms) if now_ms < ends_ms else None
 
-    monkeypatch.setattr(control, "time", SimpleNamespace(monotonic=lambda: now_ms / 1000, sleep=sleep))
-    monkeypatch.setattr(control, "backup_progress", progress)
+    for module in control, undo:
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now_ms / 1000, sleep=sleep))
+        monkeypatch.setattr(module, "backup_progress", progress)
+
+
+def stop(monkeypatch, *backup):
+    run_backup(monkeypatch, *backup)
     monkeypatch.setattr(control, "execute", lambda *_: None)
     final, is_complete = control.stop_backup("")
     return final.newest_ms, is_complete
@@ -35,3 +40,10 @@ def test_stop_waits_for_a_capture_that_began_after_it(monkeypatch, points_ms):
 @pytest.mark.parametrize("ends_ms", [10_500, 10**6])
 def test_backup_that_ends_or_stalls_meanwhile_is_reported_as_incomplete(monkeypatch, ends_ms):
     assert stop(monkeypatch, [9_900], ends_ms) == (9_900, False)
+
+
+@pytest.mark.parametrize(("event_ms", "awaited_ms"), [(9_990, 11_900), (-5_000, 9_900)])
+def test_undo_of_a_recent_event_waits_for_a_capture_that_began_after_it(monkeypatch, event_ms, awaited_ms):
+    run_backup(monkeypatch, (9_900, 10_900, 11_900, 12_900))
+    undo._await_upload("", SimpleNamespace(at_ms=event_ms))
+    assert control.backup_progress("").newest_ms == awaited_ms

@@ -45,6 +45,23 @@ def backup_progress(url: str) -> Progress | None:
     return progress
 
 
+class EarlierWrites:
+    """The writes that were acknowledged before this object was created."""
+
+    def __init__(self) -> None:
+        self._began_s = time.monotonic()
+        self._newer_points: set[int] = set()
+
+    def are_uploaded(self, progress: Progress) -> bool:
+        """Take the backup's latest status, and return whether its target has these writes."""
+        # A recovery point is dated at the end of its capture. The first newer one may have begun before the
+        # writes, so only the second has all of them.
+        newer_by_s = time.monotonic() - self._began_s - progress.age_ms / 1000
+        if newer_by_s > 0:
+            self._newer_points.add(progress.newest_ms)
+        return len(self._newer_points) > 1 and newer_by_s > 1
+
+
 def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
     """Reserve the backup's storage location for this cluster, and return the path of the local spool
     directory for that cluster and location.
@@ -75,17 +92,11 @@ def stop_backup(url: str) -> tuple[Progress, bool]:
 
     Return the final status, and whether such a recovery point was reached in time.
     """
-    began_s, progress = time.monotonic(), backup_progress(url)
+    writes, progress = EarlierWrites(), backup_progress(url)
     if progress is None:
         raise CommandError("no backup is running", 2)
-    # A recovery point is dated at the end of its capture. The first one that is newer than this call may have
-    # begun before it, so only the second has all earlier writes.
-    newer_points: set[int] = set()
     while True:
-        newer_by_s = time.monotonic() - began_s - progress.age_ms / 1000
-        if newer_by_s > 0:
-            newer_points.add(progress.newest_ms)
-        complete = len(newer_points) > 1 and newer_by_s > 1
+        complete = writes.are_uploaded(progress)
         if complete or progress.age_ms >= 1000 * RECOVERY_POINT_TIMEOUT_S:
             break
         time.sleep(0.1)

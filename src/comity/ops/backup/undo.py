@@ -17,7 +17,6 @@ from typing import Any
 
 import redis
 
-from comity.backup.archive import Archive
 from comity.backup.before_event import EventImage, replay_before
 from comity.backup.errors import BackupError, format_time
 from comity.backup.gaps import restore_notes
@@ -31,7 +30,7 @@ from comity.keyspaces.indexes import all_indexes
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
-from comity.ops.backup.control import backup_progress
+from comity.ops.backup.control import EarlierWrites, backup_progress
 from comity.ops.backup.differences import Comparison, Difference, differing
 from comity.ops.backup.events import interference_text, recorded_events
 from comity.ops.backup.live_target import await_keyspace, keyspace_states, open_database
@@ -442,7 +441,7 @@ def plan_undo(
         raise BackupError(f"there is no event {number}; `comity backup events` lists them")
     url = members_url(url)
     archive = archive_at(backup_url, encryption_key)
-    _await_upload(url, archive, event)
+    _await_upload(url, event)
     listing = archive.list_packs()
     if not archive.belongs_to(execute(url, "CONFIG", "GET", CLUSTER_ID_SETTING)[1]):
         raise BackupError(f"{archive.url} holds the backup of another cluster")
@@ -466,14 +465,11 @@ def plan_undo(
         yield undo
 
 
-def _await_upload(url: str, archive: Archive, event: DestructiveEvent) -> None:
+def _await_upload(url: str, event: DestructiveEvent) -> None:
     """Wait until the running backup has a recovery point from after this call, unless the event is old."""
-    began_s = time.monotonic()
-    while (progress := backup_progress(url)) is not None and (
-        waited_s := time.monotonic() - began_s
-    ) < CATCH_UP_TIMEOUT_S:
-        is_past = progress.newest_ms > event.at_ms + UPLOAD_MARGIN_MS
-        if is_past or (progress.newest_ms and progress.age_ms / 1000 + 0.1 < waited_s):
+    writes, until_s = EarlierWrites(), time.monotonic() + CATCH_UP_TIMEOUT_S
+    while (progress := backup_progress(url)) is not None and time.monotonic() < until_s:
+        if progress.newest_ms > event.at_ms + UPLOAD_MARGIN_MS or writes.are_uploaded(progress):
             return
         time.sleep(0.1)
 
