@@ -108,6 +108,8 @@ class Bank:
         self.is_copied.set()
         copied = self.standby.dbsize()
         until("the standby follows", lambda: self.standby.dbsize() > copied + 100, 60)
+        now_ms = 1000 * time.time()
+        until("the standby vouches for that", lambda: self.standby.info()["standby_as_of_ms"] > now_ms, 60)
         with pytest.raises(redis.ReadOnlyError):
             self.standby.set("early", 1)
 

@@ -22,7 +22,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def earlier(tmp_path: Path) -> Path:
     """Return a copy of this package that supports one format version less."""
-    package = shutil.copytree(Path(comity.__file__).parent, tmp_path / "earlier" / "comity")
+    drafts = shutil.ignore_patterns("*.pyc.*")  # Another process's import is about to rename these.
+    package = shutil.copytree(Path(comity.__file__).parent, tmp_path / "earlier" / "comity", ignore=drafts)
     with (package / "formats" / "versions.py").open("a") as file:
         file.write("SUPPORTED = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)\n")
     return package.parent

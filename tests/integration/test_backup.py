@@ -14,6 +14,7 @@ from tests.support.waiting import until
 import comity
 from comity.backup.errors import format_time
 from comity.chaos.cluster import Cluster
+from comity.ops.backup.control import backup_progress
 
 
 @pytest.mark.slow
@@ -39,6 +40,7 @@ def test_backup_and_survivor_recovery_restore_every_mode_and_type(
         wanted = read_all(connection)
         assert "recovery points start at" in output_of("backup", "start", *target, *url, "--spool", tmp_path)
         try:
+            until("the node knows the recovery point", lambda: backup_progress(url[1]).newest_ms)
             before = format_time(json.loads(output_of("backup", "status", *url, "--json"))["newest_ms"])
             connection("SET", "later", "1")
             token = connection("COMITY.SESSION")

@@ -74,6 +74,7 @@ def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
         later = contents(clients)
 
         list_events, restore = documented("Undoing a flush, swap or drop", tmp_path)
+        until("the outcome is recorded", lambda: "unknown" not in output_of(*list_events))
         assert re.search(
             r"^1 .* FLUSHALL +default +\S+ +done +database 0, database 1, database 2$",
             output_of(*list_events),

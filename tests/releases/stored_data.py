@@ -72,6 +72,13 @@ def format_in_force(connection):
     return json.loads(connection.require("COMITY.STATUS"))["format"]
 
 
+def wait_for_keyspaces(connection):
+    """Wait for every KEYSPACE CREATE to finish. Earlier releases reply after 0.9 s at the latest."""
+    until(
+        "active keyspaces", lambda: {row[3] for row in connection.require("KEYSPACE", "LIST")} == {"active"}
+    )
+
+
 def assert_scrub_is_clean(nodes):
     """Scrub a finalized cluster, and check that all replicas agree and no file is damaged."""
 
@@ -86,11 +93,17 @@ def assert_scrub_is_clean(nodes):
         assert not any(status.damage for status in found), found
         assert not any(verdict and verdict.differing for verdict in verdicts), found
         is_over = all(status.shards and status.verified_ms and not status.is_running for status in found)
-        return is_over and all(verdict and verdict.outcome == "agreed" for verdict in verdicts)
+        is_complete = all(verdict and verdict.outcome == "agreed" for verdict in verdicts)
+        if is_over and not is_complete:  # A replica was late, or has rejoined its chain since the comparison.
+            start()
+        return is_over and is_complete
 
-    for node in nodes:
-        node.require("COMITY.SCRUB", "START")
-    wait_for("all replicas agree", has_agreed)
+    def start():
+        for node in nodes:
+            node.require("COMITY.SCRUB", "START")
+
+    start()
+    until("all replicas agree", has_agreed, 2 * TIMEOUT_S)
 
 
 def assert_contents(nodes, expected):
@@ -114,7 +127,7 @@ def _assert_eventually(read, arguments, expected):
         _assert_equal(read(*arguments), expected)
         return True
 
-    until("the replica has the expected data", agrees, TIMEOUT_S / 3, retry_on=AssertionError)
+    until("the replica has the expected data", agrees, retry_on=AssertionError)
 
 
 def _assert_equal(found, expected):

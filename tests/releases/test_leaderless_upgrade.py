@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
-from tests.releases.stored_data import format_in_force
+from tests.releases.stored_data import format_in_force, wait_for_keyspaces
 from tests.support.real_nodes import Nodes
 from tests.support.waiting import until
 from tools.fixtures import workload
@@ -117,8 +117,11 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
             node.ready()
         with connect(one) as connection:
             until("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
-            workload.create_keyspaces(connection, REGISTERS)
+            for keyspace in REGISTERS:
+                workload.create_keyspaces(connection, [keyspace])
+                wait_for_keyspaces(connection)
             connection.require("KEYSPACE", "CREATE", "gossip", "REPLICATION", "gossip", *SHORT_LOG)
+            wait_for_keyspaces(connection)
             connection.require("SADD", "gossip:idle", *map(str, range(500)))
             for _ in range(SIZE):
                 window.step(connection)

@@ -18,7 +18,9 @@ def member(*words):
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_member_added_without_a_redis_address_can_lead_and_be_administered(tmp_path):
+def test_member_added_without_a_redis_address_can_lead_and_be_administered(tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_RAFT_ELECTION_NS", "5s")  # Only the transfer may change the leader.
+    monkeypatch.setenv("COMITY_RAFT_ELECTION_MAX_NS", "10s")
     with running_cluster(tmp_path, engine="memory") as nodes:
         first = nodes.all[0]
         ports = tuple(free_ports(3))

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 from contextlib import closing
 
 import pytest
-from tests.releases.old_sources import LAST, LAST_FORMAT, ROOT
-from tests.releases.stored_data import assert_scrub_is_clean, format_in_force
+from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
+from tests.releases.stored_data import assert_scrub_is_clean, format_in_force, wait_for_keyspaces
 from tests.support.real_nodes import Nodes
 from tools.fixtures import workload
 from tools.fixtures.connections import SocketConnection, wait_for
@@ -17,8 +16,7 @@ from comity.formats.versions import SUPPORTED
 
 @pytest.mark.slow
 def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_path):
-    archive = subprocess.run(["git", "archive", LAST, "src"], cwd=ROOT, capture_output=True, check=True)
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    released, keyspaces = environment_of(LAST, tmp_path), ["raft", "chain", "ranged"]
     nodes = Nodes(tmp_path, 3).all
 
     def write(generation, node):
@@ -32,13 +30,15 @@ def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_pat
 
     try:
         for node in nodes:
-            node.environment = {"PYTHONPATH": str(tmp_path / "src")}
+            node.environment = released
             node.start()
         for node in nodes:
             node.ready()
         with closing(SocketConnection(nodes[0].port)) as connection:
             wait_for("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
-            keyspaces = workload.create_keyspaces(connection, ["raft", "chain", "ranged"])
+            for keyspace in keyspaces:
+                assert workload.create_keyspaces(connection, [keyspace])
+                wait_for_keyspaces(connection)
         write(1, nodes[0])
         assert nodes[1].stop() == 0  # This replica keeps the records that the last release has flushed.
         nodes[1].start().ready()

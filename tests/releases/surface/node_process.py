@@ -52,17 +52,18 @@ class Node:
         )
 
 
-def _free_ports(count):
-    with contextlib.ExitStack() as stack:
-        return [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)
-        ]
+def _reserve_port(stack):
+    """Bind a port without listening. The node can still bind it, but the kernel gives it to nobody else."""
+    holder = stack.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return holder.getsockname()[1]
 
 
 @contextlib.contextmanager
 def running_node():
-    ports = dict(zip(("redis", "peer", "admin"), _free_ports(3), strict=True))
-    with tempfile.TemporaryDirectory() as name:
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
+        ports = {role: _reserve_port(stack) for role in ("redis", "peer", "admin")}
         folder = Path(name)
         words = [*COMITY, "serve", "--data", "data", "--stop-with-stdin"]
         words += [f"--{name}=127.0.0.1:{port}" for name, port in ports.items()]
