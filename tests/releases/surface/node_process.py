@@ -53,7 +53,7 @@ class Node:
 
 
 def _reserve_port(stack):
-    """Bind a port without listening. The node can still bind it, but the kernel gives it to nobody else."""
+    """Bind a port without listening. The node can still bind it, but the kernel does not assign it again."""
     holder = stack.enter_context(socket.socket())
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind(("127.0.0.1", 0))
