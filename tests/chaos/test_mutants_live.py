@@ -21,7 +21,8 @@ from tests.support.waiting import until
 from comity.chaos.cluster import Cluster, Node
 from comity.simulator.mutants import mutant_named
 
-DETECTION_TIMEOUT_S = 30.0
+DETECTION_TIMEOUT_S = 120.0
+"""Each burst of the probe takes over a second here, and exposes the bug only by chance."""
 BUGGY = """
 from comity.server.peer_client import PeerLink
 from comity.simulator.mutants import mutant_named
@@ -119,7 +120,7 @@ def test_probe_detects_mutant_on_one_node(
             ended.set()
             fault_thread.join()
             watch.terminate()
-            watch.wait()
+            watch.wait(60)
     histories = sorted(kept.glob("*.jsonl"))
     command = [sys.executable, "-m", "comity", "check", str(histories[0])]
     assert subprocess.run(command, check=False).returncode == 1, "comity check confirms the violation"

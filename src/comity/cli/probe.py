@@ -92,7 +92,9 @@ def watch(
     finally:
         runner.close()
         _print_summary(runner, as_json)
-    raise typer.Exit(1 if runner.violations else 0)
+    # A signal can arrive after a probe has found a violation, and before the runner has counted it.
+    has_found = any(probe.analysis is not None for probe in runner.probes.values())
+    raise typer.Exit(1 if runner.violations or has_found else 0)
 
 
 def _print_summary(runner: ProbeRunner, as_json: bool) -> None:

@@ -5,6 +5,7 @@ from collections import Counter
 from copy import deepcopy
 
 import pytest
+from tests.support.cli_output import output_of
 from typer.testing import CliRunner
 
 from comity.cli.main import application
@@ -183,3 +184,12 @@ def test_violation_is_reported_although_a_verdict_was_just_sent(cluster, monkeyp
     monkeypatch.setattr(runner_module.KeyspaceProbe, "check", lambda probe: False)
     cluster.rate_during(5)
     assert sorted(cluster.verdicts) == [1, 2, 3]
+
+
+def test_violation_sets_the_exit_status_although_a_signal_interrupts_its_report(cluster, monkeypatch):
+    def check(probe):
+        probe.analysis = object()
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(runner_module.KeyspaceProbe, "check", check)
+    output_of("probe", "--url", "redis://node1:1", "--keep", cluster.directory, code=1)
