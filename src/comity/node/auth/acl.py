@@ -292,6 +292,11 @@ class AccessControl:
 
     # -- the ACL lease
 
+    @property
+    def lacks_first_lease(self) -> bool:
+        """Whether this node needs an ACL lease, and has had none since it started."""
+        return not self._lease_was_held and (self.lease_expired or self.lease_until_ns != NEVER)
+
     def renew_lease(self, until_ns: int) -> None:
         """Extend the ACL lease to `until_ns`. `NEVER` means that no lease is needed."""
         self.lease_until_ns = until_ns

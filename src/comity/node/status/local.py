@@ -98,6 +98,8 @@ class LocalStatus:
                     f"catching up: at log entry {applied:,}, and the list of keyspaces is not confirmed yet"
                 )
             return "starting: this node has not loaded the list of keyspaces yet"
+        if self.access.lacks_first_lease:
+            return "starting: this node has not confirmed its users with the cluster yet"
         return (
             ""
             if self.reconciler.cluster_version.is_negotiated()
