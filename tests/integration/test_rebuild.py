@@ -63,6 +63,12 @@ def voters(port: int, log: str = "default") -> Any:
     return json.loads(execute(port, "COMITY.STATUS"))["groups"][log]["members"]["voters"]
 
 
+def serves_every_kind(port: int, *nodes: int) -> bool:
+    """Return whether these nodes are in each keyspace's view, which a slow node leaves for a while."""
+    views = (json.loads(execute(port, "KEYSPACE", "INFO", name))["view"] for name in KINDS)
+    return all(set(nodes) <= set(view["nodes"]) for view in views)
+
+
 @pytest.mark.slow
 def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path) -> None:
     keys = [f"{name}:{number}" for name in (*KINDS, "fixed", "plain") for number in range(5)]
@@ -71,6 +77,7 @@ def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path)
             execute(base, "KEYSPACE", "CREATE", name, *words.split())
         for key in keys:
             execute(base, "SET", key, key)
+        until("nodes 2 and 3 have every keyspace", lambda: serves_every_kind(base, 2, 3))
         assert "node 3 is healthy" in output_of("rebuild", 3, "--data", tmp_path, code=1)
         output_of("kill", 3, "--data", tmp_path)
         segment, content = damage(tmp_path / "node-3")
@@ -81,11 +88,15 @@ def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path)
         assert "'carts' acknowledges writes on one replica" in output
         assert (tmp_path / "node-3/damaged-3/wal" / segment).read_bytes() == content
         until("node 1 knows the new voters", lambda: voters(base) == voters(base, "fixed") == [1, 2, 1003])
-        for name in KINDS:
-            assert 1003 in json.loads(execute(base, "KEYSPACE", "INFO", name))["view"]["nodes"], name
+        until("node 1 knows the new views", lambda: serves_every_kind(base, 1003))
         # Now quorums need the replacement, which is the only replica of `pinned`.
         output_of("kill", 2, "--data", tmp_path)
-        assert [execute(base + 2, "GET", key) for key in keys] == keys
+        values = until(
+            "every keyspace has failed over",
+            lambda: [execute(base + 2, "GET", key) for key in keys],
+            retry_on=(redis.exceptions.ClusterDownError, redis.TimeoutError),
+        )
+        assert values == keys
 
 
 @pytest.mark.soak

@@ -22,6 +22,8 @@ from comity.store.engines.rocksdb import RocksEngine
 KEYSPACES = {"orders": "raft", "chat": "chain", "users": "primary-backup"}
 PREFIXES = ("plain", *KEYSPACES)
 MARK = b"the right value"
+SCRUB_TIMEOUT_S = 90
+"""While a node has clients, its scrub pauses for up to two seconds after each slice."""
 
 
 def fill(nodes: Nodes, keyspaces: dict[str, str] = KEYSPACES) -> dict[str, bytes]:
@@ -37,7 +39,8 @@ def fill(nodes: Nodes, keyspaces: dict[str, str] = KEYSPACES) -> dict[str, bytes
     client.close()
     for node in nodes.all:
         assert node.stop() == 0
-        node.start().ready()
+        node.start()
+        nodes.wait_until_settled()
     return values
 
 
@@ -118,7 +121,7 @@ def wait_until_repaired(node: NodeProcess) -> None:
         return bool(completed(node) and (status := node.status()) and status["ready"])
 
     try:
-        until("the repair", is_ready)
+        until("the repair", is_ready, SCRUB_TIMEOUT_S)
     except AssertionError as error:
         raise AssertionError(node.output()[-3000:]) from error
 
@@ -140,7 +143,7 @@ def assert_all_whole(nodes: Nodes, values: dict[str, bytes]) -> None:
         return False
 
     nodes.all[0].call("COMITY.SCRUB", "START")
-    until("all replicas agree", agree)
+    until("all replicas agree", agree, SCRUB_TIMEOUT_S)
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,8 @@ from tests.support.waiting import until
 from comity.cli.main import main
 
 DEADLINE_ENVIRONMENT = {"COMITY_BOUNDS_REQUEST_DEADLINE_NS": "1500ms"}
+NO_FLUSH_ENVIRONMENT = {"COMITY_BOUNDS_FLUSH_INTERVAL_NS": "3600s"}
+"""With this, the write-ahead log has the only copy of each write."""
 
 
 @pytest.fixture(scope="module")
@@ -294,6 +296,7 @@ def digest_of(directory: Path) -> dict[str, bytes]:
 
 def test_corrupt_wal_is_reported_with_file_and_offset_and_left_unchanged(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
+        node.environment = NO_FLUSH_ENVIRONMENT
         node.start().ready()
         for number in range(20):
             assert node.call("SET", f"key{number}", "value" * 20) in {b"OK", "OK"}
@@ -317,17 +320,18 @@ def test_corrupt_wal_is_reported_with_file_and_offset_and_left_unchanged(tmp_pat
 @pytest.mark.parametrize("rest", ["missing", "zeros"])
 def test_torn_wal_tail_is_truncated_and_node_starts(tmp_path: Path, rest: str) -> None:
     with running_node(tmp_path) as node:
+        node.environment = NO_FLUSH_ENVIRONMENT
         node.start().ready()
         for number in range(5):
             assert node.call("SET", f"key{number}", "v") in {b"OK", "OK"}
-        node.call("SET", "torn", b"x" * 30_000)
+        durable_before = (node.data / "written").read_bytes()
+        assert node.call("SET", "torn", b"x" * 30_000) == b"OK"
         node.kill()
         segment = max((node.data / "wal").iterdir())
         whole = segment.read_bytes()
         # Simulate a power failure during the last frame: its later blocks are missing, and it was never
         # reported as durable.
-        written = node.data / "written"
-        written.write_text(f"{int(written.read_text()) - 1}\n")
+        (node.data / "written").write_bytes(durable_before)
         cut = (whole.index(b"x" * 30_000) + 15_000) // 4096 * 4096
         segment.write_bytes(whole[:cut] + (bytes(len(whole) - cut) if rest == "zeros" else b""))
         node.start().ready()
@@ -339,6 +343,37 @@ def test_torn_wal_tail_is_truncated_and_node_starts(tmp_path: Path, rest: str) -
 # -- the cluster
 
 
+def strand_a_write(nodes: Nodes) -> NodeProcess | None:
+    """Kill the followers while the leader has a write that they have not stored, and return the leader.
+
+    If the leader steps down before the write arrives, leave the cluster whole and return None.
+    """
+    nodes.wait_until_settled()
+    leader = nodes.leader()
+    until("a write", lambda: leader.call("SET", "kept", "1") == b"OK")
+    assert read_with_quorum(leader, "exposed") == [None]
+    followers = [node.process for node in nodes.all if node is not leader]
+    for follower in followers:
+        follower.pause()
+        os.waitpid(follower.pid, os.WUNTRACED)
+    reply = leader.call("SET", "exposed", "1")
+    assert str(reply).startswith(("INDETERMINATE", "CLUSTERDOWN")), reply
+    is_stranded = reply.startswith("INDETERMINATE")
+    for follower in followers:
+        (follower.kill if is_stranded else follower.resume)()
+    return leader if is_stranded else None
+
+
+def read_with_quorum(node: NodeProcess, *keys: str) -> list[bytes | None]:
+    """Return the first reply to MGET that is not CLUSTERDOWN."""
+
+    def read() -> Any:
+        reply = node.call("MGET", *keys)
+        return None if str(reply).startswith("CLUSTERDOWN") else reply
+
+    return until("a read", read)
+
+
 def test_commands_time_out_without_quorum_and_no_data_is_lost(
     tmp_path: Path,
 ) -> None:
@@ -347,16 +382,7 @@ def test_commands_time_out_without_quorum_and_no_data_is_lost(
         for node in nodes.all:
             node.environment = DEADLINE_ENVIRONMENT
             node.start()
-        for node in nodes.all:
-            node.ready()
-        leader = nodes.leader()
-        assert leader.call("SET", "kept", "1") in {b"OK", "OK"}
-        for node in nodes.all:
-            if node is not leader:
-                node.kill()
-        exposed = leader.call("SET", "exposed", "1")
-        assert exposed.startswith("INDETERMINATE"), exposed
-
+        leader = until("a write reaches a leader without followers", lambda: strand_a_write(nodes))
         attempts = itertools.count()
 
         def rejected_write() -> Any:
@@ -377,8 +403,7 @@ def test_commands_time_out_without_quorum_and_no_data_is_lost(
                 node.start()
         for node in nodes.all:
             node.ready()
-        assert until("a read", lambda: leader.call("GET", "kept")) == b"1"
-        assert leader.call("GET", refused) is None
+        assert read_with_quorum(leader, "kept", refused) == [b"1", None]
     finally:
         for node in nodes.all:
             node.kill()
@@ -447,4 +472,4 @@ def test_client_beyond_connection_limit_is_rejected(tmp_path: Path) -> None:
             assert connection("PING") in {b"PONG", "PONG"}
         assert node.connect().reply() == "ERR max number of clients reached"
         kept[0].close()
-        until("a place is free", lambda: node.call("PING") in {b"PONG", "PONG"})
+        until("a place is free", lambda: node.call("PING") == b"PONG", retry_on=(ConnectionError,))

@@ -176,7 +176,7 @@ def test_up_skips_removed_member_and_starts_added_member(
         fourth = NodeProcess(tmp_path, 4, ports, data=data / "node-4", joining=True, members=contacts).start()
         try:
             member(first, "add", "4", fourth.flags["peer"], fourth.flags["redis"])
-            until("node 4 has caught up", lambda: member(first, "promote", "4", check=False))
+            member(first, "promote", "4", "--wait", "60s")
         finally:
             fourth.stop()
         first.end(signal.SIGTERM)
@@ -203,10 +203,9 @@ def test_up_skips_removed_member_and_starts_added_member(
         first.process.communicate()
 
 
-def member(up: Up, *words: str, check: bool = True) -> bool:
+def member(up: Up, *words: str) -> None:
     done = run_in_process("member", *words, "--url", up.url)
-    assert done.returncode == 0 or not check, done.stderr
-    return done.returncode == 0
+    assert done.returncode == 0, done.stderr
 
 
 def test_up_reports_members_whose_data_is_missing(tmp_path: Path) -> None:
@@ -333,7 +332,7 @@ def test_configured_keyspaces_are_created_and_listed_in_ready_line(tmp_path: Pat
         assert client("SET", "carts:1", "x") == b"OK"
         client.close()
         code, table = status(second)
-        assert code == 0
+        assert code == 0, table
         assert "configured keyspace 'carts': it is gossip, not chain; nothing was changed" in table
         _, _, err = second.end(signal.SIGINT)
         assert "comity up: keyspace 'carts': it is gossip, not chain; nothing was changed" in err

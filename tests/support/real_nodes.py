@@ -167,19 +167,26 @@ class Nodes:
         ]
 
     def leader(self) -> NodeProcess:
-        """Wait until all responding nodes agree on a leader, and return it."""
+        """Wait until all responding nodes agree that one of them leads, and return it."""
 
         def agreed() -> NodeProcess | None:
-            found = {
-                status["groups"]["default"]["leader"]
+            named = {
+                node: status["groups"]["default"]["leader"]
                 for node in self.all
                 if node.process.running and (status := node.status()) is not None
             }
-            if len(found) != 1 or not (number := found.pop()):
-                return None
-            return next((node for node in self.all if node.number == number), None)
+            return next((node for node in named if {node.number} == set(named.values())), None)
 
         return until("one leader", agreed)
+
+    def wait_until_settled(self) -> None:
+        """Wait until all nodes are ready at once and connected. Two followers can be ready without a link."""
+
+        def is_settled(node: NodeProcess) -> bool:
+            status = node.ready().status()
+            return status is not None and status["ready"] and all(status["links"].values())
+
+        until("all nodes are ready and connected", lambda: all(map(is_settled, self.all)))
 
     def follower(self) -> NodeProcess:
         leader = self.leader()
@@ -195,6 +202,8 @@ def running_cluster(directory: Path, count: int = 1, **flags: Any) -> Iterator[N
             node.start()
         for node in nodes.all:
             node.ready()
+        if count > 1:
+            nodes.wait_until_settled()
         yield nodes
     finally:
         for node in nodes.all:

@@ -573,6 +573,7 @@ async def _announce_ready(node: Node, ready: Callable[[Node], None]) -> None:
     if not node.driver.ended.is_set():
         await node.open_admin()
     await serving
+    await node.wait_until_ready()  # An election may have begun while the admin port was starting.
     if not node.driver.ended.is_set():
         ready(node)
         trim_heap()  # Recovery has read the whole WAL into memory.

@@ -16,7 +16,7 @@ from comity.ops.local.child import Child, Parent, interruptible_sleep
 from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, register_supervisor
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
-from comity.ops.processes import ServerProcess
+from comity.ops.processes import ServerProcess, wait_until
 from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.parsing.addresses import host_in, join_address
 
@@ -27,6 +27,9 @@ PROBE_IDLE_RATE = 0.5
 """The probe's operations per second while the cluster is idle."""
 KEYSPACES_TIMEOUT_S = 15.0
 ADDRESSES_TIMEOUT_S = 5.0
+SETTLE_TIMEOUT_S = 5.0
+PASSING_ERRORS = ("TRYAGAIN", "CLUSTERDOWN", "INDETERMINATE")
+"""The errors after which the leader's next attempt to create a keyspace may succeed."""
 SLOW_START_S = 3.0
 """The time after which to warn about members without a data directory, even if the nodes are not
 ready yet.
@@ -140,7 +143,9 @@ class LocalCluster:
             if not self._wait_ready():
                 return 0 if self.stopping else 1
             self._update_addresses()
-            self._print_ready(self._wait_keyspaces())
+            keyspaces = self._wait_keyspaces()
+            self._wait_settled()
+            self._print_ready(keyspaces)
             if self.probe_enabled:
                 self._start_probe()
             return self._supervise(stack.enter_context(interruptible_sleep()))
@@ -251,22 +256,32 @@ class LocalCluster:
 
         That happens with another --base-port, or if a node was added with other ports.
         """
-        status = self._status()
-        places = {number: place for place, number in self.node_ids.items()}
         for place in self.children:
             node, now = self.node_ids[place], {"peer": self.address(place, 100), "redis": self.address(place)}
-            if not _has_other_addresses(status, node, now):
-                continue
-            leads = status["groups"]["default"]["leader"]
-            leader = self.address(places.get(leads, leads), 200)
-            code, answer = post_json(leader, "/members", {"action": "add", "node": node, **now})
-            if code == 200:
-                self._wait_addresses(node, now)
-            else:
-                print_status(
-                    f"could not update the address of node {node}: {answer['error']}; run: comity member "
-                    f"update {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
-                )
+            deadline_s = time.monotonic() + ADDRESSES_TIMEOUT_S
+            while (error := self._update_address(node, now)) and not self.stopping:
+                if time.monotonic() > deadline_s:
+                    print_status(
+                        f"could not update the address of node {node}: {error}; run: comity member "
+                        f"update {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
+                    )
+                    break
+                time.sleep(0.05)
+
+    def _update_address(self, node: int, addresses: dict[str, str]) -> str:
+        """Ask the present leader to record a node's addresses if they have changed. Return an error or ""."""
+        status = self._status()
+        if not _has_other_addresses(status, node, addresses):
+            return ""
+        if not (leader := status["groups"]["default"]["leader"]):
+            return "the cluster has no leader"
+        places = {number: place for place, number in self.node_ids.items()}
+        admin = self.address(places.get(leader, leader), 200)
+        code, answer = post_json(admin, "/members", {"action": "add", "node": node, **addresses})
+        if code != 200:
+            return str(answer["error"])
+        self._wait_addresses(node, addresses)
+        return ""
 
     def _wait_addresses(self, node: int, addresses: dict[str, str]) -> None:
         """Wait until the nodes that lag behind the majority give out a node's new addresses too."""
@@ -301,11 +316,11 @@ class LocalCluster:
             # Only the leader knows why a keyspace cannot be created.
             errors = {name: each["error"] for name, each in found if each["error"]}
             late = {name: "not created yet, see /status" for name, each in found if each["state"] != "active"}
-            late = {name: reason for name, reason in late.items() if name not in errors}
-            if not late or self.stopping or time.monotonic() > deadline:
+            failed = {name for name, error in errors.items() if not error.startswith(PASSING_ERRORS)}
+            if late.keys() <= failed or self.stopping or time.monotonic() > deadline:
                 break
             time.sleep(0.05)
-        for name, reason in {**errors, **late}.items():
+        for name, reason in {**late, **errors}.items():
             print_status(f"keyspace {name!r}: {reason}")
         return {
             name: f"{each['replication']}:{each['level']}"
@@ -318,6 +333,23 @@ class LocalCluster:
         status = ask(self.address(node, 200), "/status", 5.0) if self.children[node].ready else None
         settings: dict[str, dict[str, str]] = status["catalogue"]["settings"] if status else {}
         return settings
+
+    def _wait_settled(self) -> None:
+        """Wait up to `SETTLE_TIMEOUT_S` until the nodes are connected to each other, and all ready at once.
+
+        A node's own `ready` line may be older than an election or a new keyspace.
+        """
+        places = [place for place, child in self.children.items() if child.ready]
+        peers = [str(self.node_ids[place]) for place in places]
+
+        def is_settled(place: int) -> bool:
+            status = ask(self.address(place, 200), "/status")
+            if status is None:  # The node may require a login that this process lacks.
+                return True
+            return status["ready"] and all(status["links"].get(peer, True) for peer in peers)
+
+        with suppress(TimeoutError):
+            wait_until(lambda: self.stopping or all(map(is_settled, places)), SETTLE_TIMEOUT_S, "the nodes")
 
     def _print_ready(self, keyspaces: dict[str, str]) -> None:
         nodes = [node for node, child in self.children.items() if child.ready]
