@@ -294,8 +294,10 @@ class CatalogueReconciler:
             self.router.default.core_callbacks.pop(self._read_request_id, None)
             self._request_read_index()
         if now >= self._next_report_ns:
-            if not self._is_member:
-                self.router.transfer_leaderships()  # A removed node gets no more views, so it must not lead.
+            if not self._is_member:  # A removed node gets no more views, so it must not lead.
+                for log in self.router.log_replicas():
+                    if log is not self.router.default:  # That one steps down once the removal has committed.
+                        log.transfer_leadership()
             self._follow_views()
             self._send_report()
         self.controller.on_timer(now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.delayed_cluster import DelayedCluster
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import SUPPORTED
@@ -254,3 +255,16 @@ def test_database_created_by_a_write_grows_with_the_cluster_until_it_is_altered(
     groups = cluster.hosts[first].metadata_group.catalogue.keyspaces
     assert [len(groups[name].view.nodes) for name in (":db1", ":db2")] == [3, 2]
     assert cluster.hosts[gone].router.key_size(1, b"k") > 0
+
+
+def test_leader_learns_the_outcome_of_its_own_removal_despite_a_slow_follower():
+    cluster = DelayedCluster(3)
+    leader = cluster.elect()
+    assert cluster.call(leader, ("KEYSPACE", "CREATE", "orders"), within_ms=4000) == b"+OK\r\n"
+    cluster.distant, cluster.one_way_ms = {leader % 3 + 1}, 200
+    outcomes = []
+    cluster.hosts[leader].administer("default", RemoveMember(leader), outcomes.append)
+    cluster.turn(leader)
+    cluster.run(3000)
+    assert [type(outcome) for outcome in outcomes] == [Done]
+    assert not cluster.hosts[leader].default.is_leader
