@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import signal
+import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 TERMINATING_BY_DEFAULT = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGXCPU)
 """The signals that end a process only because it has no other use for them."""
+REPEAT_AFTER_S = 0.05
 
 
 @contextmanager
@@ -19,17 +22,32 @@ def exit_on_termination() -> Iterator[None]:
     """
     numbers = [each for each in TERMINATING if signal.getsignal(each) != signal.SIG_IGN]
     numbers += [each for each in TERMINATING_BY_DEFAULT if signal.getsignal(each) == signal.SIG_DFL]
-    is_ending = False
+    ending: tuple[int, BaseException] | None = None
+    repeats: list[threading.Timer] = []
 
     def exit_once(number: int, _: object) -> None:
-        nonlocal is_ending
-        if not is_ending:  # A second signal must not interrupt the clean-up.
-            is_ending = True
-            raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
+        nonlocal ending
+        if ending is None:  # A second signal must not interrupt the clean-up.
+            ending = number, KeyboardInterrupt() if number == signal.SIGINT else SystemExit(128 + number)
+            raise ending[1]
+
+    def repeat_if_dropped(dropped: sys.UnraisableHookArgs) -> None:
+        """Python drops an exception that is raised while a finalizer runs."""
+        nonlocal ending
+        if ending is None or dropped.exc_value is not ending[1]:
+            previous_hook(dropped)
+            return
+        number, ending = ending[0], None
+        repeats.append(threading.Timer(REPEAT_AFTER_S, signal.pthread_kill, (threading.get_ident(), number)))
+        repeats[-1].start()
 
     previous = {each: signal.signal(each, exit_once) for each in numbers}
+    previous_hook, sys.unraisablehook = sys.unraisablehook, repeat_if_dropped
     try:
         yield
     finally:
+        sys.unraisablehook = previous_hook
+        for timer in repeats:
+            timer.cancel()
         for each, handler in previous.items():
             signal.signal(each, handler)

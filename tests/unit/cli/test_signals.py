@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+from tests.support.waiting import until
 
 from comity.cli.signals import exit_on_termination
 
@@ -30,3 +31,17 @@ def test_second_signal_does_not_interrupt_the_clean_up(first, raised):
         assert (steps, signal.getsignal(first)) == (["cleaned up"], signal.SIG_DFL)
     finally:
         signal.signal(first, before)
+
+
+def test_signal_that_arrives_in_a_finalizer_still_ends_the_command():
+    class Connection:
+        def __del__(self):
+            signal.raise_signal(signal.SIGTERM)
+
+    def command():
+        with exit_on_termination():
+            Connection()
+            until("the command ends", lambda: False, timeout_s=10)
+
+    with pytest.raises(SystemExit, match=str(128 + signal.SIGTERM)):
+        command()
