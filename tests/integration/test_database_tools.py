@@ -13,20 +13,32 @@ from typer.testing import CliRunner
 from comity.chaos.cluster import Cluster
 from comity.cli.main import application
 from comity.ops.doctor.cluster import with_database_numbers
+from comity.ops.probe import sessions
 from comity.ops.probe.runner import ProbeRunner
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def node():
+def node_with_databases():
     with Cluster(1) as cluster:
         cluster.start()
         node = cluster.node(1)
         in_database(node, 0).set("a", "zero")
         in_database(node, 1).set("a", "one")
         in_database(node, 0).execute_command("KEYSPACE", "CREATE", ":db2", "SHARDS", 2)
+        cluster.wait_ready()
         yield node
+
+
+@pytest.fixture(scope="module")
+def node():
+    yield from node_with_databases()
+
+
+@pytest.fixture
+def private_node():
+    """A node for a test that adds keys and databases which the others do not expect."""
+    yield from node_with_databases()
 
 
 def in_database(node, database):
@@ -71,7 +83,8 @@ def test_sentinel_client_reads_its_database(node):
     assert sentinel.slave_for("mymaster", db=1).get("a") == b"one"
 
 
-def test_probe_writes_to_the_database_that_it_checks(node, tmp_path):
+def test_probe_writes_to_the_database_that_it_checks(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(sessions, "TIMEOUT_S", 30.0)
     runner = ProbeRunner(node.endpoint.redis_address, 10**6, [":db1"], tmp_path, pytest.fail)
     runner.step()
     assert runner.probes[":db1"].verdict.operations
@@ -86,8 +99,8 @@ def test_import_writes_to_the_database_in_the_url_and_warns_of_others(node):
     assert "skipped the keys in other databases (0, 5)" in output
 
 
-def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
-    backup = start_backup(count=1)
+def test_restore_copies_a_database_into_an_empty_one_only(private_node, tmp_path):
+    node, backup = private_node, start_backup(count=1)
     backup.do("KEYSPACE", "CREATE", ":db3", "SHARDS", 2)
     backup.cluster.run(1000)
     client = Client(backup.cluster, 1, 3)

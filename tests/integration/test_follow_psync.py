@@ -93,8 +93,9 @@ def replicated(program, *replica_lines):
         source_server(program, AT_ONCE) as master,
         source_server(program, AT_ONCE, f"replicaof 127.0.0.1 {master}", *replica_lines) as replica,
     ):
-        client(master).set("first", 1)
         until("the replica is ready", lambda: b"link_status:up" in client(replica).info("replication"))
+        client(master).set("first", 1)
+        until("the replica gets the stream", lambda: client(replica).exists("first"))
         yield master, replica
 
 
@@ -141,7 +142,7 @@ def test_lost_link_continues_from_the_backlog_or_else_loads_again():
         for loads, interruption in [(1, ["PING"]), (2, ["CONFIG", "SET", "repl-backlog-size", 16384])]:
             mirror.assert_equals(port)
             run(*interruption)
-            with client(port).pipeline(transaction=False) as pipe:
+            with client(port).pipeline() as pipe:  # The link cannot return in the middle of a transaction.
                 pipe.client_kill_filter(_type="replica").flushall()
                 for number in range(200):
                     pipe.set(f"{loads}:{number}", "x" * 1000)
@@ -216,7 +217,7 @@ def test_end_tolerates_expiry_but_not_writes():
         mirror.assert_equals(port)
         server.set("late", 1)
         with pytest.raises(WritesNotBlockedError, match="still writing"):
-            mirror.source.is_at_end()
+            mirror.run_until(mirror.source.is_at_end)
 
 
 @PROGRAMS
@@ -227,6 +228,7 @@ def test_block_survives_a_failover_and_lifting_restores_the_settings(program):
         mirror.source.block_writes()
         mirror.source.block_writes()
         client(replica).execute_command("REPLICAOF", "NO", "ONE")
+        until("the master is alone", lambda: b"connected_slaves:0" in client(master).info("replication"))
         for port in (master, replica):
             with pytest.raises(redis.ResponseError, match="NOREPLICAS"):
                 client(port).eval("return redis.call('SET', 'a', 1)", 0)
@@ -248,7 +250,7 @@ def test_interrupted_block_is_completed_and_a_lost_block_fails_the_end():
         mirror.run_until(mirror.source.is_at_end)
         lift(port)
         with pytest.raises(WritesNotBlockedError, match="lost its write block"):
-            mirror.source.is_at_end()
+            mirror.run_until(mirror.source.is_at_end)
 
 
 def test_source_that_comes_back_without_its_keys_deletes_nothing():
@@ -299,11 +301,13 @@ def test_sentinel_promotes_the_real_replica_and_the_import_continues():
         master, replica = stack.enter_context(replicated(REDIS))
         stack.enter_context(following(url_of(master))).assert_equals(master)  # Sentinel sees this one.
         lines = [f"sentinel monitor main 127.0.0.1 {master} 1", "sentinel down-after-milliseconds main 1000"]
+        lines += ["sentinel failover-timeout main 5000"]  # A failed attempt is repeated after twice as long.
         sentinel = stack.enter_context(source_server(REDIS, *lines, sentinel=True))
         mirror = stack.enter_context(following(url_of(sentinel)))
         mirror.assert_equals(master)
-        shut_down(master)
         ask = client(sentinel).execute_command
+        until("Sentinel knows both replicas", lambda: len(ask("SENTINEL", "REPLICAS", "main")) == 2)
+        shut_down(master)
         mirror.run_until(lambda: int(ask("SENTINEL", "MASTER", "main")[5]) == replica)
         client(replica).set("after", 1)
         mirror.assert_equals(replica)
@@ -356,6 +360,7 @@ def test_cluster_failover_continues_without_a_load():
         with following(url_of(ports[0])) as mirror:
             nodes[0]("SET", "{b}1", 1)
             mirror.assert_equals(*ports)
+            until("the replica has the key", lambda: replica("DBSIZE"))
             shut_down(ports[0])
             replica("CLUSTER", "FAILOVER", "TAKEOVER")
             replica("SET", "{b}2", 2)

@@ -59,14 +59,16 @@ class Relay:
                 threading.Thread(target=self._forward, args=self._listener.accept()[:1], daemon=True).start()
 
     def _forward(self, client):
-        server = socket.socket(self._family)
+        server, recent = socket.socket(self._family), b""
         with client, suppress(OSError):
             server.connect(self._address)
             while data := (ready := select.select([client, server], [], [])[0][0]).recv(1 << 16):
-                if ready is client and self.cut_at and self.cut_at in data:
-                    self.cut_at = None
-                    self.held.append((server, data))
-                    return
+                if ready is client and (word := self.cut_at):
+                    recent = recent[-len(word) :] + data  # The word may span two reads.
+                    if word in recent:
+                        self.cut_at = None
+                        self.held.append((server, data))
+                        return
                 (server if ready is client else client).sendall(data)
         server.close()
 

@@ -6,7 +6,9 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from contextlib import ExitStack, closing, contextmanager
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -18,6 +20,7 @@ from tests.support.waiting import until
 
 import comity
 from comity.chaos.ports import free_ports
+from comity.ops.importer import change_tracker
 from comity.ops.importer.change_tracker import ChangeTracker
 from comity.ops.transfer.connection import BulkConnection
 from comity.security import users
@@ -107,19 +110,22 @@ def test_notification_setting_stays_if_other_clients_rely_on_it(new):
         assert server.config_get(SETTING) == before
 
 
-def test_notification_setting_is_restored_after_a_busy_script_unless_an_operator_has_changed_it(new):
+def test_notification_setting_is_restored_after_a_busy_script_unless_an_operator_has_changed_it(
+    new, monkeypatch
+):
     server = raw_client(port=new, retry=None)
     with closing(ChangeTracker({"port": new})) as tracker:
         tracker.start()
         server.config_set(SETTING, "xE")
     assert server.config_get(SETTING)[1] == b"xE"
     server.config_set("busy-reply-threshold", 1)
-    script = b"local stop = redis.call('TIME')[1] + 2 while redis.call('TIME')[1] + 0 < stop do end"
     with closing(BulkConnection({"port": new})) as busy, closing(BulkConnection({"port": new})) as other:
+        clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: other.call(b"SCRIPT", b"KILL"))
+        monkeypatch.setattr(change_tracker, "time", clock)  # The script runs until the tracker waits for it.
         with closing(ChangeTracker({"port": new})) as tracker:
             tracker.start()
             assert server.config_get(SETTING)[1] == b"AE"
-            busy.send([(b"EVAL", script, b"0")])
+            busy.send([(b"EVAL", b"while true do end", b"0")])
             until("the server is busy", lambda: "BUSY" in str(other.call(b"GET", b"key")))
         list(busy.receive(1))
     assert server.config_get(SETTING)[1] == b"xE"

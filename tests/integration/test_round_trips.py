@@ -125,7 +125,9 @@ def test_import_and_export_change_no_data(flavor, source, node, tmp_path, capsys
     program, url = SERVERS[flavor], f"--url=127.0.0.1:{node.port}"
     if not program or not shutil.which("redis-cli"):
         pytest.skip("this needs redis-cli, and valkey-server 9 or REDIS_8_SERVER")
-    with source_server(program, f"dir {tmp_path}", *["appendonly yes"] * ("aof" in source)) as port:
+    # With the default of `everysec`, a server postpones its writes to the file during a slow fsync.
+    logging = ["appendonly yes", "appendfsync no"] * ("aof" in source)
+    with source_server(program, f"dir {tmp_path}", *logging) as port:
         fill_databases(port, rewrite_aof if source == "rewritten aof" else lambda client: None)
         expected = observe(port)
         raw_client(port=port).save()
