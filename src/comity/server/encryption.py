@@ -201,10 +201,10 @@ class DataKeys:
 
     async def watch(self, note: Callable[..., None]) -> None:
         """Poll the key file, and load rotated keys if this node's master key can decrypt them."""
-        seen = self._file_mtime_ns()
+        seen = self._file_stamp()
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            stamp = self._file_mtime_ns()
+            stamp = self._file_stamp()
             if stamp == seen:
                 continue
             seen = stamp
@@ -223,11 +223,13 @@ class DataKeys:
                 cipher.set_keys(self._keys)
             note("data keys taken up", newest=max(self._keys))
 
-    def _file_mtime_ns(self) -> int:
+    def _file_stamp(self) -> tuple[int, ...]:
+        """Return a value that changes with the file, even within one tick of the file system's clock."""
         try:
-            return os.stat(self.path).st_mtime_ns
+            found = os.stat(self.path)
         except OSError:
-            return 0
+            return ()
+        return found.st_mtime_ns, found.st_size, found.st_ino
 
 
 def _entry_count(stored: bytes) -> int:

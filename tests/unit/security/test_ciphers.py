@@ -5,6 +5,7 @@ engines.
 from __future__ import annotations
 
 import asyncio
+import os
 from itertools import count
 from pathlib import Path
 
@@ -137,7 +138,9 @@ def test_running_node_reloads_rotated_data_keys(tmp_path: Path, monkeypatch: pyt
         watching = asyncio.create_task(running.watch(lambda text, **_: events.put_nowait(text)))
         await asyncio.sleep(0)
         assert cipher.encrypt(b"value")[1] == 1
+        written_ns = Path(running.path).stat().st_mtime_ns
         DataKeys(str(tmp_path), source, created=False).rotate()
+        os.utime(running.path, ns=(written_ns, written_ns))  # A file system's clock is coarse.
         assert await asyncio.wait_for(events.get(), 10) == "data keys taken up"
         assert cipher.encrypt(b"value")[1] == 2
         DataKeys(str(tmp_path), source, created=False).rotate(f"file:{tmp_path / 'two'}")
