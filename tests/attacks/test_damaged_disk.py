@@ -40,17 +40,24 @@ def segment_of(data: Path) -> Path:
     return max((data / "wal").iterdir())
 
 
+def before_the_last_write(segment: Path) -> bytes:
+    """Return the frames before that of the last acknowledged write, or if it is absent, all but the last.
+
+    The node may have been killed while it wrote a later frame of its own, which it would not miss.
+    """
+    whole = segment.read_bytes()
+    return whole[: whole.rindex(b"CWL1", 0, whole.rfind(b"key19"))]
+
+
 def cut_between_frames(data: Path) -> None:
     """Truncate the WAL at a frame boundary, as an interrupted copy might, so that it still looks valid."""
     segment = segment_of(data)
-    whole = segment.read_bytes().rstrip(b"\0")
-    segment.write_bytes(whole[: whole.rindex(b"CWL1")])
+    segment.write_bytes(before_the_last_write(segment))
 
 
 def cut_in_a_frame(data: Path) -> None:
     segment = segment_of(data)
-    whole = segment.read_bytes().rstrip(b"\0")
-    segment.write_bytes(whole[: whole.rindex(b"CWL1") - 3])
+    segment.write_bytes(before_the_last_write(segment)[:-3])
 
 
 def remove_the_last_segment(data: Path) -> None:

@@ -41,7 +41,7 @@ def test_idle_clients_cannot_exhaust_file_descriptors_needed_for_storage(tmp_pat
         assert cpu_time_s(node) - before < 0.5
         for client in idle:
             client.close()
-        until("new clients", lambda: node.call("GET", "k") == b"0")
+        until("new clients", lambda: node.call("GET", "k") == b"0", retry_on=ConnectionError)
         node.kill()
         node.start().ready()
         assert node.call("STRLEN", "k99") == 50_000

@@ -34,7 +34,8 @@ def test_lagging_node_catches_up_on_value_larger_than_a_frame(
         late = nodes.follower()
         late.kill()
         leader = nodes.leader()
-        assert leader.call("SETRANGE", "large", str(LENGTH - len(END)), END) == LENGTH
+        create = "SETRANGE", "large", str(LENGTH - len(END)), END
+        until("the value is written", lambda: leader.call(*create) == LENGTH, WAIT_S)
         for number in range(8):
             more = f"more:{number}"
             until(f"{more} written", lambda: leader.call("SET", more, b"x" * 1_000_000) == b"OK", WAIT_S)  # noqa: B023

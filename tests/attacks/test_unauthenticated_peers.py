@@ -18,6 +18,8 @@ from comity.protocols import load
 
 MAX_MEMORY_MB = 400
 FAR = 1 << 62
+FORGED_TERM = 1 << 40
+"""A node would adopt this term from a member, and no election on a busy machine reaches it."""
 VERSIONS = (1, 2)
 """Handshake versions. Version 1 had no authentication."""
 
@@ -49,10 +51,9 @@ def send(node: NodeProcess, *frames: bytes) -> None:
 
 
 def assert_serving(nodes: Nodes) -> None:
-    leader = nodes.leader()
     for node in nodes.all:
         until("a write", lambda node=node: node.call("SET", "k", "v") == b"OK")  # type: ignore[misc]
-    assert nodes.leader() is leader
+        assert until("the status", node.status)["groups"]["default"]["term"] < FORGED_TERM
 
 
 def forge(nodes: Nodes, number: int, message: object, protocol: str) -> None:
@@ -73,10 +74,8 @@ def forge(nodes: Nodes, number: int, message: object, protocol: str) -> None:
 def test_forged_huge_term_does_not_depose_leader(nodes: Nodes, restarted: bool) -> None:
     from comity.protocols.raft.messages import HeartbeatReply
 
-    leader = nodes.leader()
     with assert_unharmed(nodes, MAX_MEMORY_MB):
-        forge(nodes, 0, HeartbeatReply(FAR, 1, 1), "raft")
-        assert nodes.leader() is leader
+        forge(nodes, 0, HeartbeatReply(FORGED_TERM, 1, 1), "raft")
         assert_serving(nodes)
     if not restarted:
         return

@@ -114,6 +114,8 @@ def test_fencing_token_increases_and_rejects_earlier_lease_holder(cluster: Clust
             second.release()
         places = [leases.Lease(client, "places", count=2) for _ in range(3)]
         assert [place.acquire(timeout_s=0.1) for place in places] == [True, True, False]
+        for place in places[:2]:
+            place.release()
 
 
 def test_session_token_gives_read_your_writes_across_nodes_and_clients(cluster: Cluster) -> None:

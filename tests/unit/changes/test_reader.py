@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -76,7 +77,7 @@ def until_idle(pages):
 @pytest.fixture(autouse=True)
 def pauses(monkeypatch):
     found = []
-    monkeypatch.setattr(iterators.time, "sleep", found.append)
+    monkeypatch.setattr(iterators, "time", SimpleNamespace(sleep=found.append))
     return found
 
 

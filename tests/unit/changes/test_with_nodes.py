@@ -8,6 +8,7 @@ import runpy
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -169,7 +170,7 @@ def test_listing_misses_no_key_when_the_keyspace_migrates(options):
 def test_sqlite_mirror_survives_a_failover_a_split_and_a_rejected_cursor(monkeypatch, capsys):
     example = runpy.run_path(str(EXAMPLE))
     cluster, writer = cluster_with_feed("SHARDS 2")
-    monkeypatch.setattr(iterators.time, "sleep", lambda seconds: cluster.run(int(1000 * seconds)))
+    monkeypatch.setattr(iterators, "time", SimpleNamespace(sleep=lambda s: cluster.run(int(1000 * s))))
     client, expected = connect(cluster), {}
 
     def until_caught_up(*args, **options):

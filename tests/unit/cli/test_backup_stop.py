@@ -6,6 +6,7 @@ import os
 import socket
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -30,8 +31,7 @@ def test_stop_waits_for_the_process_or_says_that_it_may_be_running(
     progress, polls = Progress(process=f"{os.getpid() + 1} on {host}"), count()
     monkeypatch.setattr(backup, "stop_backup", lambda _: (progress, True))
     monkeypatch.setattr(control, "is_running", lambda _: next(polls) < polls_until_exit)
-    monkeypatch.setattr("time.sleep", lambda _: None)
-    monkeypatch.setattr("time.monotonic", count().__next__)
+    monkeypatch.setattr(control, "time", SimpleNamespace(sleep=lambda _: None, monotonic=count().__next__))
     backup.stop()
     assert ("may still be running" not in capsys.readouterr().err) == exits
     assert not exits or next(polls) > polls_until_exit

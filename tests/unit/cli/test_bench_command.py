@@ -27,6 +27,7 @@ class Counting:
 
     def __init__(self) -> None:
         self.commands: Counter[bytes] = Counter()
+        self._commands_lock = threading.Lock()
         self.connections = 0
         self.goes_away = False
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -51,7 +52,8 @@ class Counting:
                 reader.feed(data)
                 answers = b""
                 for command in reader:
-                    self.commands[command[0]] += 1
+                    with self._commands_lock:
+                        self.commands[command[0]] += 1
                     answers += b"-ERR no\r\n" if command[0] == b"INCR" else b"+OK\r\n"
                 connection.sendall(answers)
 

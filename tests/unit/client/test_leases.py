@@ -80,8 +80,9 @@ def test_semaphore_admits_count_holders_with_growing_tokens(form):
     asyncio.run(run())
 
 
-def test_renewal_continues_after_an_error_and_notices_a_lost_lease(form):
+def test_renewal_continues_after_an_error_and_notices_a_lost_lease(form, monkeypatch):
     lease_class, client = form
+    monkeypatch.setattr(leases, "elapsed_s", lambda: 1.0)  # Only a renewal can notice the loss.
 
     async def run():
         lease = lease_class(client, "job", lease_s=0.15)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -34,7 +35,7 @@ def test_port_in_use_low_file_limit_and_leftovers_are_found_before_start(tmp_pat
 
 
 def test_slow_disk_is_reported_after_few_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("time.monotonic", count(step=0.25).__next__)
+    monkeypatch.setattr(machine, "time", SimpleNamespace(monotonic=count(step=0.25).__next__))
     *_, speed = machine.check_disk(tmp_path / "not" / "yet")
     assert speed.level == "warning"
     assert "median 250.0 ms, max 250.0 ms (4 samples)" in speed.text

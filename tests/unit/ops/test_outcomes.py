@@ -58,15 +58,15 @@ def server() -> Iterator[Scripted]:
     scripted.close()
 
 
-def client_of(server: Scripted, timeout_s: float = 5.0) -> redis.Redis:
-    client = connect("127.0.0.1", server.port, timeout_s)
+def client_of(server: Scripted) -> redis.Redis:
+    client = connect("127.0.0.1", server.port, 5.0)
     client.connection_pool.connection_kwargs["protocol"] = 2
     return client
 
 
-def raised_by(server: Scripted, *answers: bytes | None, timeout_s: float = 5.0) -> Exception:
+def raised_by(server: Scripted, *answers: bytes | None) -> Exception:
     server.answers = list(answers)
-    with client_of(server, timeout_s) as client, pytest.raises(redis.RedisError) as caught:
+    with client_of(server) as client, pytest.raises(redis.RedisError) as caught:
         client.set("key", "value")
     assert not server.answers
     return caught.value
@@ -104,9 +104,14 @@ def test_a_lost_connection_is_indeterminate(server: Scripted) -> None:
     assert not connection_usable(error)
 
 
-def test_timeout_is_indeterminate(server: Scripted) -> None:
-    error = raised_by(server, b"", timeout_s=0.2)
-    assert isinstance(error, redis.TimeoutError)
+def test_timeout_is_indeterminate() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        connect(*silent.getsockname(), 0.2) as client,
+        pytest.raises(redis.TimeoutError) as caught,
+    ):
+        client.set("key", "value")
+    error = caught.value
     assert outcome_of(error) is Outcome.INFO
     assert not connection_usable(error)
 

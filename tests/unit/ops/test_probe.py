@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -51,6 +53,12 @@ class Store:
                 return (store.first if node in store.stale else store.values).get(words[1])
 
         return cast("Session", Fake())
+
+
+@pytest.fixture(autouse=True)
+def _seeded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace the probe's seed, which is the time."""
+    monkeypatch.setattr("comity.ops.probe.keyspace.random", SimpleNamespace(Random=lambda _: Random(1)))
 
 
 @pytest.fixture

@@ -118,9 +118,9 @@ def answer(connection: socket.socket, *requests: Sequence[str]) -> bytes:
     return receive(connection)
 
 
-def receive(connection: socket.socket, timeout_s: float = 2.0) -> bytes:
+def receive(connection: socket.socket) -> bytes:
     """Return the next chunk received, or b"" if the connection was closed or TLS failed."""
-    connection.settimeout(timeout_s)
+    connection.settimeout(REQUEST_TIMEOUT_S)
     try:
         return connection.recv(1 << 16)
     except (ssl.SSLError, ConnectionError):

@@ -12,6 +12,7 @@ from tests.support.memory_cluster import Cluster
 from tests.support.peer_ports import KEY, Node, run
 from tests.support.waiting import async_until
 
+from comity.chaos.ports import free_ports
 from comity.replica import AddMember, Member
 
 
@@ -20,6 +21,7 @@ class Resolver:
 
     def __init__(self) -> None:
         self.state, self.address = "up", "127.0.0.1"
+        self.has_hung = False
         self.released, self._real = threading.Event(), socket.getaddrinfo
 
     def __call__(self, host: str, *args: Any, **options: Any) -> Any:
@@ -28,6 +30,7 @@ class Resolver:
         if self.state == "down":
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         if self.state == "hangs":
+            self.has_hung = True
             self.released.wait()
         return self._real(self.address, *args, **options)
 
@@ -46,7 +49,7 @@ def dial_by_name(node: Node, other: Node) -> None:
 @pytest.mark.parametrize("state", ["down", "hangs"])
 def test_restarted_peer_connects_both_ways_without_dns(resolver: Resolver, state: str) -> None:
     async def body() -> None:
-        one, two = Node(1, KEY), Node(2, KEY)
+        one, two = Node(1, KEY), Node(2, KEY, address=f"127.0.0.1:{free_ports(1)[0]}")
         dial_by_name(one, two)
         await async_until(lambda: one.peers.up)
         resolver.state = state
@@ -61,13 +64,13 @@ def test_restarted_peer_connects_both_ways_without_dns(resolver: Resolver, state
 
 def test_late_answer_replaces_the_remembered_address(resolver: Resolver) -> None:
     async def body() -> None:
-        one, two = Node(1, KEY), Node(2, KEY)
+        one, two = Node(1, KEY), Node(2, KEY, address=f"127.0.0.1:{free_ports(1)[0]}")
         dial_by_name(one, two)
         await async_until(lambda: one.peers.up)
         resolver.state, resolver.address = "hangs", "::1"
         link, nonce = one.port.links[2], one.port.links[2].nonce
         two.port.shut_down()
-        await async_until(lambda: link.nonce != nonce and not one.peers.up)
+        await async_until(lambda: resolver.has_hung and link.nonce != nonce and not one.peers.up)
         Node(2, KEY, address=two.address.replace("127.0.0.1", "[::1]"))
         resolver.state = "down"
         resolver.released.set()

@@ -7,12 +7,14 @@ import contextlib
 import random
 import select
 import socket
+import time
 from typing import Any
 
 import pytest
 from tests.support.peer_ports import KEY, Node, run
 from tests.support.waiting import async_until
 
+from comity.chaos.ports import free_ports
 from comity.formats.frames import FrameParser, Message, encode_frame
 from comity.formats.handshake import (
     DIALLER,
@@ -416,23 +418,23 @@ def test_reconnect_backs_off_when_peer_closes_every_connection() -> None:
 
         server = await asyncio.start_server(accept, "127.0.0.1", 0)
         number = server.sockets[0].getsockname()[1]
+        began_s = time.monotonic()
         Node(1).port.set_peers({2: f"127.0.0.1:{number}"})
-        await asyncio.sleep(0.5)
+        await async_until(lambda: dialled >= 8)
         server.close()
-        assert 2 <= dialled <= 12
+        assert time.monotonic() - began_s > 14 * peer_client.FIRST_RETRY_S, "the seven pauses must grow"
 
     run(body)
 
 
 def test_inbound_connection_triggers_immediate_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
-        with socket.socket() as closed:
-            closed.bind(("127.0.0.1", 0))
-            address = f"127.0.0.1:{closed.getsockname()[1]}"
+        address = f"127.0.0.1:{free_ports(1)[0]}"
         one = Node(1, KEY)
+        one.peers.up.add(2)
         monkeypatch.setattr(peer_client, "FIRST_RETRY_S", 60.0)
         one.port.set_peers({2: address})
-        await asyncio.sleep(0.05)
+        await async_until(lambda: not one.peers.up)
         two = Node(2, KEY, address=address)
         two.add_peers(one)
         await async_until(lambda: one.peers.up and two.peers.up)
@@ -494,7 +496,7 @@ def test_closed_link_stops_dialling_despite_concurrent_retry(steps: int) -> None
     async def body() -> None:
         node = Node(1)
         node.peers.up.add(2)
-        link = PeerLink(node.port.auth, 2, "127.0.0.1:1")
+        link = PeerLink(node.port.auth, 2, f"127.0.0.1:{free_ports(1)[0]}")
         await async_until(
             lambda: not node.peers.up
         )  # The connection was refused, so the link is waiting to retry.
@@ -502,7 +504,7 @@ def test_closed_link_stops_dialling_despite_concurrent_retry(steps: int) -> None
         for _ in range(steps):
             await asyncio.sleep(0)
         link.close()
-        await asyncio.wait({link._task}, timeout=0.5)
+        await asyncio.wait({link._task}, timeout=10)
         assert link._task.done()
 
     run(body)

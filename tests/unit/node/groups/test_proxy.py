@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import gc
+import sys
 
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.waiting import until
 
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
@@ -189,12 +191,15 @@ def test_leaderless_keyspace_rejects_transactions_on_every_node() -> None:
 @pytest.mark.slow
 def test_proxied_commands_create_no_reference_cycles() -> None:
     cluster = cluster_with("SHARDS", "4", nodes=5)
-    gc.collect()
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(60)  # Threads that earlier tests have left must not add their garbage.
     gc.disable()
     try:
+        until("finalizers have stopped making garbage", lambda: gc.collect() == 0)
         for node in cluster.hosts:
             for command in (("SET", "k:a", 1), ("GET", "k:a"), ("MGET", "k:a", "k:b", "k:c")):
                 assert cluster.call(node, command, within_ms=500)[:1] in b"+$*"
         assert gc.collect() == 0
     finally:
         gc.enable()
+        sys.setswitchinterval(interval_s)

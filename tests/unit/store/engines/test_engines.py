@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 import shutil
@@ -222,6 +223,7 @@ def file_size_exhausted() -> Iterator[None]:
 @contextmanager
 def descriptors_exhausted() -> Iterator[None]:
     taken = []
+    gc.collect()  # A later collection could close the sockets of earlier tests, and so free descriptors.
     with limited(resource.RLIMIT_NOFILE, 200):
         try:
             while True:
@@ -413,7 +415,7 @@ def test_writes_do_not_wait_for_the_files_that_a_bulk_load_has_left(tmp_path: Pa
     policy, files, waits = CompactionPolicy(str(tmp_path)), [], []
     policy.has_large_disk = True
     database = SimpleNamespace(property_int_value=lambda name: files[-1] if "level0" in name else 0)
-    monkeypatch.setattr("time.sleep", waits.append)
+    monkeypatch.setattr("comity.store.engines.compaction.time", SimpleNamespace(sleep=waits.append))
     for count, is_bulk_loading in ((60, True), (61, False), (5, False), (61, False)):
         assert not waits
         files.append(count)
