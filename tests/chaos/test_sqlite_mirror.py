@@ -106,7 +106,7 @@ def test_table_equals_the_keyspace_after_kills_and_a_split(tmp_path: Path) -> No
 
         stop.set()
         writer.result()
-        until("the brief keys expire", lambda: all(row[-1] != b"brief" for row in contents(client)))
+        until("the short-lived keys expire", lambda: all(row[-1] != b"brief" for row in contents(client)))
         with suppress(AssertionError):
             until("an equal table", lambda: rows() == contents(client))
         assert rows() == contents(client), log.read_text()
