@@ -7,7 +7,7 @@ in the metadata group's log:
 - `COPYING`: The targets exist but get no client traffic. One worker per source copies every key, and then the
   keys that changed meanwhile.
 - `FROZEN`: The sources accept no commands on these keys, so clients wait. The workers copy the rest, and the
-  shard map cuts over. A freeze that lasts too long is lifted, and copying resumes.
+  shard map cuts over. A freeze that lasts too long is lifted, and copying resumes, except in a drop.
 - `CLEARING`: A source that stores other keys deletes the migrated ones. Other sources are removed once every
   node has answered its clients' outstanding requests to them.
 

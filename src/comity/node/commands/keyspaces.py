@@ -57,6 +57,12 @@ from comity.node.runtime.config import KeyspaceConfig
 from comity.node.runtime.errors import HELD
 from comity.placement import RANGE, WHOLE, Layout
 from comity.replica import LINEARIZABLE
+from comity.units import SECOND_NS
+
+COMPLETION_WAIT_NS = 3 * SECOND_NS
+"""How long CREATE and DROP wait for their completion while all members are connected. The caller's next
+command usually depends on it, whereas a keyspace stays usable throughout an ALTER.
+"""
 
 HELP = (
     "KEYSPACE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
@@ -201,6 +207,7 @@ class KeyspaceCommands(Commands):
             name,
             edit,
             f"keyspace '{name}'",
+            wait_ns=COMPLETION_WAIT_NS,
             url=options.get("url", "") if spec.replication == ENGINE else "",
         )
 
@@ -217,18 +224,31 @@ class KeyspaceCommands(Commands):
         edit: Edit,
         what: str,
         *,
+        wait_ns: int = 0,
         deletes_keys: bool = False,
         url: str = "",
     ) -> bytes | None:
         """Start a keyspace change that may migrate keys. Reply when it is done or, if that takes long, once
         it is recorded in the catalogue.
 
-        With `deletes_keys`, the reply also waits until the keys can no longer be written. `url` is an
-        external backend that must be reachable first.
+        While all members are connected, a change has at least `wait_ns` to finish. With `deletes_keys`, the
+        reply also waits until the keys can no longer be written. `url` is an external backend that must be
+        reachable first.
         """
+        context = self.context
+        arrived_ns = context.now_ns - self.updates.lease.waited_ns
+        until_ns = arrived_ns + min(wait_ns, context.bounds.request_deadline_ns)
+
+        def is_worth_waiting() -> bool:
+            return context.now_ns < until_ns and all(
+                node == context.node or node in self.peers.up for node in self.metadata.members.everyone()
+            )
 
         def done(catalogue: Catalogue) -> bool:
             """Return whether the change has finished without an error."""
+            is_name_taken = deletes_keys and migrations.blocks_creation(catalogue, name)
+            if is_name_taken and is_worth_waiting() and not self.peers.silent:
+                return False  # The caller may reuse the name, which is free once all nodes have reported.
             return name not in catalogue.desired and name not in catalogue.errors
 
         def begun(catalogue: Catalogue) -> bool:
@@ -243,7 +263,7 @@ class KeyspaceCommands(Commands):
                 and catalogue.has_keyspace(name)
             ):
                 over = False  # That is the drop of an earlier database with this name.
-            return name in catalogue.desired and (over or not deletes_keys)
+            return name in catalogue.desired and (over or not deletes_keys) and not is_worth_waiting()
 
         def refused(catalogue: Catalogue) -> str:
             """Return why the change failed, or an empty string."""
@@ -503,8 +523,9 @@ class KeyspaceCommands(Commands):
             definition.find(catalogue, name)
             return self._with_migration(catalogue, name, after)
 
+        what = f"the removal of keyspace '{name}'"
         return self._begin_change(
-            connection, name, edit, f"the removal of keyspace '{name}'", deletes_keys=not is_kept
+            connection, name, edit, what, wait_ns=COMPLETION_WAIT_NS, deletes_keys=not is_kept
         )
 
     def _help(self, connection: Connection, args: list[bytes]) -> bytes:

@@ -23,8 +23,10 @@ def test_dropped_data_is_kept_until_the_new_catalogue_is_durable(kind: str) -> N
     number = cluster.hosts[1].metadata_group.catalogue.groups_of("k")[0].number
     bases = {node: host.router.replicas[number].core.log.base for node, host in cluster.hosts.items()}
     assert any(bases.values()), "nothing was compacted"
-    assert cluster.call(1, ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=1000) == b"+OK\r\n"
+    cluster.send(1, cluster.connect(1), ("KEYSPACE", "DROP", "k", "DELETE"))
+    deadline_ms = cluster.wall_ms + 5000
     while any(number in host.router.replicas for host in cluster.hosts.values()):
+        assert cluster.wall_ms < deadline_ms, "the group is not removed"
         cluster.run(1)
     kept = dict(cluster.engines)  # The crash loses none of the engine's writes.
     for node in (1, 2, 3):

@@ -51,12 +51,15 @@ def test_drop_finishes_while_clients_keep_reading_from_a_partitioned_replica() -
     cluster, leader, replica = cluster_with_one_replica("raft")
     cluster.cut = {pair for node in cluster.hosts for pair in ((node, replica), (replica, node))}
     cluster.send(leader, cluster.connect(leader), ("GET", "d:a"))
-    assert cluster.call(leader, ("KEYSPACE", "DROP", "d", "DELETE"), within_ms=2500) == OK
+    dropping = cluster.connect(leader)
+    cluster.send(leader, dropping, ("KEYSPACE", "DROP", "d", "DELETE"))
+    cluster.run(2500)
     assert cluster.hosts[leader].metadata_group.catalogue.has_keyspace("d"), "a short outage is waited for"
     for _ in range(16):
         cluster.send(leader, cluster.connect(leader), ("GET", "d:a"))
         cluster.run(500)
     catalogue = cluster.hosts[leader].metadata_group.catalogue
+    assert cluster.received(leader, dropping) == OK
     assert not catalogue.has_keyspace("d")
     assert f"d: dropped without node {replica}" in catalogue.decisions[-1][1]
     cluster.cut = set()

@@ -180,7 +180,7 @@ def test_live_member_with_the_only_replica_cannot_be_removed(kind: str) -> None:
     cluster.kill(only)
     cluster.run(3000)
     remove(cluster, only)
-    assert cluster.call(leader(cluster), ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=3000) == OK
+    assert cluster.call(leader(cluster), ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=4000) == OK
 
 
 def test_node_removed_while_down_learns_of_it_and_can_be_added_again() -> None:

@@ -186,7 +186,7 @@ def test_initial_replicas_that_never_connected_bootstrap_after_a_restart() -> No
     founders = (1, 2, 3)
     move_metadata_leader(cluster, 5)
     cluster.cut = {(one, other) for one in founders for other in founders if one != other}
-    assert cluster.call(5, ("KEYSPACE", "CREATE", "k", "REPLICAS", 3), within_ms=3000) == OK
+    assert cluster.call(5, ("KEYSPACE", "CREATE", "k", "REPLICAS", 3), within_ms=4000) == OK
     assert keyspace(cluster).nodes == founders
     connection = cluster.connect(5)
     cluster.send(5, connection, ("KEYSPACE", "ALTER", "k", "REPLICAS", 4))

@@ -146,7 +146,9 @@ class MigrationCoordinator:
         preempted = requested is not None and _preempts(requested, migration.desired)
         if migration.stage == COPYING and not preempted and self._awaits_worker(migration, state):
             return None
-        if (reason := self._restart_reason(migration, progress)) and migration.stage != CLEARING:
+        # A frozen drop may have been acknowledged. Reopened sources would accept writes and then lose them.
+        is_final = migration.stage == CLEARING or (migration.stage == FROZEN and migration.desired.drop)
+        if (reason := self._restart_reason(migration, progress)) and not is_final:
             if now < state.next_restart_ns:
                 return None
             state.next_restart_ns, state.restart_backoff_ns = (
@@ -199,7 +201,7 @@ class MigrationCoordinator:
                     name, "switched", keys=keys, compared=sum(each.compared for each in progress.values())
                 )
                 return migrations.cut_over(catalogue, name, _read_tokens(migration, progress))
-            if now - state.stage_started_ns > state.freeze_timeout_ns:
+            if not is_final and now - state.stage_started_ns > state.freeze_timeout_ns:
                 state.next_freeze_ns = now + state.freeze_backoff_ns
                 state.freeze_backoff_ns = min(2 * state.freeze_backoff_ns, MAX_BACKOFF_NS)
                 state.freeze_timeout_ns = min(2 * state.freeze_timeout_ns, MAX_FREEZE_TIMEOUT_NS)
