@@ -65,6 +65,15 @@ def test_unexpected_reply_fails_tour_unless_user_ran_own_commands(
     assert expected in screen.getvalue()
 
 
+def test_interrupt_while_the_prompt_is_written_ends_the_tour(monkeypatch: pytest.MonkeyPatch) -> None:
+    guide = TourSession(MagicMock(), Console(file=io.StringIO()), attended=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdin", io.StringIO("quit\n"))
+        patch.setattr(sys, "stdout", MagicMock(flush=MagicMock(side_effect=KeyboardInterrupt)))
+        with pytest.raises(KeyboardInterrupt):
+            guide.run(["replication"])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ending",

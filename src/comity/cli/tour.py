@@ -187,7 +187,7 @@ class TourSession:
         while self.attended:
             offer = f"Enter: {coming}"
             self.console.print(f"\n{offer}", style="cyan", soft_wrap=True)
-            match input("> ").strip():
+            match self._read_line().strip():
                 case "":
                     if self.at_terminal:  # Erase the prompt, so that the command replaces it.
                         erase = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
@@ -205,6 +205,17 @@ class TourSession:
                     with suppress(KeyboardInterrupt):
                         self._print_reply(self.playground.run(line, captured=False))
         return True
+
+    def _read_line(self) -> str:
+        """Prompt for a line. Raise `EOFError` at the end of the input."""
+        if self.at_terminal:
+            return input("> ")
+        # `input` would discard the exception of a signal that arrives while it flushes the prompt.
+        sys.stdout.write("> ")
+        sys.stdout.flush()
+        if not (line := sys.stdin.readline()):
+            raise EOFError
+        return line
 
     def _run_step(self, name: str, step: Step) -> None:
         self.console.print(f"\n> {step.line}", style="bold", soft_wrap=True)
