@@ -40,7 +40,10 @@ async def count(increment: Callable[[], Awaitable[int]], started: asyncio.Event,
 def kill_leader(base_port: int) -> int:
     """Kill the leader, wait until its port is closed, and return its number."""
     ports = {node: base_port + node - 1 for node in (1, 2, 3)}
-    leader = next(node for node, port in ports.items() if is_leader(port))
+    deadline_s = time.monotonic() + 10
+    while not (leader := next((node for node, port in ports.items() if is_leader(port)), 0)):
+        assert time.monotonic() < deadline_s, "no node is the leader"
+        time.sleep(0.01)
     subprocess.run([COMITY, "kill", str(leader)], check=True, stdout=subprocess.DEVNULL)
     deadline_s = time.monotonic() + 10
     while True:

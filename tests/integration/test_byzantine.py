@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -32,9 +33,9 @@ catalogue.encode = lambda value: b"rubbish" if value.settings else honest(value)
 """Code that makes a node write an undecodable catalogue when a setting is changed."""
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(4, network=PatchedNodes(range(1, 6), tmp_path_factory.mktemp("liar"), POISON)) as cluster:
+@contextmanager
+def chartered_cluster(directory: Path) -> Iterator[Cluster]:
+    with Cluster(4, network=PatchedNodes(range(1, 6), directory, POISON)) as cluster:
         output_of(
             "charter",
             "create",
@@ -47,6 +48,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for node in cluster.nodes:
             node.command += ["--charters", str(cluster.directory)]
         cluster.start()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with chartered_cluster(tmp_path_factory.mktemp("liar")) as cluster:
         yield cluster
 
 
@@ -115,8 +122,8 @@ def test_gateway_signs_requests_for_stock_clients(cluster: Cluster) -> None:
     assert gateway.returncode == 0
 
 
-def test_byzantine_keyspace_stays_available_when_catalogue_is_corrupt(cluster: Cluster) -> None:
-    with comity.Client(**trust(cluster), call_s=30) as client:
+def test_byzantine_keyspace_stays_available_when_catalogue_is_corrupt(tmp_path: Path) -> None:
+    with chartered_cluster(tmp_path) as cluster, comity.Client(**trust(cluster), call_s=30) as client:
         client.set("vault:kept", "yes")
         with cluster.node(2).client() as faulty, pytest.raises(redis.RedisError):
             faulty.config_set("timeout", 99)
@@ -125,9 +132,11 @@ def test_byzantine_keyspace_stays_available_when_catalogue_is_corrupt(cluster: C
             lambda: sum("chartered keyspaces only" in n.log.read_text() for n in cluster.nodes) > 1,
         )
         assert client.append("vault:kept", "!") == 4
-    assert output_of("charter", "show", trust(cluster)["charter"]).count("height") > 2, (
-        "the keyspace works although logins fail"
-    )
+        until(
+            "a quorum has restarted, and reports its status although logins fail",
+            lambda: output_of("charter", "show", trust(cluster)["charter"]).count("height") > 2,
+            retry_on=AssertionError,
+        )
 
 
 @pytest.mark.soak

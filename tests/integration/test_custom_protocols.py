@@ -26,6 +26,9 @@ def _settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def write(node: NodeProcess, value: str) -> None:
+    """Write to both keyspaces. A node is ready before it has created them."""
+    wanted = {(name.encode(), b"active") for name in NAMES}
+    until("the keyspaces exist", lambda: wanted <= {tuple(row[::3]) for row in node.call("KEYSPACE", "LIST")})
     until("written", lambda: all(node.call("SET", f"{name}:key", value) == b"OK" for name in NAMES))
 
 
@@ -39,7 +42,10 @@ def test_custom_protocols_stay_available_when_primary_restarts_without_them(tmp_
     with running_cluster(tmp_path, 3) as nodes:
         write(nodes.all[0], "one")
         assert [values(node) for node in nodes.all] == [{b"one"}] * 3
-        leader = json.loads(nodes.all[0].call("KEYSPACE", "INFO", "viewstamped"))["here"]["leader"]
+        leader = until(
+            "a primary",
+            lambda: json.loads(nodes.all[0].call("KEYSPACE", "INFO", "viewstamped"))["here"]["leader"],
+        )
         primary, other = nodes.all[leader - 1], nodes.all[leader % 3]
         primary.kill()
         primary.environment = {"COMITY_PROTOCOL": "", "COMITY_KEYSPACE": ""}

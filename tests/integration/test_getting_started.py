@@ -149,7 +149,7 @@ def terminal_in(directory: Path) -> Iterator[Terminal]:
 def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
     """A terminal with a running cluster, for the pages that assume one."""
     with terminal_in(tmp_path_factory.mktemp("manual")) as terminal:
-        terminal.run("comity up --detach --cluster-ports", [])
+        terminal.run("comity up --detach", [])
         yield terminal
 
 
@@ -178,9 +178,11 @@ def test_importing_from_redis_and_its_rdb_file(terminal: Terminal) -> None:
             server.terminate()
 
 
-def test_cluster_clients(terminal: Terminal) -> None:
-    """This test comes after the other pages, because it reshards the shared cluster."""
-    terminal.follow(RESHARDING)
+def test_cluster_clients(tmp_path: Path) -> None:
+    """This page reshards its cluster, so it cannot share one."""
+    with terminal_in(tmp_path) as terminal:
+        terminal.run("comity up --detach --cluster-ports", [])
+        terminal.follow(RESHARDING)
 
 
 def test_every_exemption_is_used_and_covered_elsewhere() -> None:
