@@ -23,6 +23,8 @@ from comity.store.command_table import INTERNAL, TABLE
 
 pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
 
+TIMEOUT_S = 45.0
+"""After a slow response, the page pauses ten times as long. An alert stays on it for 30 s."""
 VIEWS = {
     "overview": "WAL fsync p99",
     "nodes": "Peer address",
@@ -55,6 +57,9 @@ return [...document.querySelectorAll("body *")]
 def cluster() -> Iterator[Cluster]:
     with Cluster(3) as cluster:
         cluster.start()
+        with cluster.node(1).client(5.0) as client:
+            # On a loaded machine, this alert would take the place of "3 of 3 nodes healthy".
+            client.config_set("comity-alerts-off", "slow-disk")
         yield cluster
 
 
@@ -67,13 +72,21 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chro
 def wait_for_text(
     browser: webdriver.Chrome,
     text: str,
-    within_s: float = 10.0,
     meanwhile: Callable[[], object] = lambda: None,
 ) -> None:
     """Wait until the page contains `text`, calling `meanwhile` before each poll."""
-    WebDriverWait(browser, within_s, 0.2).until(
+    WebDriverWait(browser, TIMEOUT_S, 0.2).until(
         lambda driver: (meanwhile(), text in driver.find_element(By.TAG_NAME, "body").text)[1],
         f"not on the page: {text!r}",
+    )
+
+
+def visit(browser: webdriver.Chrome, url: str) -> None:
+    """Open a view, and wait until it has replaced the previous one."""
+    browser.get(url)
+    name = url.partition("#")[2].partition("/")[0]
+    WebDriverWait(browser, TIMEOUT_S, 0.05).until(
+        lambda driver: driver.find_elements(By.CSS_SELECTOR, f"#view[data-name={name}]"), f"no view: {name}"
     )
 
 
@@ -90,7 +103,7 @@ def test_every_view_renders_and_refreshes_without_console_errors(
     address = cluster.node(1).endpoint.admin_address
     for view, word in VIEWS.items():
         with cluster.node(1).client(5.0) as client:
-            browser.get(f"http://{address}/#{view}")
+            visit(browser, f"http://{address}/#{view}")
             browser.refresh()
             wait_for_text(browser, "3 of 3 nodes healthy")
             wait_for_text(browser, word, meanwhile=partial(client.set, "key", "value"))
@@ -105,7 +118,7 @@ def test_views_are_legible_on_a_narrow_screen(
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
     try:
         for view in VIEWS:
-            browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
+            visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
             browser.execute_script(f"document.documentElement.dataset.theme = '{theme}'")
             wait_for_text(browser, "Served by node 1")
             assert browser.execute_script("return document.documentElement.scrollWidth") <= 400, view
@@ -122,7 +135,7 @@ def test_times_are_in_the_browsers_zone_or_in_utc(cluster: Cluster, browser: web
         return datetime.fromisoformat(browser.execute_script(script))
 
     browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
-    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#events")
+    visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#events")
     wait_for_text(browser, "3 of 3 nodes healthy")
     wait_for_text(browser, "Times are in UTC+5:30.")
     local = oldest_event()
@@ -136,12 +149,12 @@ def test_trace_view_shows_spans_from_every_node(cluster: Cluster, browser: webdr
     with cluster.node(2).client(5.0) as client, client.pipeline(transaction=False) as commands:
         commands.execute_command("COMITY.TRACE", f"00-{trace}-b7ad6b7169203331-01")
         commands.set("key", "value").execute()
-    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces")
+    visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#traces")
     wait_for_text(browser, "SET")
-    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces/{trace}")
+    visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#traces/{trace}")
     for word in ("batch", "entry", "WAL write", "apply"):
         wait_for_text(browser, word)
-    WebDriverWait(browser, 10.0).until(
+    WebDriverWait(browser, TIMEOUT_S).until(
         lambda driver: len(driver.find_elements(By.CSS_SELECTOR, ".life")) == 3
     )
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
@@ -168,26 +181,29 @@ def test_operator_transfers_keyspace_leadership(browser: webdriver.Chrome) -> No
         with cluster.node(1).client(5.0) as client:
             client.execute_command("KEYSPACE", "CREATE", "orders")
             credentials = f"{cluster.login.user}:{quote(cluster.login.password, safe='')}"
-            browser.get(f"https://{credentials}@{cluster.node(1).endpoint.admin_address}/#keyspaces")
+            visit(browser, f"https://{credentials}@{cluster.node(1).endpoint.admin_address}/#keyspaces")
+            wait_for_text(browser, "3 of 3 nodes healthy")  # A list of problems would move the button.
             lead = (By.XPATH, "//tr[contains(., 'orders')]//button[. = 'Transfer leader']")
-            WebDriverWait(browser, 10.0).until(lambda driver: driver.find_elements(*lead))[0].click()
+            WebDriverWait(browser, TIMEOUT_S).until(lambda driver: driver.find_elements(*lead))[0].click()
             wait_for_text(browser, "Node ID:")
             successor = 2 if leader() == 3 else 3
             browser.find_element(By.NAME, "value").send_keys(str(successor))
             browser.find_element(By.XPATH, "//button[. = 'Confirm']").click()
             # A node that has just started is not eligible as leader yet.
-            WebDriverWait(browser, 30.0).until(lambda _: leader() == successor)
+            WebDriverWait(browser, TIMEOUT_S).until(lambda _: leader() == successor)
+        dialog = browser.find_element(By.ID, "confirmation")
+        WebDriverWait(browser, TIMEOUT_S).until_not(lambda _: dialog.is_displayed(), "the dialog stays open")
         browser.find_element(By.LINK_TEXT, "Overview").click()
         wait_for_text(browser, "Certificate expiry\nin ")
         wait_for_text(browser, "Drag over a chart to zoom.")
         cluster.node(1).kill()
         wait_for_text(browser, "Cannot reach this node")
+        wait_for_text(browser, "Under-replicated\n–")
         states = browser.find_elements(By.CSS_SELECTOR, ".node .split span")
         assert [each.text for each in states] == ["unreachable", "unknown", "unknown"]
         shown = browser.find_element(By.ID, "view").text
         for stale in ("Leads", "ops/s", "without a leader", "no backup", "no TLS"):
             assert stale not in shown
-        assert "Under-replicated\n–" in shown
 
 
 def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome) -> None:
@@ -196,7 +212,7 @@ def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome
         client.config_set("slowlog-log-slower-than", 0)
         client.set("<img src=x onerror=alert(1)>", "<script>alert(1)</script>")
         client.config_set("slowlog-log-slower-than", -1)  # Later tests share the cluster.
-    browser.get(f"http://{node.endpoint.admin_address}/#commands")
+    visit(browser, f"http://{node.endpoint.admin_address}/#commands")
     wait_for_text(browser, "<script>alert(1)</script>")
     assert not browser.find_elements(By.CSS_SELECTOR, "main img, main script")
     with node.client(5.0) as client:
@@ -208,9 +224,9 @@ def test_key_browser_shows_markup_in_keys_and_values_as_text(
 ) -> None:
     key, value = "<img src=x onerror=alert(1)>", "<script>alert(2)</script>"
     with cluster.node(1).client(5.0) as client:
-        client.set(key, value)
+        client.mset({key: value, "other": "value"})  # Only the search shows exactly one key.
     browser.get_log("browser")  # type: ignore[no-untyped-call]
-    browser.get(f"http://{cluster.node(2).endpoint.admin_address}/#keys")
+    visit(browser, f"http://{cluster.node(2).endpoint.admin_address}/#keys")
     wait_for_text(browser, "on this page")
     browser.find_element(By.NAME, "match").send_keys("<img*\n")
     wait_for_text(browser, "1 key on this page")
@@ -229,7 +245,7 @@ def test_failed_commands_are_filtered_and_handshakes_hidden(
         commands.execute_command("CLIENT", "MAINT_NOTIFICATIONS", "ON").client_kill("nobody:1")
         commands.execute_command("GET").execute(raise_on_error=False)
     for view in ("traces", "commands"):
-        browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
+        visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
         wait_for_text(browser, "Recent traces" if view == "traces" else "Failed commands")
         wait_for_text(browser, "wrong number of arguments")
         assert "MAINT_NOTIFICATIONS" not in browser.find_element(By.ID, "view").text
@@ -285,11 +301,11 @@ def test_rejected_trace_request_is_shown_and_not_repeated(
         )
         return sum(path in name for name in names)
 
-    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces/nonsense")
+    visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#traces/nonsense")
     browser.refresh()
     wait_for_text(browser, "Cannot load the trace: ?id= must be a trace ID")
     polls = requests("/cluster?")
-    WebDriverWait(browser, 10.0).until(lambda _: requests("/cluster?") >= polls + 2)
+    WebDriverWait(browser, TIMEOUT_S).until(lambda _: requests("/cluster?") >= polls + 2)
     assert requests("/trace?") == 1
     browser.get_log("browser")  # type: ignore[no-untyped-call]  # Discard the logged status 400.
 
@@ -321,7 +337,7 @@ def test_slow_commands_of_tools_are_shown_only_on_request(
         client.config_set("slowlog-log-slower-than", 0)
         client.pipeline(transaction=False).client_setinfo("LIB-NAME", "comity-tools").get("browsed").execute()
         client.config_set("slowlog-log-slower-than", -1)
-    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#commands")
+    visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#commands")
     browser.refresh()
     wait_for_text(browser, "3 of 3 nodes healthy")
     assert "GET browsed" not in browser.find_element(By.ID, "view").text
@@ -333,36 +349,37 @@ def test_slow_commands_of_tools_are_shown_only_on_request(
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)
-    browser.get(f"http://{other.endpoint.admin_address}/#events")
+    visit(browser, f"http://{other.endpoint.admin_address}/#events")
     wait_for_text(browser, "3 of 3 nodes healthy")
     leader.kill()
     try:
         wait_for_text(browser, f"Node {leader.number} is unreachable.")
         wait_for_text(browser, "Lost the connection to a peer")
-        browser.get(f"http://{other.endpoint.admin_address}/#overview")
+        visit(browser, f"http://{other.endpoint.admin_address}/#overview")
         wait_for_text(browser, "Last seen")
         assert "Leads" not in browser.find_element(By.CSS_SELECTOR, ".node.down").text
         assert "Under-replicated\n1 of 1" in browser.find_element(By.CSS_SELECTOR, ".tiles").text
-        browser.get(f"http://{other.endpoint.admin_address}/#nodes/{leader.number}")
+        visit(browser, f"http://{other.endpoint.admin_address}/#nodes/{leader.number}")
         wait_for_text(browser, "The charts show what it reported until then.")
         assert "Uptime" not in browser.find_element(By.ID, "view").text
     finally:
         leader.start()
         cluster.wait_ready()
-    wait_for_text(browser, "3 of 3 nodes healthy", within_s=30.0)
+    wait_for_text(browser, "3 of 3 nodes healthy")
 
 
 def test_scrub_age_and_large_idle_key_appear_after_a_scrub(
     cluster: Cluster, browser: webdriver.Chrome
 ) -> None:
     address = cluster.node(1).endpoint.admin_address
+    visit(browser, f"http://{address}/#overview")
+    wait_for_text(browser, "3 of 3 nodes healthy")  # A scrub starts only on the connected nodes.
     with cluster.node(1).client(5.0) as client:
         client.eval("redis.call('SETRANGE', 'idle-giant', 300000, 'x')", 0)
         client.execute_command("COMITY.SCRUB", "START")
-    browser.get(f"http://{address}/#overview")
-    wait_for_text(browser, "no damage found", 30)
-    browser.get(f"http://{address}/#commands")
-    wait_for_text(browser, "idle-giant", 30)
+    wait_for_text(browser, "no damage found")
+    visit(browser, f"http://{address}/#commands")
+    wait_for_text(browser, "idle-giant")
 
 
 def test_finding_that_several_nodes_report_is_one_problem(

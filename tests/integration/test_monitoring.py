@@ -68,8 +68,12 @@ def comity(cluster: Cluster, *words: str, code: int = 0) -> str:
 
 
 def test_top_shows_every_node_and_keyspace(cluster: Cluster) -> None:
-    found = json.loads(comity(cluster, "top", "--once", "--json"))
-    assert [(each["node"], each["state"]) for each in found["nodes"]] == [(n, "serves") for n in (1, 2, 3)]
+    def sample_of_healthy_nodes() -> Any:
+        found = json.loads(comity(cluster, "top", "--once", "--json"))
+        return all(each["state"] == "serves" for each in found["nodes"]) and found
+
+    found = until("every node serves", sample_of_healthy_nodes)
+    assert [each["node"] for each in found["nodes"]] == [1, 2, 3]
     assert [each["name"] for each in found["keyspaces"]] == ["default"]
     assert "healthy" in comity(cluster, "top", "--once")
 
@@ -83,20 +87,30 @@ def test_logs_merges_events_of_all_nodes_in_time_order(cluster: Cluster) -> None
 
 
 def test_alert_can_be_silenced_and_unsilenced(cluster: Cluster) -> None:
-    assert "slow-disk is silenced until" in comity(cluster, "alerts", "--silence", "slow-disk", "--for", "1h")
-    assert list(json.loads(comity(cluster, "alerts", "--json"))["silences"]) == ["slow-disk"]
-    assert "slow-disk" not in comity(cluster, "alerts", "--unsilence", "slow-disk")
+    def alerts(*words: str) -> str:
+        """Return the output. A loaded machine can cause real alerts, which the exit code must reflect."""
+        done = run_in_process(*arguments_for(cluster, "alerts", *words))
+        is_quiet = "no active alerts" in done.stdout or '"alerts": []' in done.stdout
+        assert done.returncode == (0 if is_quiet else 1), done.stdout + done.stderr
+        return done.stdout
+
+    assert "slow-disk is silenced until" in alerts("--silence", "slow-disk", "--for", "1h")
+    assert list(json.loads(alerts("--json"))["silences"]) == ["slow-disk"]
+    assert "slow-disk is silenced" not in alerts("--unsilence", "slow-disk")
+    assert json.loads(alerts("--json"))["silences"] == {}
     comity(cluster, "alerts", "--silence", "slow-disks", code=2)
 
 
 def test_debug_bundle_covers_all_nodes_and_omits_keys_and_secrets(cluster: Cluster, tmp_path: Path) -> None:
-    with cluster.node(1).client(5.0) as client:
+    with webhook_server() as (address, _), cluster.node(1).client(5.0) as client:
+        url = address.replace("//", "//me:hunter2@")
         client.config_set("slowlog-log-slower-than", 0)
         client.set("patient:17", "secret diagnosis")
-        client.config_set("comity-alert-to", "http://me:hunter2@127.0.0.1:9/")
+        client.config_set("comity-alert-to", url)
         client.config_set("comity-alert-to", "")
-        client.config_set("comity-alert-to", "http://me:hunter2@127.0.0.1:9/")
-    comity(cluster, "debug", "bundle", "--output", str(tmp_path / "found.tar.gz"))
+        client.config_set("comity-alert-to", url)
+        comity(cluster, "debug", "bundle", "--output", str(tmp_path / "found.tar.gz"))
+        client.config_set("comity-alert-to", "")
     with tarfile.open(tmp_path / "found.tar.gz") as archive:
         files = {entry.name: archive.extractfile(entry).read().decode() for entry in archive}  # type: ignore[union-attr]
     assert {name.split("/")[1] for name in files} == {"machine.json", "node-1", "node-2", "node-3"}
@@ -126,11 +140,11 @@ def spans_of(received: Sequence[Any]) -> dict[str, tuple[str, str, str]]:
     return found
 
 
-def test_proxied_cross_shard_transaction_exports_one_span_tree(
-    cluster: Cluster,
-) -> None:
+def test_proxied_cross_shard_transaction_exports_one_span_tree() -> None:
     trace, parent = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
-    with webhook_server() as (address, received):
+    # In the shared cluster, other tests would see the keyspaces, and errors once the collector is gone.
+    with webhook_server() as (address, received), Cluster(3) as cluster:
+        cluster.start()
         with cluster.node(1).client(10.0) as client:
             client.config_set("comity-traces-to", address)
             for name in ("one", "two"):
@@ -157,16 +171,14 @@ def test_proxied_cross_shard_transaction_exports_one_span_tree(
 def test_probe_detects_node_that_serves_stale_reads(tmp_path: Path) -> None:
     with Cluster(3, network=PatchedNodes(range(1, 4), tmp_path, STALE_READS)) as cluster:
         cluster.start()
-        if cluster.wait_leader().number == 2:
-            cluster.node(2).kill()
-            cluster.wait_leader()
-            cluster.node(2).start()
-            cluster.wait_ready()
         command = arguments_for(cluster, "watch", "--rate", "100", "--keep", str(tmp_path))
         with subprocess.Popen([*COMITY, *command]) as probe, cluster.node(3).client(10.0) as client:
 
             def verdicts() -> list[bool]:
-                nodes = json.loads(client.execute_command("COMITY.CLUSTER"))["nodes"]
+                status = json.loads(client.execute_command("COMITY.CLUSTER"))
+                if status["leader"] == 2:  # It serves stale reads only as a follower.
+                    run_in_process(*arguments_for(cluster, "member", "transfer", "1"))
+                nodes = status["nodes"]
                 return [each["holds"] for node in nodes for each in node.get("sight", {}).get("verdicts", ())]
 
             try:

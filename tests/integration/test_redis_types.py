@@ -10,6 +10,7 @@ import random
 import re
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -29,6 +30,7 @@ def port() -> Iterator[int]:
     yield from running(path)
 
 
+ABSOLUTE_EXPIRY_S = 4_000_000_000
 UNORDERED = frozenset(
     b"SMEMBERS SUNION SINTER SDIFF SPOP SRANDMEMBER HKEYS HVALS HRANDFIELD ZRANDMEMBER ZDIFF".split()
 )
@@ -125,6 +127,16 @@ def test_hundred_thousand_random_commands_match_valkey(port: int, kind: str) -> 
         compare(port, kind, 2 + seed % 2, (8, 128)[seed // 2 % 2], batches=200, seed=seed)
 
 
+def differ_by_clock(args: list[bytes], left: bytes, right: bytes, elapsed_s: float) -> bool:
+    """Return whether two replies differ only because the servers ran a relative TTL at different times."""
+    if args[0] not in (b"TTL", b"HEXPIRETIME") or re.sub(rb":\d+", b":", left) != re.sub(
+        rb":\d+", b":", right
+    ):
+        return False
+    times = zip(*(map(int, re.findall(rb":(\d+)", reply)) for reply in (left, right)), strict=True)
+    return all(abs(a - b) <= (0 if a == ABSOLUTE_EXPIRY_S else 1 + elapsed_s) for a, b in times)
+
+
 def compare(port: int, kind: str, protocol: int, entries: int, batches: int, seed: int = 0) -> None:
     usual = templates(kind)
     others = OTHERS.split("|")
@@ -134,12 +146,15 @@ def compare(port: int, kind: str, protocol: int, entries: int, batches: int, see
     theirs, ours = Redis(port, protocol), ComityMachine(protocol)
     ours.machine._context.rows.set_inline_limit(entries)
     theirs.run([[b"FLUSHALL"]])
+    began_s = time.monotonic()
     for _ in range(batches):
         commands = [
             fill_template(chooser, chooser.choice(others if chooser.random() < 0.03 else usual))
             for _ in range(25)
         ]
         for args, left, right in zip(commands, theirs.run(commands), ours.run(commands), strict=True):
+            if differ_by_clock(args, left, right, time.monotonic() - began_s):
+                continue
             assert comparable(args, left) == comparable(args, right), (
                 f"{args}: redis {left!r}, ours {right!r}"
             )
