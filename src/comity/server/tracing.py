@@ -69,14 +69,13 @@ class Exporter:
         if self.driver.ended.is_set():
             return
         self._schedule_export()
+        if self._worker is not None and self._worker.pending_tasks:
+            return  # The collector is slow, so the spans stay in the tracer's bounded queue.
         spans = self.driver.host.context.tracer.drain()
         if not spans:
             return
         if self._worker is None:
             self._worker = Worker(self.driver.loop, "comity-traces")
-        if self._worker.pending_tasks:
-            self.driver.host.context.tracer.dropped += len(spans)  # The collector cannot keep up.
-            return
         address, node = self._collector_url, str(self.driver.host.context.node)
 
         def sent(error: BaseException | None) -> None:
