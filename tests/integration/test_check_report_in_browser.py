@@ -31,6 +31,7 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chr
 def browser(chromium: webdriver.Chrome) -> Iterator[webdriver.Chrome]:
     """Yield the browser, and assert afterwards that the page logged nothing and fetched no resources."""
     chromium.get_log("browser")  # type: ignore[no-untyped-call]
+    move_pointer(chromium, 0, 0)  # A timeline that scrolls away under the pointer hides its tooltip.
     yield chromium
     assert chromium.get_log("browser") == []  # type: ignore[no-untyped-call]
     assert chromium.execute_script("return performance.getEntriesByType('resource').length") == 0
@@ -88,15 +89,19 @@ def wait_for_render(browser: webdriver.Chrome) -> None:
     )
 
 
+def move_pointer(browser: webdriver.Chrome, x: int, y: int) -> None:
+    actions = ActionChains(browser, duration=0)
+    actions.w3c_actions.pointer_action.move_to_location(x, y)  # type: ignore[no-untyped-call]
+    actions.perform()
+
+
 def hover(browser: webdriver.Chrome, operation: int) -> str:
     """Hover over an operation in the timeline and return its tooltip text."""
     view = browser.find_element(By.ID, "view")
     browser.execute_script("arguments[0].scrollIntoView({block:'center'})", view)
     wait_for_render(browser)
     place = browser.execute_script("return comityPage.placeOf(arguments[0])", operation)
-    actions = ActionChains(browser)
-    actions.w3c_actions.pointer_action.move_to_location(round(place["x"]), round(place["y"]))  # type: ignore[no-untyped-call]
-    actions.perform()
+    move_pointer(browser, round(place["x"]), round(place["y"]))
     return tip(browser, operation)
 
 
@@ -391,6 +396,7 @@ def test_large_history_renders_without_drawing_every_operation(
     view.send_keys("w")
     wait_for_render(browser)
     assert "process 5" in hover(browser, 60_501)
+    move_pointer(browser, 0, 0)
     find = browser.find_element(By.ID, "find")
     find.send_keys("write k77 77770")
     wait_for_render(browser)

@@ -49,6 +49,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     try:
         for node in found.all:
             node.ready()
+        until("every node knows all cluster ports", lambda: all(_owners(node) == 3 for node in found.all))
         with redis.Redis(port=found.all[0].port) as client:
             for start in range(0, 20_000, 1000):  # Enough keys that a migration takes measurable time.
                 client.mset({f"kept{number}": number for number in range(start, start + 1000)})
@@ -60,7 +61,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 def test_redis_py_cluster_client_keeps_working_during_slot_migration(nodes: Nodes) -> None:
     first = nodes.all[0]
-    until("every node knows all cluster ports", lambda: all(_owners(node) == 3 for node in nodes.all))
+    until("every node owns slots", lambda: all(_owners(node) == 3 for node in nodes.all))
     client: Any = RedisCluster(host="127.0.0.1", port=first.flags["cluster_port"])
     assert len(client.get_primaries()) == 3
     written: dict[str, int] = {}
@@ -80,6 +81,7 @@ def test_redis_py_cluster_client_keeps_working_during_slot_migration(nodes: Node
         try:
             until("some keys written", lambda: len(written) > 100 or working.done())
             assert first.call("KEYSPACE", "ALTER", "default", "SHARDS", "4") == b"OK"
+            until("4 shards", partial(_has_shards, first, 4))
             before = len(written)
             until("more keys written", lambda: len(written) > min(before + 50, 400) or working.done())
         finally:

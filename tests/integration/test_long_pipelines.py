@@ -77,12 +77,12 @@ def test_slow_reader_over_the_output_limit_stays_connected(tmp_path: Path) -> No
     with running_node(tmp_path) as node:
         node.environment = {
             "COMITY_BOUNDS_CONNECTION_OUTPUT_BYTES": "4mb",
-            "COMITY_BOUNDS_OUTPUT_PATIENCE_NS": "1500ms",
+            "COMITY_BOUNDS_OUTPUT_PATIENCE_NS": "3s",
         }
         client = node.start().ready().connect()
         assert client("SETRANGE", "wide", str((20 << 20) - 1), "x") == 20 << 20
         client.send("GET", "wide")
-        for _ in range(35):  # Far less than the kernel's send buffer holds.
+        for _ in range(50):  # Far less than the kernel's send buffer holds.
             client.reader.feed(client.socket.recv(25_000))
             time.sleep(0.1)
         assert len(client.reply()) == 20 << 20

@@ -198,8 +198,10 @@ def test_linearizable_read_sees_write_acknowledged_by_another_node(
         assert here("GET", "seen") == b"%d" % number
 
 
-def test_client_once_deduplicates_across_nodes(node: NodeProcess, other: NodeProcess) -> None:
-    client = f"once-{node.number}"
+def test_client_once_deduplicates_across_nodes(
+    node: NodeProcess, other: NodeProcess, request: pytest.FixtureRequest
+) -> None:
+    client = f"once-{request.node.callspec.id}"  # After an election, both cases may get the same node.
     node.call("DEL", client)
     assert node.call("CLIENT", "ONCE", client, "1", "INCRBY", client, "7") == 7
     assert other.call("CLIENT", "ONCE", client, "1", "INCRBY", client, "7") == 7
