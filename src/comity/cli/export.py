@@ -13,9 +13,9 @@ from comity.backup.errors import format_time
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url
 from comity.cli.progress import pluralize
-from comity.cli.signals import exit_on_termination
 from comity.ops.export.to_file import export_to_file
 from comity.store.rdb.flavors import Flavor
+from comity.system.signals import exit_on_termination
 
 VALKEY_FIELD_TTLS = "needs Valkey 9 or later; for Redis, export again with --flavor redis"
 REDIS_FIELD_TTLS = "needs Redis 7.4 or later; for Valkey, export again with --flavor valkey"

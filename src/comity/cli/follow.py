@@ -22,7 +22,6 @@ from comity.backup.errors import BackupError
 from comity.cli.import_report import has_all_arrived, problem_lines, report_fields
 from comity.cli.partial_import import name_unfinished
 from comity.cli.progress import pluralize
-from comity.cli.signals import exit_on_termination
 from comity.ops.errors import CommandError
 from comity.ops.follow import choice, markers
 from comity.ops.follow.choice import FollowOptions
@@ -41,6 +40,7 @@ from comity.ops.transfer.target import Target
 from comity.security.redaction import redact_url
 from comity.server.errors import StartError
 from comity.store.errors import StoreError
+from comity.system.signals import exit_on_termination
 
 REFRESH_S, JSON_EVERY_S, LINE_EVERY_S = 0.25, 1.0, 10.0
 START_TIMEOUT_S = 30.0

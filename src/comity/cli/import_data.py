@@ -19,12 +19,12 @@ from comity.cli.import_report import has_all_arrived, problem_lines, report_fiel
 from comity.cli.options import AsJson, Url
 from comity.cli.partial_import import noting_partial_import
 from comity.cli.progress import pluralize
-from comity.cli.signals import exit_on_termination
 from comity.formats.errors import FormatError
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import database_in
 from comity.ops.transfer.report import ImportReport
 from comity.security.redaction import redact_url
+from comity.system.signals import exit_on_termination
 
 if TYPE_CHECKING:
     from comity.ops.transfer.servers import SourceServers

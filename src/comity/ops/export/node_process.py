@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
+import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
@@ -39,6 +39,7 @@ from comity.ops.export.rdb_file import RdbFile
 from comity.ops.export.snapshot import external_keyspaces_warning, take_snapshot
 from comity.store.errors import StoreError
 from comity.store.rdb.flavors import Flavor
+from comity.system.signals import REPEAT_AFTER_S, exit_on_termination
 
 
 class RelayedNodes(Nodes):
@@ -105,19 +106,15 @@ def _read_messages(inbox: SimpleQueue[ToProcess]) -> None:
     with open(0, "rb", closefd=False) as pipe, suppress(OSError, msgspec.MsgspecError):
         while size := int.from_bytes(pipe.read(LENGTH_BYTES), "big"):
             inbox.put(msgspec.msgpack.decode(pipe.read(size), type=ToProcess))
-    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-
-
-def _exit_once(*_: object) -> None:
-    """Handle SIGTERM by exiting, and ignore any further SIGTERM."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A second signal must not interrupt the clean-up.
-    sys.exit(1)
+    while True:  # A signal that arrives just before the main thread blocks does not wake it.
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+        time.sleep(REPEAT_AFTER_S)
 
 
 def main() -> None:
     """Run one export for the parent node."""
     inbox: SimpleQueue[ToProcess] = SimpleQueue()
-    signal.signal(signal.SIGTERM, _exit_once)
+    signal.signal(signal.SIGTERM, lambda *_: None)  # Only the export itself is interrupted.
     threading.Thread(target=_read_messages, args=(inbox,), daemon=True).start()
     with suppress(BrokenPipeError), open(os.dup(1), "wb") as pipe:
         os.dup2(2, 1)  # Stray output must not corrupt the messages.
@@ -126,8 +123,8 @@ def main() -> None:
             pipe.write(frame(message))
             pipe.flush()
 
-        outcome = run_export(send, inbox)
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        with exit_on_termination():
+            outcome = run_export(send, inbox)
         send(outcome)
 
 

@@ -5,7 +5,7 @@ import signal
 import pytest
 from tests.support.waiting import until
 
-from comity.cli.signals import exit_on_termination
+from comity.system.signals import exit_on_termination
 
 
 @pytest.mark.parametrize(
