@@ -55,10 +55,12 @@ def test_exhausted_pool_raises_after_wait_timeout(cluster: Cluster) -> None:
     async def run() -> None:
         client = comity.AsyncClient(nodes=nodes_of(cluster), max_connections=1, wait_s=0.2)
         await client.ping()
-        waiting = asyncio.create_task(client.execute_command("BLPOP", "nothing", 1))
-        await asyncio.sleep(0.1)
+        waiting = asyncio.create_task(client.execute_command("BLPOP", "a", 30))
+        await async_until(lambda: client.gauges["in_use"])
         with pytest.raises(redis.ConnectionError, match="raise max_connections"):
             await client.get("key")
+        async with comity.AsyncClient(nodes=nodes_of(cluster)) as other:
+            await other.rpush("a", 1)
         await waiting
         assert await client.get("key") is None
         await client.aclose()

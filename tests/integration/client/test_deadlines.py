@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from contextlib import ExitStack
 from typing import Any
@@ -66,8 +67,10 @@ def test_wrong_password_is_not_retried_indefinitely(connect: Connect, proxy: Fau
 def test_seed_address_is_used_when_advertised_address_is_unreachable(
     connect: Connect, proxy: FaultyProxy
 ) -> None:
-    proxy.advertised_port = 1
-    assert connect().incr("count") == 1
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        proxy.advertised_port = refusing.getsockname()[1]
+        assert connect().incr("count") == 1
 
 
 @pytest.mark.slow

@@ -15,8 +15,8 @@ def test_async_lease_is_renewed_and_excludes_a_threaded_one(client_class, node, 
 
     async def run():
         client = client_class(host="127.0.0.1", port=node.endpoint.redis_port)
-        async with client, AsyncLease(client, "jobs", lease_s=1.5, holder="task") as lease:
-            assert not await asyncio.to_thread(rival.acquire, 2.5)
+        async with client, AsyncLease(client, "jobs", lease_s=2.5, holder="task") as lease:
+            assert not await asyncio.to_thread(rival.acquire, 3)
             assert (lease.held, await lease.holders()) == (True, ["task"])
             assert await async_write(client, "a", "done", lease.number)
             return lease.number

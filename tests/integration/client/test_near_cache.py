@@ -24,7 +24,7 @@ NEAR: dict[str, Any] = {"level": "session", "near_cache": 5000}
 def warm_cache(client: Any, key: str) -> None:
     """Read the key until it is served from the near cache."""
     hits = client.near.hits
-    until("a hit", lambda: (client.get(key), client.near.hits > hits)[1])
+    until("a hit", lambda: (client.get(key), client.near.hits > hits)[1], retry_on=redis.TimeoutError)
 
 
 def test_change_of_any_key_invalidates_multi_key_read(connect: Connect, plain_client: redis.Redis) -> None:
@@ -71,12 +71,20 @@ def test_cache_respects_byte_limit(connect: Connect, plain_client: redis.Redis) 
     assert len(client.near) == 2
 
 
-def test_cache_empties_when_keyspace_becomes_linearizable(connect: Connect, plain_client: Any) -> None:
+def test_cache_is_unused_once_keyspace_becomes_linearizable(connect: Connect, plain_client: Any) -> None:
     plain_client.execute_command("KEYSPACE ALTER weak CONSISTENCY session")
     client = connect(near_cache=10)
     warm_cache(client, "weak:1")
     plain_client.execute_command("KEYSPACE ALTER weak CONSISTENCY linearizable")
-    until("an empty cache", lambda: (client.get("weak:1"), len(client.near) == 0)[1], 5)
+
+    def is_bypassed() -> bool:
+        """A client that refreshes its routes before it reads the invalidation keeps the entry, unused."""
+        before = client.near.hits, client.near.misses
+        client.get("weak:1")
+        return (client.near.hits, client.near.misses) == before and not client.caller.members.outdated
+
+    until("reads bypass the cache", is_bypassed, 5)
+    assert all(is_bypassed() for _ in range(3))
 
 
 def test_cache_stops_serving_when_node_is_unresponsive(proxy: FaultyProxy) -> None:

@@ -11,7 +11,7 @@ from redis.retry import Retry
 from redis.sentinel import Sentinel
 from tests.support.waiting import until
 
-from comity.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster, Node
 
 pytestmark = pytest.mark.slow
 
@@ -21,16 +21,20 @@ def test_sentinel_client_fails_over_when_its_node_is_killed(cluster: Cluster) ->
     sentinel: Any = Sentinel(addresses, socket_timeout=2.0)  # type: ignore[no-untyped-call]
     retry = Retry(ConstantBackoff(0.05), 100)
     master = sentinel.master_for("default", socket_timeout=2.0, retry=retry)
-    leader = cluster.wait_leader()
-    assert sentinel.discover_master("default") == (leader.endpoint.host, leader.endpoint.redis_port)
+
+    def announced_leader() -> Node | None:
+        node = cluster.wait_leader()
+        return node if sentinel.discover_master("default") == addresses[node.number - 1] else None
+
+    leader = until("the master is the leader", announced_leader)
     assert master.set("key", "before")
     replica = sentinel.slave_for("default", socket_timeout=2.0)
     assert replica.get("key") == b"before"
 
     other = next(node for node in cluster.nodes if node.number != leader.number)
-    with other.client() as client, client.pubsub(ignore_subscribe_messages=True) as subscription:
+    with other.client() as client, client.pubsub() as subscription:
         subscription.subscribe("+switch-master")
-        subscription.get_message(timeout=0.2)
+        assert subscription.get_message(timeout=30)["type"] == "subscribe"
         leader.kill()
         assert master.set("key", "after"), "no error, though its node is gone"
         assert master.get("key") == b"after"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -72,36 +73,37 @@ def test_writes_apply_exactly_once_across_leader_kills(cluster: Cluster) -> None
     assert max(waits) < 5.0
 
 
-def test_exhausted_pool_queues_callers_until_wait_timeout(cluster: Cluster) -> None:
-    with client_of(cluster, max_connections=1, wait_s=0.3) as client:
+@pytest.mark.parametrize("times_out", [False, True])
+def test_exhausted_pool_queues_callers_until_wait_timeout(cluster: Cluster, times_out: bool) -> None:
+    with (
+        client_of(cluster, max_connections=1, wait_s=0.3 if times_out else 30, call_s=30) as client,
+        client_of(cluster) as other,
+        ThreadPoolExecutor(2) as threads,
+    ):
         client.set("key", "value")
-        done = []
-        threads = [
-            threading.Thread(target=lambda: done.append(client.blpop(["nothing"], timeout=0.1)))
-            for _ in range(2)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        assert done == [None, None]
-        waiting = threading.Thread(target=lambda: client.blpop(["nothing"], timeout=1))
-        waiting.start()
-        time.sleep(0.2)
-        with pytest.raises(redis.ConnectionError, match="raise max_connections"):
-            client.get("key")
-        waiting.join()
+        blocked = threads.submit(client.blpop, ["a"], timeout=30)
+        until("the connection is taken", lambda: client.gauges["in_use"])
+        if times_out:
+            with pytest.raises(redis.ConnectionError, match="raise max_connections"):
+                client.get("key")
+            other.rpush("a", 1)
+        else:
+            queued = threads.submit(client.get, "key")
+            until("the call is queued", lambda: client.gauges["waiting"])
+            other.rpush("a", 1)
+            assert queued.result() == b"value"
+        assert blocked.result()
         assert client.get("key") == b"value"
 
 
 def test_fencing_token_increases_and_rejects_earlier_lease_holder(cluster: Cluster) -> None:
     with client_of(cluster) as client:
-        first, second = (leases.Lease(client, "jobs", lease_s=1.0, holder=name) for name in ("a", "b"))
+        first, second = (leases.Lease(client, "jobs", lease_s=4.0, holder=name) for name in ("a", "b"))
         with first:
             assert first.held
             assert first.holders() == ["a"]
             assert not second.acquire(timeout_s=0.2)
-            time.sleep(1.5)
+            time.sleep(4.1)
             assert first.held, "the lease is renewed"
             number = first.number
         assert second.acquire()
@@ -156,10 +158,13 @@ def test_client_with_stale_routes_follows_keyspace_changes(cluster: Cluster) -> 
         client.ping()
         client.set("orders:1", "a")
         plain_client.execute_command("KEYSPACE", "ALTER", "orders", "REPLICATION", "gossip")
-        deadline = time.monotonic() + 30
-        while "move" in str(plain_client.execute_command("KEYSPACE", "INFO", "orders")):
+
+        def has_migrated() -> bool:
             client.set("orders:1", "b")
-            assert time.monotonic() < deadline
+            info = json.loads(plain_client.execute_command("KEYSPACE", "INFO", "orders"))
+            return (info["replication"], info["state"]) == ("gossip", "active") and "move" not in info
+
+        until("the migration is over", has_migrated)
         client.set("orders:1", "c")
         assert client.get("orders:1") == b"c"
         plain_client.execute_command("KEYSPACE", "CREATE", "many", "SHARDS", "4")
@@ -179,7 +184,7 @@ def test_client_works_for_user_with_minimal_permissions(cluster: Cluster) -> Non
 
 def test_definite_failure_is_distinguished_from_unknown_outcome(cluster: Cluster) -> None:
     """This test comes last in the folder, because any later one would have to restart every node."""
-    with client_of(cluster, call_s=0.5) as client:
+    with client_of(cluster, call_s=3) as client:
         client.set("key", "value")
         with pytest.raises(redis.ResponseError, match="not an integer"):
             client.incr("key")

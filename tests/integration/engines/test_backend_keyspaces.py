@@ -151,24 +151,25 @@ def test_client_side_cache_is_invalidated_by_write_on_another_node(cluster: Clus
     line.connect()
     line._parser.set_invalidation_push_handler(invalidations.append)
 
-    def invalidated_after(*command: str) -> bool:
+    def invalidated_after(*commands: str) -> bool:
         invalidations.clear()
-        for words in (command, ("PING",)):
-            line.send_command(*words)
-            line.read_response()
+        for batch in (commands, ["PING"]):
+            line.send_packed_command(line.pack_commands([command.split() for command in batch]))
+            for _ in batch:
+                line.read_response()
         return bool(invalidations)
 
-    invalidated_after("CLIENT", "TRACKING", "ON")
-    assert invalidated_after("GET", key)
+    # Sent together, so that the read precedes the watch that tracking starts.
+    assert invalidated_after("CLIENT TRACKING ON", f"GET {key}")
     if name == "etcd":
-        until("the watch to begin", lambda: not invalidated_after("GET", key), 10)
+        until("the watch to begin", lambda: not invalidated_after(f"GET {key}"), 10)
         execute(cluster.node(2), f"SET {key} new")
         until("the news", lambda: invalidated_after("PING"), 10)
         assert invalidations == [[b"invalidate", [key.encode()]]]
         execute(cluster.node(2), f"EXPIRE {key} 1000")
         # The backend sends no event on expiry, so a key with a TTL is invalidated at once.
         for _ in range(3):
-            if not invalidated_after("GET", key):
+            if not invalidated_after(f"GET {key}"):
                 until("what can expire to be void", lambda: invalidated_after("PING"), 10)
     line.disconnect()
 
