@@ -423,7 +423,7 @@ class CatalogueReconciler:
         now, replicas = self.metadata.catalogue, self.router.replicas
         frozen = [move for move in now.migrations.values() if move.stage == FROZEN]
         freezes = {source: move.since for move in frozen for source in move.sources}
-        losing = _groups_losing_keys(before, now)
+        losing = _groups_losing_keys(before, now) - set(self.router.replaced_groups)  # Those cannot reopen.
         # Three versions have room to lift a freeze, freeze again and cut over, so no older freeze counts.
         oldest_final = self.metadata.version - 2 if before is not definition.EMPTY else 0
         if oldest_final < next_version:

@@ -310,3 +310,25 @@ def test_source_that_stopped_at_a_lifted_freeze_disconnects_subscribers(
     run_until(cluster.run, lambda: source.number not in cluster.hosts[node].router.replicas)
     assert b"rpush" not in received(subscriber)
     assert cluster.closed == {subscriber.connection}
+
+
+def test_skipping_catalogues_after_a_cutover_keeps_subscribers(monkeypatch):
+    cluster = cluster_with()
+    leader = cluster.hosts[1].router.default.leader
+    node, metadata = leader % 3 + 1, cluster.hosts[leader].metadata_group
+    source, reconciler = cluster.replica(node), cluster.hosts[node].reconciler
+    waiting(cluster, node, "SUBSCRIBE __keyspace@0__:q:l")
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "finish", lambda *_: None)
+        assert Client(cluster, leader)("KEYSPACE ALTER q SHARDS 2") == OK
+        cluster.run(500)
+    assert reconciler.metadata.catalogue.migrations["q"].stage == migrations.CLEARING
+    reconciler.adopt_catalogue = lambda: None
+    for _ in range(3):
+        metadata.propose(metadata.catalogue, lambda _: None)
+        cluster.run(200)
+    assert not metadata.catalogue.migrations
+    del reconciler.adopt_catalogue
+    run_until(cluster.run, lambda: source.number not in cluster.hosts[node].router.replicas)
+    cluster.run(100)
+    assert not cluster.closed
