@@ -23,7 +23,7 @@ def exit_on_termination() -> Iterator[None]:
     numbers = [each for each in TERMINATING if signal.getsignal(each) != signal.SIG_IGN]
     numbers += [each for each in TERMINATING_BY_DEFAULT if signal.getsignal(each) == signal.SIG_DFL]
     ending: tuple[int, BaseException] | None = None
-    repeats: list[threading.Timer] = []
+    finished = threading.Event()
 
     def exit_once(number: int, _: object) -> None:
         nonlocal ending
@@ -31,15 +31,20 @@ def exit_on_termination() -> Iterator[None]:
             ending = number, KeyboardInterrupt() if number == signal.SIGINT else SystemExit(128 + number)
             raise ending[1]
 
+    def repeat(thread: int, number: int, dropped: object) -> None:
+        while not finished.wait(REPEAT_AFTER_S):
+            if ending is not dropped:
+                signal.pthread_kill(thread, number)
+                return
+
     def repeat_if_dropped(dropped: sys.UnraisableHookArgs) -> None:
         """Python drops an exception that is raised while a finalizer runs."""
         nonlocal ending
         if ending is None or dropped.exc_value is not ending[1]:
             previous_hook(dropped)
             return
-        number, ending = ending[0], None
-        repeats.append(threading.Timer(REPEAT_AFTER_S, signal.pthread_kill, (threading.get_ident(), number)))
-        repeats[-1].start()
+        threading.Thread(target=repeat, args=(threading.get_ident(), ending[0], ending)).start()
+        ending = None  # This comes last, because Python also drops an exception that is raised in this hook.
 
     previous = {each: signal.signal(each, exit_once) for each in numbers}
     previous_hook, sys.unraisablehook = sys.unraisablehook, repeat_if_dropped
@@ -47,7 +52,6 @@ def exit_on_termination() -> Iterator[None]:
         yield
     finally:
         sys.unraisablehook = previous_hook
-        for timer in repeats:
-            timer.cancel()
+        finished.set()
         for each, handler in previous.items():
             signal.signal(each, handler)

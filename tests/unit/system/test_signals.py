@@ -1,11 +1,12 @@
 """A command that is terminated can clean up."""
 
 import signal
+import threading
 
 import pytest
 from tests.support.waiting import until
 
-from comity.system.signals import exit_on_termination
+from comity.system.signals import REPEAT_AFTER_S, exit_on_termination
 
 
 @pytest.mark.parametrize(
@@ -33,7 +34,11 @@ def test_second_signal_does_not_interrupt_the_clean_up(first, raised):
         signal.signal(first, before)
 
 
-def test_signal_that_arrives_in_a_finalizer_still_ends_the_command():
+@pytest.mark.parametrize("stall_s", [0, 3 * REPEAT_AFTER_S], ids=["prompt", "stalled"])
+def test_signal_that_arrives_in_a_finalizer_still_ends_the_command(stall_s, monkeypatch):
+    start = threading.Thread.start
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: (start(thread), thread.join(stall_s)))
+
     class Connection:
         def __del__(self):
             signal.raise_signal(signal.SIGTERM)
