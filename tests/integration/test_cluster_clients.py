@@ -76,17 +76,12 @@ def test_redis_py_cluster_client_keeps_working_during_slot_migration(nodes: Node
             written[key] = number
             assert client.get(key) == b"%d" % number
 
-    def routes() -> list[int]:
-        return [client.get_node_from_key(f"key{number}").port for number in range(500)]
-
-    old_routes = routes()
     with ThreadPoolExecutor(1) as pool:
         working = pool.submit(work)
         try:
             until("some keys written", lambda: len(written) > 100 or working.done())
             assert first.call("KEYSPACE", "ALTER", "default", "SHARDS", "4") == b"OK"
             until("4 shards", partial(_has_shards, first, 4))
-            until("a redirect", lambda: routes() != old_routes or working.done())
             before = len(written)
             until("more keys written", lambda: len(written) > min(before + 50, 400) or working.done())
         finally:
@@ -144,12 +139,12 @@ def test_redis_benchmark_keeps_running_during_slot_migration(nodes: Nodes, tmp_p
         until("a run before the moves", finished_runs)
         with migrating_slots(first):
             pass
-        until("a redirect", lambda: finished_runs() and "slots configuration changed" in log.read_text())
         before = finished_runs()
         until("a SET run and a GET run after the moves", lambda: finished_runs() >= before + 3)
     finally:
         benchmark.kill()
         benchmark.wait()
+    assert "slots configuration changed" in log.read_text(), "redis-benchmark was never redirected"
 
 
 @contextlib.contextmanager

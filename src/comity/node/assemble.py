@@ -372,7 +372,6 @@ class Components:
             hooks.cpu_time_ns,
             self.speculator.requeue_pending,
             lease=self.catalogue_lease,
-            slots=self.slots,
         )
         self.database_creator = DatabaseCreator(
             control,

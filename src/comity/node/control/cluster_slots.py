@@ -27,12 +27,6 @@ from comity.store.command_table import find, keys_of, nested_command
 from comity.store.commands.keys import scan_options
 from comity.store.compat.glob import literal_prefix
 from comity.store.errors import CommandError
-from comity.units import SECOND_NS
-
-GRACE_NS = 2 * SECOND_NS
-"""How long a node still serves a slot that it has lost. Until the new owner learns of the move, it redirects
-clients to the former one, which must not send them back.
-"""
 
 CROSS_SLOT = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
 
@@ -71,8 +65,6 @@ class SlotMap:
     """The ranges of slots, in order, each with the nodes that serve it."""
     _owners: list[tuple[int, ...]] = field(default_factory=list)
     """The nodes that serve each slot, indexed by slot, with the owner first."""
-    _grace_until_ns: dict[int, int] = field(default_factory=dict)
-    """The end of the grace period for each slot that this node owned in an earlier map."""
     _masters: frozenset[int] = frozenset()
     """The nodes that own slots."""
     _masters_by_group: dict[int, list[int]] = field(default_factory=dict)
@@ -80,11 +72,6 @@ class SlotMap:
     _last_refresh_stamp: tuple[int, int] = (-1, -1)
     """The admission epoch and the catalogue version at the last `refresh`."""
     _catalogue_version: int = -1
-
-    def on_catalogue_changed(self) -> None:
-        """Start the grace period of the slots that have moved away, even if no client is active."""
-        if self.config.machine.cluster:
-            self.refresh()
 
     def refresh(self) -> None:
         """Rebuild the slot map if addresses, liveness or the catalogue have changed. Repeated calls are
@@ -108,10 +95,6 @@ class SlotMap:
             live_nodes,
             self.context.catalogue_version,
         )
-        until_ns = self.context.now_ns + GRACE_NS
-        for first, last, nodes in self.ranges:
-            if nodes[0] == self.context.node:
-                self._grace_until_ns.update(dict.fromkeys(range(first, last + 1), until_ns))
         self.ranges = slot_map(self.metadata.catalogue, list(addresses), live_nodes)
         self._masters = frozenset(slot_range.nodes[0] for slot_range in self.ranges)
         self._masters_by_group = {
@@ -188,8 +171,6 @@ class SlotMap:
         if nodes[0] == here or (
             connection.options.reads_replicas and here in nodes and _is_read_only(connection, info)
         ):
-            return None
-        if self.context.now_ns < self._grace_until_ns.get(slot, 0) and not self.context.withdrawn:
             return None
         address = self.addresses[nodes[0]]
         # As in Redis, an IPv6 host has no brackets here: clients split at the last colon.

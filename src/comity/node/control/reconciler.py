@@ -21,7 +21,6 @@ from comity.keyspaces.options import AnyProtocol, has_managed_membership, is_set
 from comity.node.auth.acl import AccessControl
 from comity.node.control.acl_lease import AclLease
 from comity.node.control.cluster_key import ClusterKey
-from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.cluster_version import ClusterVersion
 from comity.node.control.confirmations import Confirmations
 from comity.node.control.controller import Controller
@@ -93,7 +92,6 @@ class CatalogueReconciler:
     on_keys_moved: Callable[[int], None]
     """Called with the number of each group whose keys may now belong to another group."""
     lease: CatalogueLease
-    slots: SlotMap
 
     def __post_init__(self) -> None:
         context, metadata = self.context, self.metadata
@@ -402,7 +400,6 @@ class CatalogueReconciler:
             sessions = [each.session for each in self.factory.clients.connections.values()]
             mark_possible_writers(before, catalogue, sessions)
         self.memory_limits.on_catalogue_changed(catalogue)
-        self.slots.on_catalogue_changed()
         self.factory.clients.parked.retry_all()
         self.peers.deliver_early_messages(definition.FIRST_GROUP_ID + self.metadata.catalogue.numbers - 1)
         if before is definition.EMPTY:

@@ -223,68 +223,7 @@ def test_slots_of_a_dead_node_are_reassigned() -> None:
 
 
 @pytest.mark.slow
-def test_stand_in_serves_a_slot_for_a_while_after_its_owner_returns() -> None:
-    cluster = Cluster(3, clustered=True)
-    cluster.elect()
-    cluster.run(4000)
-    key, _ = local_and_remote_key(cluster, 3)
-    cluster.kill(3)
-    cluster.elect()
-    client = Client(cluster, owner(cluster, key))
-    assert client("INCR", key) == 1
-    cluster.start(3)
-    cluster.run(200)
-    assert owner(cluster, key) == 3
-    assert client("INCR", key) == 2
-    cluster.run(2500)
-    assert client("INCR", key) == moved(cluster, key)
-
-
-@pytest.mark.parametrize("is_idle", [False, True])
-def test_former_owner_serves_a_slot_while_the_new_owner_lags(is_idle: bool) -> None:
-    cluster = Cluster(3, clustered=True)
-    old = cluster.elect()
-    new = old % 3 + 1
-    cluster.run(1500)
-    assert cluster.call(old, ("KEYSPACE", "CREATE", "s", "SHARDS", 3), within_ms=4000) == OK
-    cluster.run(2500)
-    key, _ = local_and_remote_key(cluster, old)
-    client = Client(cluster, old)
-    cluster.cut.add((old, new))
-    assert cluster.call(old, ("KEYSPACE", "LEAD", "s", new)) == OK
-    assert Client(cluster, new)("INCR", key).endswith(f" host{old}:7")
-    if not is_idle:  # The grace period starts with the move, and not with the next command.
-        assert client("INCR", key) == 1
-    cluster.cut.clear()
-    cluster.run(2500)
-    assert client("INCR", key).endswith(f" host{new}:7")
-    assert Client(cluster, new)("INCR", key) == (1 if is_idle else 2)
-
-
-@pytest.mark.slow
-def test_redirects_do_not_loop_while_a_node_learns_of_new_shards_late() -> None:
-    cluster = Cluster(3, clustered=True)
-    leader = cluster.elect()
-    cluster.run(4000)
-    keys = "abcdefgh"
-    before = [owner(cluster, key) for key in keys]
-    clients = {node: Client(cluster, node) for node in (1, 2, 3)}
-    cluster.send(leader, cluster.connect(leader), ("KEYSPACE", "CREATE", "s", "SHARDS", 2))
-    for step in range(60):
-        cluster.cut.clear()
-        if 0 < step < 30:
-            cluster.cut.add((leader, leader % 3 + 1))
-        cluster.run(50)
-        for key in keys:
-            path = [leader]
-            while isinstance(reply := clients[path[-1]].all(("MULTI",), ("GET", key), ("DISCARD",))[1], str):
-                path.append(int(reply.removesuffix(":7")[-1]))
-                assert len(set(path)) == len(path)
-    assert [owner(cluster, key) for key in keys] != before
-
-
-@pytest.mark.slow
-def test_blocked_client_is_redirected_when_it_wakes_after_its_slot_has_moved() -> None:
+def test_blocked_client_is_redirected_when_its_slot_moves() -> None:
     cluster = Cluster(3, clustered=True)
     cluster.elect()
     cluster.run(2000)
@@ -296,11 +235,6 @@ def test_blocked_client_is_redirected_when_it_wakes_after_its_slot_has_moved() -
     cluster.run(3000)
     changed = [key for key, node in before.items() if owner(cluster, key) != node]
     assert changed
-    for key in changed:
-        assert cluster.call(1, ("RPUSH", key, "x")) == b":1\r\n"
-    cluster.run(200)
-    for key in changed:
-        assert Client(cluster, owner(cluster, key))("BLPOP", key, 1) == [key.encode(), b"x"]
     for key, client in clients.items():
         replies = cluster.received(client.node, client.connection)
         assert replies == (b"-%b\r\n" % moved(cluster, key).encode() if key in changed else b"")

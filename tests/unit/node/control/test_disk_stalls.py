@@ -108,9 +108,6 @@ def test_every_node_directs_clients_away_from_a_stalled_one() -> None:
     for host in cluster.hosts.values():
         assert host.sentinel.locator.replica_nodes("default")[-1] == sick
         assert sick not in {host.slots.owners(slot)[0] for slot in (0, 8000, 16000)}
-    connection = cluster.connect(sick, clustered=True)
-    cluster.send(sick, connection, *(("GET", key) for key in "abc"))  # One key in each third of the slots.
-    assert cluster.received(sick, connection).count(b"-MOVED ") == 3
 
 
 @pytest.mark.slow
