@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import socket
 import threading
 import time
 from collections import Counter
@@ -130,17 +131,18 @@ def test_unsupported_command_and_oversized_value_are_rejected(cluster: Cluster, 
     [
         ("", "the external backend needs a URL"),
         ("URL tikv://host", "no driver for tikv://; available drivers: etcd, postgresql"),
-        ("URL etcd://127.0.0.1:1", "nothing was done"),
-        ("URL postgresql://127.0.0.1:1/x", "nothing was done"),
+        ("URL etcd://127.0.0.1:{port}", "nothing was done"),
+        ("URL postgresql://127.0.0.1:{port}/x", "nothing was done"),
         ("URL postgresql://me:secret@host/x", "contains a password"),
         ("URL postgresql://me%40there:secret@host/x", "contains a password"),
         ("URL postgresql://host/x?sslkeylogfile=/tmp/any", "sslkeylogfile"),
     ],
 )
 def test_create_with_unusable_backend_url_is_rejected(cluster: Cluster, words: str, expected: str) -> None:
-    rejection, listed = execute(
-        cluster.node(1), f"KEYSPACE CREATE never REPLICATION engine {words}", "KEYSPACE LIST"
-    )
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        create = f"KEYSPACE CREATE never REPLICATION engine {words.format(port=refusing.getsockname()[1])}"
+        rejection, listed = execute(cluster.node(1), create, "KEYSPACE LIST")
     assert expected in rejection
     assert "never" not in listed
 
