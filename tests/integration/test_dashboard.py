@@ -24,7 +24,7 @@ from comity.store.command_table import INTERNAL, TABLE
 pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
 
 TIMEOUT_S = 45.0
-"""After a slow response, the page pauses ten times as long. An alert stays on it for 30 s."""
+"""After a slow response, the page pauses for up to 10 s. An alert stays on it for 30 s."""
 VIEWS = {
     "overview": "WAL fsync p99",
     "nodes": "Peer address",

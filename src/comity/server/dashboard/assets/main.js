@@ -23,6 +23,7 @@ const ROUTES = [
 const views = new Map(await Promise.all(ROUTES.map(async ([name, , module]) => [name, await module])));
 
 const POLL_INTERVAL_MS = 1000;
+const MAX_POLL_INTERVAL_MS = 10_000;
 const MAX_EVENTS = 3000;
 /** After a longer pause between polls, as in a hidden tab, the serving node needs a few polls to hear from its peers again. */
 const MAX_PAUSE_MS = 20_000;
@@ -176,7 +177,7 @@ async function poll() {
   // Poll a large cluster less often, but repeat the first polls soon because they lack some nodes.
   const delayMs = unsettledPolls && !state.error ? 400 : Math.max(POLL_INTERVAL_MS - elapsedMs, 10 * elapsedMs);
   unsettledPolls = Math.max(0, unsettledPolls - 1);
-  setTimeout(poll, delayMs);
+  setTimeout(poll, Math.min(delayMs, MAX_POLL_INTERVAL_MS));
 }
 
 // -- theme and time zone
