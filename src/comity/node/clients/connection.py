@@ -165,6 +165,8 @@ class Connection(msgspec.Struct, eq=False):
     """The number of reads at the head of `queue` that may skip the ReadIndex round once nothing is
     outstanding, because the write or read before them has shown that the local replica is recent enough.
     """
+    cover_epoch: int = 0
+    """The `ClientManager.cover_epoch` in which `covered_reads` holds."""
     serial_reads: bool = False
     """Whether pipelined reads are sent to one shard at a time instead of in parallel, because their replies
     were too large to buffer.
@@ -357,10 +359,10 @@ class Connection(msgspec.Struct, eq=False):
             self.queue_bytes = size + (self.queue_bytes if self.queue else 0)
             self.queue.extendleft(reversed(commands))
 
-    def cover_reads(self, reads: Sequence[list[bytes]]) -> None:
+    def cover_reads(self, reads: Sequence[list[bytes]], epoch: int) -> None:
         """Put back reads for which the replica will be recent enough once nothing is outstanding."""
         self.queue.extendleft(reversed(reads))
-        self.covered_reads = len(reads)
+        self.covered_reads, self.cover_epoch = len(reads), epoch
 
     def uncover_reads(self) -> int:
         """End the exemption of `cover_reads`, and return how many reads had it."""
@@ -502,10 +504,10 @@ class Connection(msgspec.Struct, eq=False):
             self.requeued_count += len(commands)
         return commands
 
-    def requeue_reads(self, reads: list[list[bytes]]) -> None:
+    def requeue_reads(self, reads: list[list[bytes]], epoch: int) -> None:
         """Return reads that lacked time or room to the queue. A client's need no new ReadIndex round."""
         whole, self.original_command = self.original_command, None
-        self.cover_reads(reads if whole is None else [whole])
+        self.cover_reads(reads if whole is None else [whole], epoch)
         if whole is not None or self.number < 0:
             self.covered_reads = 0
 

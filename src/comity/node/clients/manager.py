@@ -95,6 +95,8 @@ class ClientManager:
         self._deferred: dict[int, Connection] = {}
         """The connections whose dispatch is suspended until the next turn."""
         self._held_output: dict[Connection, HeldOutput] = {}
+        self.cover_epoch = 0
+        """Counts the calls of `reset_covered_reads`, which must reach internal connections too."""
         self.read_bytes = 0
         """The size of the replies produced synchronously in this turn. An expensive command adds
         `READ_BYTES_PER_TURN` to it, to yield to other clients.
@@ -651,7 +653,7 @@ class ClientManager:
             if not connection.outstanding:
                 connection.schedule_flush(self._connections_to_flush)
             return
-        connection.requeue_reads(commands)
+        connection.requeue_reads(commands, self.cover_epoch)
         self.defer(connection)
 
     def requeue(self, requests: Sequence[ClientRequest], first: bool = False) -> None:
@@ -779,8 +781,7 @@ class ClientManager:
         """Make all queued reads take a ReadIndex round again, even those that an earlier write or read had
         exempted. Called after a snapshot replaced a group's state, or keys moved to another group.
         """
-        for connection in self.connections.values():
-            connection.uncover_reads()
+        self.cover_epoch += 1
 
     def _on_answered(self, connection: Connection) -> None:
         """Schedule a connection's output, and let it continue if it was waiting for these replies."""

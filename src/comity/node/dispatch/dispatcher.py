@@ -351,7 +351,7 @@ class Dispatcher:
                 commands.append(queue.popleft())
                 reads = reads + 1 if following.kind == READ else 0
             if reads and request.mode == LOG and not group.validates_commands:
-                connection.cover_reads(commands[-reads:])
+                connection.cover_reads(commands[-reads:], self.clients.cover_epoch)
                 del commands[-reads:]
         request.count = len(commands)
         connection.on_dequeued(request, total)
@@ -373,7 +373,8 @@ class Dispatcher:
         count = connection.uncover_reads()
         group = self.router.serving_handle(connection.group_id)
         uncertain = group.has_locks or connection.proxied_group not in (NO_GROUP, group.key)
-        if uncertain or self.admission.rejection(group, write=False) is not None:
+        was_reset = connection.cover_epoch != self.clients.cover_epoch
+        if uncertain or was_reset or self.admission.rejection(group, write=False) is not None:
             return self.next_request(connection)
         queue = connection.queue
         total = len(queue)
