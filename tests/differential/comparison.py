@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from tests.differential.servers import NODES, Connection, Server
 
 from comity.replica import SeededRng
-from comity.simulator.generated import programs
-from comity.simulator.generated.differences import Mismatch, is_refused, mismatch
-from comity.simulator.generated.forms import DATA_COMMANDS
-from comity.simulator.generated.generator import Features, Generator, final_reads, setup
-from comity.simulator.generated.shrinking import show, smaller
-from comity.simulator.generated.steps import (
+from comity.simulator.commands import programs
+from comity.simulator.commands.differences import Mismatch, is_refused, mismatch
+from comity.simulator.commands.forms import DATA_COMMANDS
+from comity.simulator.commands.generator import Features, Generator, final_reads, setup
+from comity.simulator.commands.shrinking import show, smaller
+from comity.simulator.commands.steps import (
     Disconnect,
     Once,
     Pause,

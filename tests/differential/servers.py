@@ -20,8 +20,8 @@ from tests.support.settled_cluster import settled_cluster
 from tests.support.waiting import until
 
 from comity.formats.versions import SUPPORTED
-from comity.simulator.generated.replies import split
-from comity.simulator.generated.steps import Words
+from comity.simulator.commands.replies import split
+from comity.simulator.commands.steps import Words
 from comity.store.command_table import names_with_flag
 
 NODES = 3

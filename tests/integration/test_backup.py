@@ -14,7 +14,7 @@ from tests.support.waiting import until
 import comity
 from comity.backup.errors import format_time
 from comity.chaos.cluster import Cluster
-from comity.ops.backup.control import backup_progress
+from comity.ops.backup_control import backup_progress
 
 
 @pytest.mark.slow

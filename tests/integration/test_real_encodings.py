@@ -26,8 +26,8 @@ from comity.ops.importer.rdb_values import file_of_pieces, write_entries
 from comity.ops.transfer.servers import source_options
 from comity.ops.transfer.target import Target
 from comity.replica import SeededRng
-from comity.simulator.generated.generator import Features, Generator, setup
-from comity.simulator.generated.steps import wire, without_once
+from comity.simulator.commands.generator import Features, Generator, setup
+from comity.simulator.commands.steps import wire, without_once
 from comity.store.errors import CommandError
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import with_footer

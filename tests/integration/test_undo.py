@@ -19,10 +19,10 @@ from tests.support.runbooks import blocks
 from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
-from comity.ops.backup.control import backup_progress
-from comity.ops.backup.differences import Comparison
-from comity.ops.backup.undo import plan_undo
+from comity.ops.backup_control import backup_progress
 from comity.ops.errors import CommandError
+from comity.ops.restore.differences import Comparison
+from comity.ops.restore.undo import plan_undo
 
 
 def documented(heading: str, directory: Path) -> list[list[str]]:

@@ -16,12 +16,12 @@ from tests.support.replies import INCOMPLETE, ReplyParser, parse_replies
 
 from comity.keyspaces import migrations
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
-from comity.ops.backup import differences
-from comity.ops.backup import undo as undo_module
-from comity.ops.backup.differences import Comparison
-from comity.ops.backup.live_target import LiveTarget
 from comity.ops.errors import CommandError
 from comity.ops.importer import comity_source
+from comity.ops.restore import differences
+from comity.ops.restore import undo as undo_module
+from comity.ops.restore.differences import Comparison
+from comity.ops.restore.live_target import LiveTarget
 from comity.ops.transfer.destination import open_target
 from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetLinks
@@ -316,7 +316,7 @@ def test_undo_without_a_pin_says_how_to_revert_a_write_that_a_swap_has_overtaken
 
 @pytest.mark.parametrize("command", ["FLUSHALL", "SWAPDB 5 9"])
 def test_restore_as_a_database_fails_if_that_is_flushed_or_swapped_meanwhile(operator, command, monkeypatch):
-    monkeypatch.setattr("comity.ops.backup.live_target.PROGRESS_KEYS", 1)
+    monkeypatch.setattr("comity.ops.restore.live_target.PROGRESS_KEYS", 1)
     event = operator.event("SELECT 5", "MSET a 1 b 2", "FLUSHDB")
     with operator.plan(event) as undo:
         source = undo.image, ":db5", no_bar

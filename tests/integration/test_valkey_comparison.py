@@ -9,8 +9,8 @@ from tests.differential.comparison import Comparison
 from tests.differential.servers import InMemory, Server, comity_processes, valkey, valkey_program
 
 from comity.formats.resp import integer
-from comity.simulator.generated.shrinking import show
-from comity.simulator.generated.steps import Pipeline, Transaction, command
+from comity.simulator.commands.shrinking import show
+from comity.simulator.commands.steps import Pipeline, Transaction, command
 from comity.store.types.hashes import commands as hashes
 
 

@@ -12,9 +12,9 @@ from tests.operations.sites import Refused, Site, Unavailable, patiently
 from tests.support.replies import parse_reply
 
 from comity.replica import SeededRng
-from comity.simulator.generated.forms import DATA_COMMANDS
-from comity.simulator.generated.generator import Features, Generator
-from comity.simulator.generated.steps import command, wire
+from comity.simulator.commands.forms import DATA_COMMANDS
+from comity.simulator.commands.generator import Features, Generator
+from comity.simulator.commands.steps import command, wire
 from comity.simulator.model.server import Model, Request, Rules
 
 LARGE = b"large"

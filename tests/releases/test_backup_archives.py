@@ -14,7 +14,7 @@ from comity.backup.format import WHOLE, PackName
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.replay import replay
 from comity.backup.targets import Folder
-from comity.ops.backup.common import archive_at
+from comity.ops.backup_common import archive_at
 from comity.store.engines.memory import MemoryEngine
 
 KEYS = {"plain": b"", "encrypted": bytes(range(32))}

@@ -12,7 +12,7 @@ from tools.fixtures.program import Program
 
 from comity.chaos.ports import free_ports
 from comity.chaos.upgrade import unpack_release
-from comity.ops.backup.control import backup_progress
+from comity.ops.backup_control import backup_progress
 
 pytestmark = pytest.mark.soak
 

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.simulator.generate import run_case
-from comity.simulator.generated.steps import (
+from comity.simulator.commands.steps import (
     Command,
     LoadFunctions,
     Pipeline,
@@ -16,6 +15,7 @@ from comity.simulator.generated.steps import (
     Transaction,
     command,
 )
+from comity.simulator.generate import run_case
 from comity.simulator.settings import Case, Round, Session, Settings, decode_case
 
 SHARDED = "KEYSPACE ALTER default SHARDS 3"

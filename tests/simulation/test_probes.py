@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from comity.simulator.commands.steps import command
 from comity.simulator.generate import run_case
-from comity.simulator.generated.steps import command
 from comity.simulator.rounds import probes
 from comity.simulator.settings import Case, Round, Session
 

@@ -2,10 +2,10 @@
 
 import msgspec
 
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.forms import KEY_LETTERS
-from comity.simulator.generated.generator import Generator
-from comity.simulator.generated.steps import wire
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.forms import KEY_LETTERS
+from comity.simulator.commands.generator import Generator
+from comity.simulator.commands.steps import wire
 from comity.store.commands.transactions import encode_exec
 from comity.store.commands.two_phase import encode_decide, encode_prepare
 from comity.store.payloads.batches import encode_rewind

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from comity.node.clients.error_texts import ERROR_TEXTS
-from comity.simulator.generated import differences
-from comity.simulator.generated.forms import DATA_COMMANDS
+from comity.simulator.commands import differences
+from comity.simulator.commands.forms import DATA_COMMANDS
 from comity.simulator.model import allowed
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "concepts" / "guarantees.md"

@@ -31,8 +31,8 @@ from comity.cli.options import AsJson, Url
 from comity.keyspaces.destructive_events import affected_text
 from comity.node.runtime.alert_rules import MAX_BACKUP_AGE_S
 from comity.node.runtime.backup_messages import Progress
-from comity.ops.backup.common import archive_at
-from comity.ops.backup.control import (
+from comity.ops.backup_common import archive_at
+from comity.ops.backup_control import (
     RECOVERY_POINT_TIMEOUT_S,
     backup_progress,
     claim_target,
@@ -226,7 +226,7 @@ def events(url: Url = "", as_json: AsJson = False) -> None:
     Example:
         comity backup events
     """
-    from comity.ops.backup.events import recorded_events
+    from comity.ops.restore.events import recorded_events
 
     with exit_on_error("backup events"):
         found = recorded_events(url)
@@ -329,7 +329,7 @@ def verify(
     Example:
         comity backup verify file:///var/backups/comity --encryption-key file:backup.key
     """
-    from comity.ops.backup.verification import verify_by_restoring
+    from comity.ops.restore.verification import verify_by_restoring
 
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:

@@ -14,7 +14,7 @@ import typer
 from comity.cli.backup_options import exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, ProtocolSources, StaticKeyspaces
-from comity.ops.backup.recovery import Recovery
+from comity.ops.restore.recovery import Recovery
 from comity.server.config import ServerConfig
 
 

@@ -21,8 +21,8 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.cli.progress import pluralize
 from comity.cli.restore_before import restore_before
-from comity.ops.backup.node_directory import other_members, own_member
-from comity.ops.backup.restore import RestoreRequest, restore_backup
+from comity.ops.restore.node_directory import other_members, own_member
+from comity.ops.restore.restore import RestoreRequest, restore_backup
 from comity.server.config import ServerConfig, load
 
 DEFAULT_CLUSTER = "comity"

@@ -12,7 +12,7 @@ from comity.backup.errors import format_time
 from comity.cli.backup_options import exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
 from comity.cli.progress import pluralize
-from comity.ops.backup.undo import Part, Undo, plan_undo, quoted
+from comity.ops.restore.undo import Part, Undo, plan_undo, quoted
 
 SHOWN_KEYS = 10
 """The number of later writes of each kind that the preview names. `--json` has all of them."""

@@ -69,8 +69,8 @@ from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.batched_read_server import BundleServer
 from comity.node.dispatch.blocking import BlockedClients
-from comity.node.dispatch.bundle_server import BundleServer
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
@@ -97,7 +97,7 @@ from comity.node.groups.space_reclaimer import SpaceReclaimer
 from comity.node.repair.coordinator import Repairs
 from comity.node.repair.hooks import RepairHooks
 from comity.node.runtime import messages
-from comity.node.runtime.bundle_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
+from comity.node.runtime.batched_read_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.context import NodeContext
@@ -133,10 +133,10 @@ from comity.node.txn.participants import unsupported_error
 from comity.node.txn.reply.node_commands import NestedNodeCommands
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.retries import Retries
-from comity.node.txn.route.bundles import Bundles
 from comity.node.txn.route.cross_shard import CrossShardRouter
 from comity.node.txn.route.exec import ExecRouter
 from comity.node.txn.route.multi import MultiQueue
+from comity.node.txn.route.pipelines import Bundles
 from comity.node.txn.route.scripts import ScriptRouter
 from comity.node.txn.route.watch import WatchCommands
 from comity.node.txn.validate.lock_free import LockFreeReads

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from comity.parsing.scalars import InvalidValueError, parse_duration
-from comity.simulator.generated.shrinking import show
+from comity.simulator.commands.shrinking import show
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.settings import Case, Delay, DelayKind, Fault, Operation
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from comity.simulator.generated.steps import Step
+from comity.simulator.commands.steps import Step
 
 FORMAT = 1
 """Format version of saved cases."""

@@ -8,7 +8,7 @@ import comity
 from comity.cli import recover
 from comity.cli.backup import verify
 from comity.cli.restore import restore
-from comity.ops.backup import recovery
+from comity.ops.restore import recovery
 
 DATABASES = (0, 1, 2, 3)
 

@@ -17,9 +17,9 @@ from comity.backup.format import PARTIAL
 from comity.backup.idle import IdleAwarePacker
 from comity.backup.service import Service
 from comity.backup.spool import Spool
-from comity.ops.backup.common import recovery_point_before
-from comity.ops.backup.control import verify_in_subprocess
-from comity.ops.backup.restore import gap_notes
+from comity.ops.backup_common import recovery_point_before
+from comity.ops.backup_control import verify_in_subprocess
+from comity.ops.restore.restore import gap_notes
 from comity.store.state.probe_keys import make_probe_key
 
 PROBE_KEY = make_probe_key(b"k:probe")

@@ -10,7 +10,7 @@ from comity.backup import keyed_copy
 from comity.backup.format import WHOLE
 from comity.backup.replay import read_restore_point
 from comity.node.runtime.backup_messages import Changed, GetCatalogue, Read
-from comity.ops.backup.restore import keyspace_notes
+from comity.ops.restore.restore import keyspace_notes
 
 
 def cut(*pairs):

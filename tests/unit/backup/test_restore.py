@@ -18,7 +18,7 @@ from comity.backup.restore_online import restore_commands
 from comity.cli import recover
 from comity.cli.backup import verify
 from comity.node.groups.log.eviction import Eviction
-from comity.ops.backup import recovery
+from comity.ops.restore import recovery
 from comity.server.datadir import _LOCK, DataDirectory
 from comity.store.engines.rocksdb import RocksEngine
 

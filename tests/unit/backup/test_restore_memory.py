@@ -9,8 +9,8 @@ import pytest
 from tests.support.backup_setup import start_backup
 
 from comity.backup import bootstrap
-from comity.ops.backup import restore
-from comity.ops.backup.common import audit_records
+from comity.ops.backup_common import audit_records
+from comity.ops.restore import restore
 from comity.server.config import ServerConfig
 
 

@@ -12,7 +12,7 @@ from tests.support.memory_cluster import Cluster
 from comity.backup.bootstrap import bootstrap_cluster
 from comity.backup.salvage import open_offline
 from comity.backup.verify import first_difference
-from comity.ops.backup.common import audit_records
+from comity.ops.backup_common import audit_records
 from comity.replica.members import AddMember, PromoteMember
 from comity.server.config import ServerConfig
 from comity.store.engines import layout

@@ -15,7 +15,7 @@ from comity.backup.image import NO_ORIGIN, apply_commands, flush
 from comity.backup.salvage import open_offline, salvage
 from comity.backup.verify import first_difference
 from comity.formats.versions import SUPPORTED
-from comity.ops.backup.common import audit_records
+from comity.ops.backup_common import audit_records
 from comity.server.config import ServerConfig
 from comity.store.commands.migration import copy_commands
 from comity.store.engines import layout

@@ -12,7 +12,7 @@ import pytest
 
 from comity.cli import backup
 from comity.node.runtime.backup_messages import Progress
-from comity.ops.backup import control
+from comity.ops import backup_control
 from comity.system import calls
 
 
@@ -30,8 +30,10 @@ def test_stop_waits_for_the_process_or_says_that_it_may_be_running(
 ) -> None:
     progress, polls = Progress(process=f"{os.getpid() + 1} on {host}"), count()
     monkeypatch.setattr(backup, "stop_backup", lambda _: (progress, True))
-    monkeypatch.setattr(control, "is_running", lambda _: next(polls) < polls_until_exit)
-    monkeypatch.setattr(control, "time", SimpleNamespace(sleep=lambda _: None, monotonic=count().__next__))
+    monkeypatch.setattr(backup_control, "is_running", lambda _: next(polls) < polls_until_exit)
+    monkeypatch.setattr(
+        backup_control, "time", SimpleNamespace(sleep=lambda _: None, monotonic=count().__next__)
+    )
     backup.stop()
     assert ("may still be running" not in capsys.readouterr().err) == exits
     assert not exits or next(polls) > polls_until_exit

@@ -4,8 +4,8 @@ import pytest
 import typer
 
 from comity.cli.backup_options import exit_on_backup_error
-from comity.ops.backup import live_target
 from comity.ops.node_status import NoNodeReachableError
+from comity.ops.restore import live_target
 
 
 def lose_cluster(*_):

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from comity.node.runtime.backup_messages import Progress
-from comity.ops.backup import control, undo
+from comity.ops import backup_control
+from comity.ops.restore import undo
 
 
 def run_backup(monkeypatch, points_ms, ends_ms=10**6):
@@ -20,15 +21,15 @@ def run_backup(monkeypatch, points_ms, ends_ms=10**6):
         newest_ms = max(each for each in points_ms if each <= now_ms)
         return Progress(newest_ms=newest_ms, age_ms=now_ms - newest_ms) if now_ms < ends_ms else None
 
-    for module in control, undo:
+    for module in backup_control, undo:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now_ms / 1000, sleep=sleep))
         monkeypatch.setattr(module, "backup_progress", progress)
 
 
 def stop(monkeypatch, *backup):
     run_backup(monkeypatch, *backup)
-    monkeypatch.setattr(control, "execute", lambda *_: None)
-    final, is_complete = control.stop_backup("")
+    monkeypatch.setattr(backup_control, "execute", lambda *_: None)
+    final, is_complete = backup_control.stop_backup("")
     return final.newest_ms, is_complete
 
 
@@ -46,4 +47,4 @@ def test_backup_that_ends_or_stalls_meanwhile_is_reported_as_incomplete(monkeypa
 def test_undo_of_a_recent_event_waits_for_a_capture_that_began_after_it(monkeypatch, event_ms, awaited_ms):
     run_backup(monkeypatch, (9_900, 10_900, 11_900, 12_900))
     undo._await_upload("", SimpleNamespace(at_ms=event_ms))
-    assert control.backup_progress("").newest_ms == awaited_ms
+    assert backup_control.backup_progress("").newest_ms == awaited_ms

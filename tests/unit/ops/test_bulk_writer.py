@@ -13,9 +13,9 @@ from tests.support.local_source import LocalSource
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_connections import MemoryConnections
 
-from comity.ops.backup import differences, live_target
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.source import Changes
+from comity.ops.restore import differences, live_target
 from comity.ops.transfer import equality, payloads, target_limits
 from comity.ops.transfer import target as target_module
 from comity.ops.transfer.target import Target

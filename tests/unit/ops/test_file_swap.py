@@ -3,7 +3,7 @@
 import itertools
 from contextlib import suppress
 
-from comity.ops.backup.file_swap import FileSwap, undo_interrupted_swaps
+from comity.ops.restore.file_swap import FileSwap, undo_interrupted_swaps
 
 NAMES = "audit", "identity.json", "wal"
 
@@ -16,7 +16,7 @@ def test_crash_after_any_move_never_mixes_old_and_new_files(tmp_path, monkeypatc
             source.rename(destination)
             next(left)
 
-        monkeypatch.setattr("comity.ops.backup.file_swap.move", move)
+        monkeypatch.setattr("comity.ops.restore.file_swap.move", move)
         return suppress(StopIteration)
 
     monkeypatch.setattr("os.fsync", lambda _: None)

@@ -9,8 +9,8 @@ from tests.support.recording_cluster import started
 
 from comity.backup.before_event import replay_before
 from comity.formats.versions import Formats
-from comity.ops.backup import events, undo
 from comity.ops.errors import CommandError
+from comity.ops.restore import events, undo
 from comity.store.engines.memory import MemoryEngine
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from comity.formats import resp
-from comity.simulator.generated.documents import packed
-from comity.simulator.generated.queries import ALIAS, EXTRA_SCHEMA, Around, Between, CreateIndex, Search, Word
-from comity.simulator.generated.steps import Step, command, wire
+from comity.simulator.commands.documents import packed
+from comity.simulator.commands.queries import ALIAS, EXTRA_SCHEMA, Around, Between, CreateIndex, Search, Word
+from comity.simulator.commands.steps import Step, command, wire
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory, SearchHistory
 from comity.simulator.model.search import find_fault
 from comity.simulator.model.server import Model, Request, Rules

@@ -7,9 +7,9 @@ import pytest
 from comity.formats.resp import OK
 from comity.formats.versions import SUPPORTED
 from comity.replica import SeededRng
-from comity.simulator.generated import forms
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.values import Values
+from comity.simulator.commands import forms
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.values import Values
 from comity.store import StateMachine
 from comity.store.command_table import TABLE
 from comity.store.engines.memory import MemoryEngine

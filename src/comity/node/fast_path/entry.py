@@ -24,7 +24,7 @@ from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.confirmations import CONFIRMATIONS_KEY
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.relay_queues import RELAYS_KEY
-from comity.node.runtime.bundle_messages import BUNDLE_KINDS
+from comity.node.runtime.batched_read_messages import BUNDLE_KINDS
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_RECEIPT
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD

@@ -19,9 +19,9 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest, begin_writes, session_of, shared_request
 from comity.node.clients.session import Session
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.read_bundles import Bundle
+from comity.node.groups.batched_reads import Bundle
 from comity.node.groups.relay_queues import RelayQueue
-from comity.node.runtime.bundle_messages import GroupReads
+from comity.node.runtime.batched_read_messages import GroupReads
 from comity.node.runtime.errors import MOVED
 
 MAX_SHARED_COMMANDS = 128

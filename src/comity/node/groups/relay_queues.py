@@ -11,10 +11,10 @@ from collections.abc import Callable
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.command_info import READ
 from comity.node.groups.answer_time import SLOW_FACTOR, AnswerTime
+from comity.node.groups.batched_reads import Bundle
 from comity.node.groups.log.linger import Backoff, BatchLinger
-from comity.node.groups.read_bundles import Bundle
 from comity.node.runtime import messages
-from comity.node.runtime.bundle_messages import BundleReplies
+from comity.node.runtime.batched_read_messages import BundleReplies
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import Timer, TimerId
 from comity.replica import NEVER

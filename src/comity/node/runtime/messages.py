@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 
 from comity.node.runtime.backup_messages import BarrierPlan, Progress
-from comity.node.runtime.bundle_messages import BundleReplies, ReadBundle
+from comity.node.runtime.batched_read_messages import BundleReplies, ReadBundle
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, TermQuery, TermReport
 from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from comity.backup.errors import BackupError
 from comity.backup.node_client import RespNodes
-from comity.ops.backup.control import backup_progress, open_connection
+from comity.ops.backup_control import backup_progress, open_connection
 from comity.ops.errors import CommandError
 from comity.ops.export.rdb_file import RdbFile
 from comity.ops.export.snapshot import external_keyspaces_warning, take_snapshot

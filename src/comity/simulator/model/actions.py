@@ -13,11 +13,11 @@ from enum import Enum, auto
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
-from comity.simulator.generated import programs
-from comity.simulator.generated.differences import mismatch
-from comity.simulator.generated.generator import USERS
-from comity.simulator.generated.replies import parse
-from comity.simulator.generated.steps import Words, without_once
+from comity.simulator.commands import programs
+from comity.simulator.commands.differences import mismatch
+from comity.simulator.commands.generator import USERS
+from comity.simulator.commands.replies import parse
+from comity.simulator.commands.steps import Words, without_once
 from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, Key
 from comity.simulator.model.full_scan import FullScan

@@ -6,8 +6,8 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from comity.simulator.generated.queries import MAX_AGGREGATED, Aggregate, CreateIndex, Search
-from comity.simulator.generated.replies import Reply, parse
+from comity.simulator.commands.queries import MAX_AGGREGATED, Aggregate, CreateIndex, Search
+from comity.simulator.commands.replies import Reply, parse
 from comity.simulator.model.full_scan import FullScan, Hit, pairs_of
 
 _Row = dict[str, Any]

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from comity.simulator.generated.steps import Words, without_once
+from comity.simulator.commands.steps import Words, without_once
 from comity.simulator.model.data import Data
 
 EXPIRY_LAG_MS = 100

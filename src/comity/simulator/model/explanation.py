@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from comity.simulator.generated import programs
-from comity.simulator.generated.replies import parse
-from comity.simulator.generated.shrinking import show
-from comity.simulator.generated.steps import Command, Words
+from comity.simulator.commands import programs
+from comity.simulator.commands.replies import parse
+from comity.simulator.commands.shrinking import show
+from comity.simulator.commands.steps import Command, Words
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import has_flag
 

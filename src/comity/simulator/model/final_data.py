@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import cache
 
-from comity.simulator.generated.differences import mismatch
-from comity.simulator.generated.forms import READS
-from comity.simulator.generated.replies import parse
-from comity.simulator.generated.steps import Words
+from comity.simulator.commands.differences import mismatch
+from comity.simulator.commands.forms import READS
+from comity.simulator.commands.replies import parse
+from comity.simulator.commands.steps import Words
 from comity.simulator.model.data import LIBRARIES, RECEIPTS, Data, Key, Stored
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import Model, Request, Rules

@@ -12,15 +12,15 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-from comity.simulator.generated.queries import (
+from comity.simulator.commands.queries import (
     ALIAS,
     DISTANCE,
     Aggregate,
     CreateIndex,
     Search,
 )
-from comity.simulator.generated.replies import Reply, parse
-from comity.simulator.generated.steps import Words
+from comity.simulator.commands.replies import Reply, parse
+from comity.simulator.commands.steps import Words
 from comity.simulator.model import predicate, words
 from comity.simulator.model.query_kinds import kinds_in_match
 

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 
-from comity.simulator.generated.queries import Aggregate, CreateIndex, Search
-from comity.simulator.generated.steps import Words
+from comity.simulator.commands.queries import Aggregate, CreateIndex, Search
+from comity.simulator.commands.steps import Words
 from comity.simulator.model.allowed import Patience
 from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import FeedEvents

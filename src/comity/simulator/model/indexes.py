@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE
-from comity.simulator.generated import programs
-from comity.simulator.generated.queries import ALIAS, CreateIndex, Search, Word, walk
-from comity.simulator.generated.replies import parse
-from comity.simulator.generated.searches import INDEXES
-from comity.simulator.generated.steps import Words
+from comity.simulator.commands import programs
+from comity.simulator.commands.queries import ALIAS, CreateIndex, Search, Word, walk
+from comity.simulator.commands.replies import parse
+from comity.simulator.commands.searches import INDEXES
+from comity.simulator.commands.steps import Words
 from comity.simulator.model.data import Key
 from comity.simulator.model.history import ConnectionHistory, Exchange, SearchHistory
 from comity.simulator.model.server import FLUSHES, Request, has_flag

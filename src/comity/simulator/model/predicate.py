@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
-from comity.simulator.generated import queries
-from comity.simulator.generated.documents import EXTRA_FIELDS, HASH_FIELDS, PLACES
+from comity.simulator.commands import queries
+from comity.simulator.commands.documents import EXTRA_FIELDS, HASH_FIELDS, PLACES
 from comity.simulator.model import words
 
 _VECTOR = struct.Struct("<2f")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from comity.simulator.generated.queries import Around, CreateIndex, Maybe, Picked, Query, Word, walk
+from comity.simulator.commands.queries import Around, CreateIndex, Maybe, Picked, Query, Word, walk
 from comity.simulator.model.predicate import Document, holds
 from comity.simulator.model.words import is_ignored, terms_found
 

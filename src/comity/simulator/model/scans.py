@@ -6,9 +6,9 @@ from collections.abc import Hashable, Iterator
 from dataclasses import replace
 
 from comity.formats import resp
-from comity.simulator.generated.queries import Aggregate, CreateIndex, Search
-from comity.simulator.generated.replies import cursor_in
-from comity.simulator.generated.values import SHORT_TTL_MS
+from comity.simulator.commands.queries import Aggregate, CreateIndex, Search
+from comity.simulator.commands.replies import cursor_in
+from comity.simulator.commands.values import SHORT_TTL_MS
 from comity.simulator.model import allowed
 from comity.simulator.model.actions import Action, Kind, WrongReply
 from comity.simulator.model.aggregation import AggregateScan

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
 
-from comity.simulator.generated.queries import TEXT_WEIGHTS, AllOf, AnyOf, CreateIndex, Maybe, Query, Word
+from comity.simulator.commands.queries import TEXT_WEIGHTS, AllOf, AnyOf, CreateIndex, Maybe, Query, Word
 from comity.simulator.model.words import Occurrence, is_ignored, terms_found
 
 Text = Sequence[Occurrence]

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from comity.formats import resp
-from comity.simulator.generated.differences import mismatch
+from comity.simulator.commands.differences import mismatch
 from comity.simulator.model import allowed
 from comity.simulator.model.actions import Action, Kind, WrongReply, actions_of
 from comity.simulator.model.data import Data, Key

@@ -12,8 +12,8 @@ from collections.abc import Collection, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.simulator.generated.queries import AllOf, CreateIndex, Search
-from comity.simulator.generated.replies import Reply, parse
+from comity.simulator.commands.queries import AllOf, CreateIndex, Search
+from comity.simulator.commands.replies import Reply, parse
 from comity.simulator.model import scores
 from comity.simulator.model.full_scan import FullScan, Hit, Shown, pairs_of
 

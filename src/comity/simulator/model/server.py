@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from comity.formats import resp
 from comity.security.rights import Permissions
+from comity.simulator.commands.queries import CreateIndex
+from comity.simulator.commands.replies import parse
+from comity.simulator.commands.steps import Words
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
-from comity.simulator.generated.queries import CreateIndex
-from comity.simulator.generated.replies import parse
-from comity.simulator.generated.steps import Words
 from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, RECEIPTS, Change, Data, Key, Stored, freeze, thaw
 from comity.simulator.model.full_scan import document_of, read_of

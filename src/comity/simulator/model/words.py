@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from comity.simulator.generated.documents import STEMS, STOP_WORD
-from comity.simulator.generated.queries import CreateIndex, Query, Word
+from comity.simulator.commands.documents import STEMS, STOP_WORD
+from comity.simulator.commands.queries import CreateIndex, Query, Word
 
 GAP = 100
 """The distance between the last word of one text in a JSON array and the first of the next."""

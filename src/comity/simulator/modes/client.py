@@ -8,8 +8,8 @@ from typing import Any
 import hiredis
 
 from comity.replica import SeededRng
+from comity.simulator.commands.steps import Step, wire
 from comity.simulator.errors import ViolationFound
-from comity.simulator.generated.steps import Step, wire
 from comity.simulator.modes.calls import Call
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Session

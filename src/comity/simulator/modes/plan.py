@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from comity.keyspaces.options import levels_of
 from comity.protocols import load
 from comity.replica import LINEARIZABLE, SESSION, SeededRng
+from comity.simulator.commands.generator import Features, Generator
+from comity.simulator.commands.steps import Command, Pipeline, Step, command
 from comity.simulator.faults.injector import random_fault, random_settings
-from comity.simulator.generated.generator import Features, Generator
-from comity.simulator.generated.steps import Command, Pipeline, Step, command
 from comity.simulator.modes.calls import CART, CAUSE, COUNTER, EFFECT, FIELDS, PREFIX, registers_of
 from comity.simulator.modes.options import draw_options
 from comity.simulator.runtime.process import WALL_START_MS

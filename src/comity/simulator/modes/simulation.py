@@ -22,8 +22,8 @@ from comity.protocols.paxos.core import PaxosCore
 from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import EVENTUAL, LINEARIZABLE, SeededRng
 from comity.simulator.byzantine.simulation import ByzantineSimulation
+from comity.simulator.commands.steps import Command, Pipeline, Step, command, wire
 from comity.simulator.errors import Violation, ViolationFound
-from comity.simulator.generated.steps import Command, Pipeline, Step, command, wire
 from comity.simulator.modes.availability import Shard, serves_alone, shard_of, sides_of
 from comity.simulator.modes.calls import CART, CLOCK_SKEW_NS, PREFIX, Call, registers_of
 from comity.simulator.modes.checks import SIBLINGS, Ledger, record_history

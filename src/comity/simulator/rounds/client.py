@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from comity.formats import resp
 from comity.replica import SeededRng
+from comity.simulator.commands import replies
+from comity.simulator.commands.queries import Aggregate
+from comity.simulator.commands.steps import Disconnect, Pause, Step, Words, command, rounds, wire
 from comity.simulator.errors import ViolationFound
-from comity.simulator.generated import replies
-from comity.simulator.generated.queries import Aggregate
-from comity.simulator.generated.steps import Disconnect, Pause, Step, Words, command, rounds, wire
 from comity.simulator.model.history import ConnectionHistory, Exchange
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Session

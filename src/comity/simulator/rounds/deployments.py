@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from comity.placement.slots import SLOTS
 from comity.replica import SeededRng
-from comity.simulator.generated.steps import Command, Pipeline, Script, Step, Transaction, command
+from comity.simulator.commands.steps import Command, Pipeline, Script, Step, Transaction, command
 from comity.simulator.rounds.plan import MAX_FAULT_MS, NODES
 from comity.simulator.rounds.simulation import FAULTY_PAUSE_NS, HIDE_OUTAGES
 from comity.simulator.rounds.themes import key_in

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.indexes import find_alias, indexes_of
+from comity.simulator.commands.queries import ALIAS, Aggregate, CreateIndex, Search
+from comity.simulator.commands.steps import Disconnect, Pipeline, Step, wire
 from comity.simulator.errors import ViolationFound
-from comity.simulator.generated.queries import ALIAS, Aggregate, CreateIndex, Search
-from comity.simulator.generated.steps import Disconnect, Pipeline, Step, wire
 from comity.simulator.model.data import Key
 from comity.simulator.model.history import SearchHistory
 from comity.simulator.rounds.observer import MODELLED_DATABASES

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from comity.replica import SeededRng
-from comity.simulator.generated import forms, programs
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.generator import Generator
-from comity.simulator.generated.steps import Command, Once, Pipeline, Script, Step, Transaction, command
-from comity.simulator.generated.values import Values
+from comity.simulator.commands import forms, programs
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.generator import Generator
+from comity.simulator.commands.steps import Command, Once, Pipeline, Script, Step, Transaction, command
+from comity.simulator.commands.values import Values
 
 _COMMON = {
     "string": "SET key value; INCR key; GET key; DEL key; EXISTS key; MSET {key value}...",

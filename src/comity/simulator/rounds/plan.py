@@ -7,15 +7,15 @@ from msgspec.structs import replace
 from comity.keyspaces.feeds import MAX_BYTES, RETENTION, SWITCH
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.replica import SeededRng
+from comity.simulator.commands.forms import DATA_COMMANDS
+from comity.simulator.commands.generator import Features, setup
+from comity.simulator.commands.searches import INDEXED_TYPES, Searches
+from comity.simulator.commands.steps import Command, Step, SwitchProtocol, Transaction, command
 from comity.simulator.faults.damaged_state import CHECKSUM_DAMAGE_KINDS
 from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
 from comity.simulator.faults.storage_swarm import with_storage_swarm
-from comity.simulator.generated.forms import DATA_COMMANDS
-from comity.simulator.generated.generator import Features, setup
-from comity.simulator.generated.searches import INDEXED_TYPES, Searches
-from comity.simulator.generated.steps import Command, Step, SwitchProtocol, Transaction, command
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.themes import with_themes

@@ -10,7 +10,7 @@ import re
 import shlex
 from importlib.resources import files
 
-from comity.simulator.generated.steps import command
+from comity.simulator.commands.steps import command
 from comity.simulator.settings import Session
 
 

@@ -15,11 +15,11 @@ import msgspec
 from comity.keyspaces.feeds import switched_on
 from comity.node.dispatch.destructive import RETRY_NS
 from comity.replica import NEVER, SeededRng
+from comity.simulator.commands import programs
+from comity.simulator.commands.replies import parse
+from comity.simulator.commands.shrinking import show
+from comity.simulator.commands.steps import Step, command, wire
 from comity.simulator.errors import Violation, ViolationFound
-from comity.simulator.generated import programs
-from comity.simulator.generated.replies import parse
-from comity.simulator.generated.shrinking import show
-from comity.simulator.generated.steps import Step, command, wire
 from comity.simulator.model import allowed
 from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import FeedEvents

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from comity.placement.slots import SLOTS, slot_of
 from comity.replica import SeededRng
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.steps import (
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.steps import (
     Command,
     LoadFunctions,
     Pause,
@@ -25,7 +25,7 @@ from comity.simulator.generated.steps import (
     Transaction,
     command,
 )
-from comity.simulator.generated.values import SHORT_TTL_MS, long_ttl_s
+from comity.simulator.commands.values import SHORT_TTL_MS, long_ttl_s
 from comity.simulator.settings import Round, Session
 
 THEMED_SHARE = 0.3

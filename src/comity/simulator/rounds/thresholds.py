@@ -62,8 +62,8 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.types.set_algebra.STEP_MEMBERS": (2,),
     "store.types.streams.pel.STEP_IDS": (2,),
     "store.types.lists.commands.SCAN_STEP_ELEMENTS": (3,),
-    "node.txn.route.bundles.MIN_WAITS": (1,),
-    "node.txn.route.bundles.MIN_WAITS_WITH_LOCKS": (1, 2),
+    "node.txn.route.pipelines.MIN_WAITS": (1,),
+    "node.txn.route.pipelines.MIN_WAITS_WITH_LOCKS": (1, 2),
     "store.script_forms.MAX_DRAFT_BYTES": (24, 120),
     "store.types.lists.drafts.READ_AHEAD_ELEMENTS": (2,),
     "store.types.lists.drafts.MAX_SEARCHED_ELEMENTS": (4,),
@@ -135,7 +135,11 @@ SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
 """The thresholds that every seed with slow hardware shrinks."""
 
 _MOVED = {
-    "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES"
+    "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (
+        "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES"
+    ),
+    "node.txn.route.bundles.MIN_WAITS": "node.txn.route.pipelines.MIN_WAITS",
+    "node.txn.route.bundles.MIN_WAITS_WITH_LOCKS": "node.txn.route.pipelines.MIN_WAITS_WITH_LOCKS",
 }
 """The present names of the thresholds in cases that earlier releases have saved."""
 _NODE_PACKAGES = ("comity.node", "comity.store", "comity.replica", "comity.protocols")

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from comity.simulator.generated.shrinking import smaller
+from comity.simulator.commands.shrinking import smaller
 from comity.simulator.settings import Case, Round, Session
 from comity.simulator.simulation import Result
 

@@ -44,7 +44,6 @@ from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import MAX_RECENT_REPLY_BYTES, OriginRow
-from comity.store.machine.claims import execute_with_claims, put_with_claims
 from comity.store.machine.digest import digest_of
 from comity.store.machine.footprint import Footprint
 from comity.store.machine.indexer import Indexer
@@ -54,6 +53,7 @@ from comity.store.machine.migration_cursor import REPLACED, REWOUND, MigrationCu
 from comity.store.machine.recorder import Recorder
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
+from comity.store.machine.ticket_records import execute_with_claims, put_with_claims
 from comity.store.payloads.batches import (
     FROZEN,
     LOCKED,

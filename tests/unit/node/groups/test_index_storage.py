@@ -9,7 +9,7 @@ from tests.support.waiting import run_until
 
 import comity
 from comity.backup.bootstrap import bootstrap_cluster
-from comity.ops.backup.common import audit_records
+from comity.ops.backup_common import audit_records
 from comity.server.config import ServerConfig
 from comity.store.engines import layout
 from comity.store.machine import indexer

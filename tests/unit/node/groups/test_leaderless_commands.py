@@ -17,11 +17,11 @@ from comity.formats.versions import SUPPORTED
 from comity.keyspaces.command_support import possible_commands
 from comity.protocols import load
 from comity.replica import SeededRng
-from comity.simulator.generated import forms
-from comity.simulator.generated.differences import mismatch
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.replies import split
-from comity.simulator.generated.values import SHORT_TTL_MS, Values
+from comity.simulator.commands import forms
+from comity.simulator.commands.differences import mismatch
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.replies import split
+from comity.simulator.commands.values import SHORT_TTL_MS, Values
 
 pytestmark = pytest.mark.slow
 

@@ -213,7 +213,7 @@ def send_together(cluster, node, *pipelines):
 
 @pytest.mark.parametrize("is_skipped", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_pops_of_one_batch_get_jobs_that_are_too_large_for_one_ticket(monkeypatch, is_skipped):
-    monkeypatch.setattr("comity.store.machine.claims.max_recorded_bytes", lambda _: 75_000)
+    monkeypatch.setattr("comity.store.machine.ticket_records.max_recorded_bytes", lambda _: 75_000)
     cluster = queue_cluster("raft") if is_skipped else started()
     jobs = [letter * 40_000 for letter in "abc"]
     Client(cluster, MEMBER).pipeline("RPUSH q:l x y", "BLPOP q:l 0")

@@ -17,9 +17,9 @@ from comity.cli import keyspace as keyspace_cli
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node.clients import session
 from comity.node.groups.internal_requests import new_session, submit
-from comity.ops.backup.restore import keyspace_notes
 from comity.ops.export.rdb_file import Flavor, RdbFile
 from comity.ops.export.snapshot import take_snapshot
+from comity.ops.restore.restore import keyspace_notes
 from comity.protocols.quorum import preference
 from comity.replica import SeededRng
 from comity.store.engines.memory import MemoryEngine

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from comity.node.runtime.backup_messages import Progress
-from comity.ops.backup.common import archive_at
+from comity.ops.backup_common import archive_at
 from comity.ops.follow.segments import opening
 from comity.ops.follow.source import WritesNotBlockedError
 

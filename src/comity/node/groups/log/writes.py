@@ -14,9 +14,9 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, BatchBuilder, BatchQueue, InflightBatch
-from comity.node.groups.log.claims import ClaimBuilder
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.proposer import Proposer
+from comity.node.groups.log.ticket_records import ClaimBuilder
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime import messages

@@ -8,7 +8,7 @@ from enum import Enum, auto
 import msgspec
 
 from comity.node.runtime import messages
-from comity.node.runtime.bundle_messages import BUNDLE_KINDS
+from comity.node.runtime.batched_read_messages import BUNDLE_KINDS
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS
 from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS
 from comity.node.runtime.repair_messages import KIND_CHUNK_RESPONSE

@@ -19,7 +19,7 @@ from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import anonymous_session, submit
 from comity.node.groups.local import LogReplicaBase
-from comity.node.groups.log.claims import ClaimBuilder
+from comity.node.groups.log.ticket_records import ClaimBuilder
 from comity.node.runtime.errors import HELD, MOVED
 from comity.node.txn.commit.clock import ScriptClock
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands

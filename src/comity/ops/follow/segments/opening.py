@@ -14,7 +14,7 @@ from comity.backup.archive import Archive
 from comity.backup.errors import BackupError
 from comity.backup.node_client import MAX_EXTRA_WAIT_S, RespNodes
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, Progress
-from comity.ops.backup.common import archive_at
+from comity.ops.backup_common import archive_at
 from comity.ops.follow import comity_block
 from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin

@@ -14,7 +14,7 @@ from comity.backup.errors import BackupError
 from comity.backup.gaps import missed_writes_warning
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.write_state import state_of
-from comity.ops.backup.common import scratch_storage
+from comity.ops.backup_common import scratch_storage
 from comity.ops.export.snapshot import ENGINE_MEMORY_BYTES
 from comity.ops.follow.segments.inbox import Delivery, Inbox, Receiver
 from comity.ops.follow.segments.local_copy import LocalCopy

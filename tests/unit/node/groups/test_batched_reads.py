@@ -8,7 +8,7 @@ from tests.support.memory_cluster import Cluster, encode
 from comity.formats.resp import bulk
 from comity.node.groups import relay_queues
 from comity.node.groups.log.reads import ReadPipeline
-from comity.node.runtime.bundle_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
+from comity.node.runtime.batched_read_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
 from comity.node.runtime.messages import KIND_CORE, KIND_RELAY
 from comity.node.runtime.turn import Envelope, Turn
 

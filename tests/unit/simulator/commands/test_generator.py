@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from comity.replica import SeededRng
-from comity.simulator.generated import forms
-from comity.simulator.generated.generator import Features, Generator
-from comity.simulator.generated.shrinking import show, smaller
-from comity.simulator.generated.steps import Once, Pipeline, Step, Transaction, command, rounds, wire
-from comity.simulator.generated.values import Values
+from comity.simulator.commands import forms
+from comity.simulator.commands.generator import Features, Generator
+from comity.simulator.commands.shrinking import show, smaller
+from comity.simulator.commands.steps import Once, Pipeline, Step, Transaction, command, rounds, wire
+from comity.simulator.commands.values import Values
 from comity.store.command_table import arity_fits
 from comity.store.introspection import syntax
 

@@ -20,8 +20,7 @@ from comity.backup.restore_online import source_keyspaces
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT
-from comity.ops.backup import node_directory
-from comity.ops.backup.common import (
+from comity.ops.backup_common import (
     ProgressBar,
     archive_at,
     audit_records,
@@ -30,9 +29,10 @@ from comity.ops.backup.common import (
     recovery_point_before,
     scratch_storage,
 )
-from comity.ops.backup.control import backup_progress
-from comity.ops.backup.live_target import LiveTarget
+from comity.ops.backup_control import backup_progress
 from comity.ops.errors import CommandError
+from comity.ops.restore import node_directory
+from comity.ops.restore.live_target import LiveTarget
 from comity.protocols import load
 from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
 from comity.replica import NEVER

@@ -10,8 +10,8 @@ from typing import Literal
 
 import msgspec
 
-from comity.simulator.generated import programs
-from comity.simulator.generated.queries import Aggregate, CreateIndex, Search
+from comity.simulator.commands import programs
+from comity.simulator.commands.queries import Aggregate, CreateIndex, Search
 
 Words = list[bytes]
 """One command as it is sent, name first."""

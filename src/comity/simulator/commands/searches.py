@@ -5,10 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
-from comity.simulator.generated import forms
-from comity.simulator.generated.documents import NUMBERS, PLACES, STEMS, STOP_WORD, TAGS, WORDS, Documents
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.queries import (
+from comity.simulator.commands import forms
+from comity.simulator.commands.documents import NUMBERS, PLACES, STEMS, STOP_WORD, TAGS, WORDS, Documents
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.queries import (
     ALIAS,
     DISTANCE,
     EXTRA_SCHEMA,
@@ -30,8 +30,8 @@ from comity.simulator.generated.queries import (
     Within,
     Word,
 )
-from comity.simulator.generated.steps import Command, Pause, Pipeline, Step, Transaction, command
-from comity.simulator.generated.values import SHORT_TTL_MS, Values
+from comity.simulator.commands.steps import Command, Pause, Pipeline, Step, Transaction, command
+from comity.simulator.commands.values import SHORT_TTL_MS, Values
 
 INDEXES = ("first", "second")
 

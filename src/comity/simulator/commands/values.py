@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from comity.replica import SeededRng
-from comity.simulator.generated.documents import Documents
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.forms import MIXED_TYPES, Form
+from comity.simulator.commands.documents import Documents
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.forms import MIXED_TYPES, Form
 from comity.store.introspection.syntax import Argument
 from comity.store.rdb.payloads import with_footer
 

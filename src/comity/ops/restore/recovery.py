@@ -24,9 +24,9 @@ from comity.formats.keyspace_names import keyspace_of_group
 from comity.node import Host
 from comity.observe.messages import shown_subject
 from comity.observe.tables import format_table
-from comity.ops.backup.common import ProgressBar, audit_records, disk_key, scratch_storage
-from comity.ops.backup.file_swap import FileSwap, undo_interrupted_swaps
+from comity.ops.backup_common import ProgressBar, audit_records, disk_key, scratch_storage
 from comity.ops.redis_connection import CONNECT_TIMEOUT_S
+from comity.ops.restore.file_swap import FileSwap, undo_interrupted_swaps
 from comity.replica import ReplicaError
 from comity.server.config import ServerConfig
 from comity.server.datadir import lock_holder

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Sequence
 
 from comity.replica import SeededRng
-from comity.simulator.generated.features import Features
+from comity.simulator.commands.features import Features
 
 TAGS = ("red", "red", "Red", "rose", "dark red", "a-b", "true")
 WORDS = ("red", "ripe", "Ripe", "pear", "peach")

@@ -17,15 +17,15 @@ from comity.backup.image import Image
 from comity.backup.restore_online import covering_indexes, definition_of, restored_cells, restored_siblings
 from comity.formats.keyspace_names import database_keyspace, key_prefix
 from comity.keyspaces.catalogue import DestructiveEvent, KeyspaceError, check_name
-from comity.ops.backup.common import ProgressBar
-from comity.ops.backup.differences import differing, live_keys, require_no_rejection, write
-from comity.ops.backup.events import interference_text, recorded_events
-from comity.ops.backup.siblings import restore_siblings
+from comity.ops.backup_common import ProgressBar
 from comity.ops.errors import CommandError
 from comity.ops.importer.indexes import ServerIndexes, specs_of
 from comity.ops.keyspace_creation import KEYSPACE_TIMEOUT_S, create_keyspace
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
+from comity.ops.restore.differences import differing, live_keys, require_no_rejection, write
+from comity.ops.restore.events import interference_text, recorded_events
+from comity.ops.restore.siblings import restore_siblings
 from comity.ops.transfer.destination import members_url, open_cluster
 from comity.ops.transfer.payloads import small_value
 from comity.ops.transfer.pins import TargetReplacedError

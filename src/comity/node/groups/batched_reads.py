@@ -11,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from comity.node.runtime import messages
-from comity.node.runtime.bundle_messages import KIND_READ_BUNDLE, BundleReplies, GroupReads, ReadBundle
+from comity.node.runtime.batched_read_messages import KIND_READ_BUNDLE, BundleReplies, GroupReads, ReadBundle
 from comity.node.runtime.context import NodeContext
 
 PartCallback = Callable[[list[bytes], bytes], bool]

@@ -29,14 +29,8 @@ from comity.keyspaces.destructive_events import find, index_of, label_of, log_of
 from comity.keyspaces.indexes import all_indexes
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
-from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
-from comity.ops.backup.control import EarlierWrites, backup_progress
-from comity.ops.backup.differences import Comparison, Difference, differing
-from comity.ops.backup.events import interference_text, recorded_events
-from comity.ops.backup.live_target import await_keyspace, keyspace_states, open_database
-from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
-from comity.ops.backup.undo_claim import claim_cluster
-from comity.ops.backup.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
+from comity.ops.backup_common import ProgressBar, archive_at, scratch_storage
+from comity.ops.backup_control import EarlierWrites, backup_progress
 from comity.ops.errors import CommandError
 from comity.ops.importer.indexes import (
     IndexSpec,
@@ -46,6 +40,12 @@ from comity.ops.importer.indexes import (
 from comity.ops.keyspace_creation import create_keyspace
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
+from comity.ops.restore.differences import Comparison, Difference, differing
+from comity.ops.restore.events import interference_text, recorded_events
+from comity.ops.restore.live_target import await_keyspace, keyspace_states, open_database
+from comity.ops.restore.restore import SCRATCH_MEMORY_BYTES
+from comity.ops.restore.undo_claim import claim_cluster
+from comity.ops.restore.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
 from comity.ops.transfer.destination import members_url
 from comity.ops.transfer.evictions import CLOCK_MARGIN_MS
 from comity.ops.transfer.target import Target

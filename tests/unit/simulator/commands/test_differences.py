@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from tests.differential.comparison import first_mismatch
 
-from comity.simulator.generated.differences import is_refused, mismatch
-from comity.simulator.generated.replies import split
-from comity.simulator.generated.steps import Script, Transaction, command, wire
+from comity.simulator.commands.differences import is_refused, mismatch
+from comity.simulator.commands.replies import split
+from comity.simulator.commands.steps import Script, Transaction, command, wire
 
 
 def encoded(text: str) -> bytes:

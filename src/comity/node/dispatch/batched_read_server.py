@@ -1,4 +1,4 @@
-"""Executes the bundles of reads that other nodes send; see `comity.node.groups.read_bundles`.
+"""Executes the bundles of reads that other nodes send; see `comity.node.groups.batched_reads`.
 
 The reads share confirmations with those of this node's clients. A part that would have to wait, that fails or
 that has large replies is declined.
@@ -18,7 +18,12 @@ from comity.node.dispatch.direct import DirectDispatch
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session
 from comity.node.runtime import messages
-from comity.node.runtime.bundle_messages import KIND_BUNDLE_REPLIES, BundleReplies, GroupReads, ReadBundle
+from comity.node.runtime.batched_read_messages import (
+    KIND_BUNDLE_REPLIES,
+    BundleReplies,
+    GroupReads,
+    ReadBundle,
+)
 from comity.replica import LINEARIZABLE
 
 MAX_REPLY_BYTES = 256 << 10

@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from comity.simulator.generated.documents import HASH_FIELDS, STOP_WORD, packed
+from comity.simulator.commands.documents import HASH_FIELDS, STOP_WORD, packed
 
 Metric = Literal["L2", "IP", "COSINE"]
 

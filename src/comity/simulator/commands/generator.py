@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.replica import SeededRng
-from comity.simulator.generated import forms, programs
-from comity.simulator.generated.features import Features
-from comity.simulator.generated.forms import DATA_COMMANDS, MIXED_TYPES, OWN_READS, READS, Form
-from comity.simulator.generated.searches import Searches
-from comity.simulator.generated.steps import (
+from comity.simulator.commands import forms, programs
+from comity.simulator.commands.features import Features
+from comity.simulator.commands.forms import DATA_COMMANDS, MIXED_TYPES, OWN_READS, READS, Form
+from comity.simulator.commands.searches import Searches
+from comity.simulator.commands.steps import (
     PASSWORD,
     Command,
     Disconnect,
@@ -26,7 +26,7 @@ from comity.simulator.generated.steps import (
     Via,
     command,
 )
-from comity.simulator.generated.values import SHORT_TTL_MS, Values
+from comity.simulator.commands.values import SHORT_TTL_MS, Values
 
 __all__ = ["USERS", "Features", "Generator", "final_reads", "setup"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.replica import SeededRng
-from comity.simulator.generated.forms import BY_TYPE, KEY_LETTERS, MIXED_TYPES
+from comity.simulator.commands.forms import BY_TYPE, KEY_LETTERS, MIXED_TYPES
 
 
 class Features(msgspec.Struct, frozen=True, omit_defaults=True):

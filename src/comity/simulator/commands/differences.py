@@ -6,10 +6,10 @@ import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from comity.simulator.generated import programs
-from comity.simulator.generated.forms import DATA_COMMANDS
-from comity.simulator.generated.replies import Reply, parse
-from comity.simulator.generated.steps import (
+from comity.simulator.commands import programs
+from comity.simulator.commands.forms import DATA_COMMANDS
+from comity.simulator.commands.replies import Reply, parse
+from comity.simulator.commands.steps import (
     Command,
     Disconnect,
     Once,
@@ -21,7 +21,7 @@ from comity.simulator.generated.steps import (
     wire,
     without_once,
 )
-from comity.simulator.generated.values import ALL
+from comity.simulator.commands.values import ALL
 from comity.store.types.elements import format_double
 
 CLOCK_SLACK_S = 1000

@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from comity.simulator.generated.queries import Aggregate, AllOf, AnyOf, CreateIndex, Not, Search
-from comity.simulator.generated.steps import (
+from comity.simulator.commands.queries import Aggregate, AllOf, AnyOf, CreateIndex, Not, Search
+from comity.simulator.commands.steps import (
     Command,
     Disconnect,
     Once,

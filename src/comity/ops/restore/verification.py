@@ -11,7 +11,7 @@ from comity.backup.image import Image
 from comity.backup.replay import replay
 from comity.backup.salvage import open_offline, salvage
 from comity.backup.verify import first_difference
-from comity.ops.backup.common import (
+from comity.ops.backup_common import (
     ProgressBar,
     archive_at,
     audit_records,

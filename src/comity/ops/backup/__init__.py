@@ -1,1 +1,0 @@
-"""The procedures behind `comity backup`, `comity restore` and `comity recover`."""

@@ -1,0 +1,1 @@
+"""The procedures behind `comity restore`, `comity recover` and `comity backup verify`."""
