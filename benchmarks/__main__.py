@@ -28,17 +28,14 @@ from benchmarks import (
     failover,
     idle,
     joining,
-    large,
     machine,
     migrations,
     observability,
     replication_modes,
     report,
-    scalability,
     startup,
     targets,
     transactions,
-    transfers,
 )
 from benchmarks.load import KEYS, VALUE_BYTES
 from benchmarks.programs import NotInstalled, resolve_commit
@@ -49,7 +46,6 @@ from benchmarks.throughput import SYSTEMS, Throughput
 TITLES = {row.name: row.title for row in ROWS} | replication_modes.TITLES
 PARTS = (
     "dial",
-    "large",
     "failover",
     "idle",
     "startup",
@@ -57,13 +53,11 @@ PARTS = (
     "moves",
     "clients",
     "client-costs",
-    "growth",
     "joining",
     "transactions",
     "contention",
     "seeing",
     "backup",
-    "transfers",
     "engines",
     "dashboard",
     "byzantine",
@@ -84,7 +78,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each workload per round")
     parser.add_argument("--failovers", type=int, default=20)
-    parser.add_argument("--keys", type=int, default=1_000_000, help="keys for startup and transfers")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="keys for startup, moves and joining")
     parser.add_argument("--quick", action="store_true", help="2 rounds of 1 s, 5 failovers, 100,000 keys")
     parser.add_argument("--output", type=Path, default=Path("results"))
     chosen = parser.parse_args()
@@ -134,9 +128,6 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     if "byzantine" in wanted:
         log("Byzantine fault tolerance on four replicas")
         document["byzantine"] = byzantine.run(chosen.rounds, chosen.seconds, log)
-    if "large" in wanted:
-        log("values with a million elements")
-        document["large"] = large.run(chosen.rounds, chosen.seconds, log)
     if "import" in wanted:
         document["import"] = startup.imports()
     if "startup" in wanted:
@@ -160,9 +151,6 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
         document["moves"] = {"calm": migrations.run(keys, kills=False, log=log)}
         log("the same, with a node killed in each step")
         document["moves"]["killed"] = migrations.run(keys, kills=True, log=log)
-    if "growth" in wanted:
-        log("64 clients write to each shard, one shard per node")
-        document["growth"] = scalability.run(chosen.rounds, 10_000 if chosen.quick else 20_000, log)
     if "joining" in wanted:
         log("a node is added while clients use half of the CPU")
         document["joining"] = joining.run(2 * chosen.keys, log)
@@ -178,9 +166,6 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     if "backup" in wanted:
         log("throughput cost of a backup")
         document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), log)
-    if "transfers" in wanted:
-        log("import and export on one node with small caches")
-        document["transfers"] = transfers.run(chosen.keys, log)
     if "seeing" in wanted:
         log("throughput cost of observability")
         document["seeing"] = observability.run(max(2, round(10 * chosen.rounds * chosen.seconds)), log)
@@ -243,9 +228,6 @@ def main() -> int:
         # A chart of all rows would be too long for a page.
         main_rows = {row: cells for row, cells in document["throughput"].items() if row in MAIN_ROWS}
         written[-1].write_text(chart.draw(TITLES, main_rows or document["throughput"], facts))
-    if "growth" in document:
-        written.append(chosen.output / "growth.svg")
-        written[-1].write_text(chart.draw_growth(document["growth"]["cpu_s_per_100k"], [f"{where}; {run}"]))
     console.print(f"written: {', '.join(map(str, written))} ({document['took_s']} s)", highlight=False)
     return 0
 

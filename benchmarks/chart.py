@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -39,27 +38,6 @@ def draw(
     for row, systems in throughput.items():
         parts += _panel(titles.get(row, row), row.startswith(("set1", "get1")), systems, y)
         y += 34 + BAR * len(systems)
-    for fact in facts:
-        parts.append(text(LEFT, y, fact, "small"))
-        y += 16
-    return document(WIDTH, y + 8, title, parts)
-
-
-def draw_growth(busiest: Mapping[str, Sequence[float]], facts: Sequence[str]) -> str:
-    """Return an SVG chart of the busiest node's CPU time by cluster size."""
-    title = "CPU load per node by cluster size"
-    parts = [
-        text(LEFT, 34, title, "title"),
-        text(
-            LEFT,
-            54,
-            "CPU seconds of the busiest node per 100,000 writes; bars: medians; dots: rounds",
-            "small",
-        ),
-    ]
-    bars = {f"{count} nodes": (statistics.median(rounds), rounds) for count, rounds in busiest.items()}
-    parts += _bars(bars, "{:.2f} s", TOP)
-    y = TOP + 34 + BAR * len(bars)
     for fact in facts:
         parts.append(text(LEFT, y, fact, "small"))
         y += 16

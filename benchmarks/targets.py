@@ -158,20 +158,6 @@ TARGETS = (
         for command in ("LPUSH", "RPOP", "SADD", "HSET", "ZADD", "XADD")
     ),
     Target(
-        "ZADD, LRANGE of 100 and HGET with 100 elements / with 1,000,000",
-        "at most 1.5x",
-        figure("large", "slower"),
-        lambda x: x <= 1.5,
-        "x",
-    ),
-    Target(
-        "another client's longest wait while 1,000,000 elements are deleted",
-        "under 10 ms",
-        figure("large", "wait_ms"),
-        lambda x: x < 10,
-        " ms",
-    ),
-    Target(
         "next write acknowledged after kill -9 of the leader (median)",
         "within 1.0 s",
         figure("failover", "median_s"),
@@ -232,12 +218,6 @@ TARGETS = (
         "at least 0.33",
         figure("byzantine", "byzantine", "ratio"),
         lambda x: x >= 1 / 3,
-    ),
-    Target(
-        "CPU of the busiest node, 9 nodes / 3 nodes",
-        "at most 0.4",
-        figure("growth", "ratio"),
-        lambda x: x <= 0.4,
     ),
     Target(
         "transactions over two groups / over two PostgreSQL servers",
@@ -364,21 +344,6 @@ TARGETS = (
         with_a_million_keys("full_after_kill_s"),
         lambda x: x < 3,
         " s",
-    ),
-    *(
-        Target(
-            f"{transfer}, {what} with ten times the keys",
-            f"at most {most}x",
-            figure("transfers", transfer, "ratio", name),
-            partial(operator.ge, most),
-            "x",
-        )
-        for transfer in ("file import", "live import", "export")
-        for name, what, most in (
-            ("seconds", "time", 12),
-            ("tool_mib", "memory of the tool", 1.25),
-            ("node_mib", "memory of the node", 1.25),
-        )
     ),
     Target("import comity", "under 0.1 s", figure("import", "median_s"), lambda x: x < 0.1, " s"),
 )

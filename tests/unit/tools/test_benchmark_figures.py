@@ -82,7 +82,6 @@ def test_every_target_reads_an_existing_measurement() -> None:
             for name, row in rows.items()
         },
         "failover": {"median_s": 1.0, "silent": {"median_s": 1.0}},
-        "large": {"slower": 1.0, "wait_ms": 1.0},
         "idle": {"cpu_percent": 1.0, "rss_mib": 1.0, "creation_ms": 1.0},
         "startup": {"keys": 1_000_000, "empty_s": 1.0, "full_s": 1.0, "full_after_kill_s": 1.0},
         "import": {"median_s": 1.0},
@@ -95,16 +94,11 @@ def test_every_target_reads_an_existing_measurement() -> None:
             "near_per_second": 1.0,
             **{name: {"client_times": 1.0, "gateway_ms": 1.0} for name in ("GET", "SET")},
         },
-        "growth": {"ratio": 1.0},
         "byzantine": {"byzantine": {"ratio": 0.5}},
         "joining": {"times": 1.0},
         "transactions": {"times": 1.0, "cpu": 1.0, "latency": 1.0},
         "engines": {"put": {"ratio": 1.0}, "get": {"ratio": 1.0}},
         "backup": {"set": 0.01, "age_s": 1.0},
-        "transfers": {
-            name: {"ratio": {"seconds": 10.0, "tool_mib": 1.0, "node_mib": 1.0}}
-            for name in ("file import", "live import", "export")
-        },
         "seeing": {way: dict.fromkeys(("set", "get"), 0.01) for way in observability.LOSSES},
         "contention": {
             "crowd": {"times": 1.0},
