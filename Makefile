@@ -9,11 +9,12 @@ BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip install -qq --no-compile --disable-pip-version-check
 JOBS   ?= auto
 ARGS   ?=
+SEED   ?= 1
 SEEDS  ?= 1000
 SIMULATE := $(BIN)/comity simulate --seeds $(SEEDS) --json
 # If pytest loaded comity's own plugin, it would rewrite the assertions of the whole package, which is slow.
 PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
-PYTEST := $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 15
+PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 15
 SIMULATIONS := tests/simulation tests/conformance
 # Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
@@ -21,7 +22,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-simulations test-mutants test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-mutants test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -30,6 +31,7 @@ help:
 	@echo "make test           run the unit tests, one seed per replication mode, and a smoke test (under 4 minutes)"
 	@echo
 	@echo "make test-all       also run the slow tests: simulations, real processes, earlier releases"
+	@echo "make test-stalls    run the tests of real processes, and pause those processes at random (SEED=1)"
 	@echo "make test-install   install the wheel and the git URL with the newest and oldest dependencies"
 	@echo "make setup          install the development tools into $(VENV)"
 	@echo "make lint           run ruff, mypy --strict, import-linter and the import cycle check"
@@ -80,6 +82,11 @@ test-slow: setup
 
 test-simulations: setup
 	$(PYTEST) -m "slow and not soak" $(SIMULATIONS)
+
+# Many of these tests wait for real nodes, which leaves room for one more worker.
+test-stalls: JOBS = $$(($$(nproc) + 1))
+test-stalls: setup
+	$(PYTEST) -m "processes and not soak" --stalls $(SEED) $(ARGS)
 
 test-mutants: setup
 	$(PYTEST) tests/simulation/test_mutants.py

@@ -14,12 +14,14 @@ ROOT = str(Path(__file__).parent.parent)
 if ROOT not in sys.path:
     sys.path.insert(0, ROOT)  # so that test modules can share code as `tests.support.<module>`
 
-pytest_plugins = ["pytester", "tests.skip_policy"]
+pytest_plugins = ["pytester", "tests.skip_policy", "tests.stalls"]
 
+# Tests in these folders are marked `processes`, unless they are marked `no_processes`.
+PROCESS_FOLDERS = tuple(
+    Path(ROOT, "tests", name) for name in ("attacks", "chaos", "integration", "power_cuts")
+)
 # Tests in these folders start processes or simulate whole clusters. They are slow unless marked `smoke`.
-SLOW_FOLDERS = [
-    Path(ROOT, "tests", name) for name in ("attacks", "chaos", "integration", "power_cuts", "simulation")
-]
+SLOW_FOLDERS = (*PROCESS_FOLDERS, Path(ROOT, "tests", "simulation"))
 
 settings.register_profile(
     "comity", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
@@ -35,13 +37,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @cache
-def _is_in_slow_folder(path: Path) -> bool:
-    return any(map(path.is_relative_to, SLOW_FOLDERS))
+def _is_in(folders: tuple[Path, ...], path: Path) -> bool:
+    return any(map(path.is_relative_to, folders))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Keep `make test` from importing the files of the slow folders that have no smoke test."""
-    is_slow_file = collection_path.match("test_*.py") and _is_in_slow_folder(collection_path)
+    is_slow_file = collection_path.match("test_*.py") and _is_in(SLOW_FOLDERS, collection_path)
     if is_slow_file and config.getoption("markexpr") == "not slow and not soak":
         return b"smoke" not in collection_path.read_bytes() or None
     return None
@@ -49,8 +51,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     is_later_case = item.get_closest_marker("slow_after_first") and any(item.callspec.indices.values())
-    if is_later_case or (_is_in_slow_folder(item.path) and not item.get_closest_marker("smoke")):
+    if is_later_case or (_is_in(SLOW_FOLDERS, item.path) and not item.get_closest_marker("smoke")):
         item.add_marker(pytest.mark.slow)
+    if _is_in(PROCESS_FOLDERS, item.path) and not item.get_closest_marker("no_processes"):
+        item.add_marker(pytest.mark.processes)
 
 
 def pytest_sessionstart() -> None:

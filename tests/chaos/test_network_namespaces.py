@@ -13,6 +13,8 @@ import pytest
 
 from comity.chaos.network import CannotCutLinks, Loopback, Namespaces
 
+pytestmark = pytest.mark.no_processes
+
 can_cut = (
     sys.platform.startswith("linux") and os.geteuid() == 0 and all(map(shutil.which, ("ip", "iptables")))
 )

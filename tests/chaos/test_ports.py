@@ -9,6 +9,8 @@ import pytest
 from comity.chaos import ports
 from comity.chaos.ports import free_ports, reserve_block
 
+pytestmark = pytest.mark.no_processes
+
 RESERVE = """
 import sys
 from comity.chaos import ports

@@ -12,6 +12,8 @@ from comity.chaos.slow_links import SlowLinks, Wire
 from comity.checkers import read_history
 from comity.checkers.history import Outcome
 
+pytestmark = pytest.mark.no_processes
+
 
 def test_wire_queues_chunks_and_saves_no_idle_time():
     wire = Wire(bytes_per_s=1000)
@@ -43,6 +45,7 @@ def test_slow_links_are_rejected_where_they_would_be_ignored(other):
     assert "cannot be combined" in done.stderr
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_chaos_run_over_slow_links_passes_and_each_write_pays_a_round_trip(tmp_path):
     history = tmp_path / "history.jsonl"

@@ -15,6 +15,8 @@ from comity.backup.node_client import NO_REPLY, RespNodes, same_request
 from comity.formats import resp
 from comity.node.runtime.backup_messages import Sample, encode
 
+pytestmark = pytest.mark.no_processes
+
 YES, NO = resp.bulk(encode(True)), resp.bulk(encode(False))
 Servers = tuple[RespNodes, socket.socket, socket.socket]
 

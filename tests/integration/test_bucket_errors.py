@@ -8,6 +8,8 @@ import pytest
 from comity.backup.errors import TargetError
 from comity.backup.targets import Bucket
 
+pytestmark = pytest.mark.no_processes
+
 pytest.importorskip("obstore")
 
 

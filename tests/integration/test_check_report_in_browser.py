@@ -18,7 +18,7 @@ from tests.support.browsers import REQUIRES_BROWSER, running
 from comity.checkers import Event, EventType, History, analyse, freeze
 from comity.checkers.report.html import page
 
-pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
+pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow, pytest.mark.no_processes]
 
 
 @pytest.fixture(scope="module")

@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 from tests.support.containers import DEPLOY
 
+pytestmark = pytest.mark.no_processes
+
 
 def run(script: str, *args: object, **variables: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(DEPLOY / script), *map(str, args)]

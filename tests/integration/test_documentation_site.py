@@ -12,7 +12,7 @@ import pytest
 from tests.support import browsers
 from tests.support.waiting import until
 
-pytestmark = [*browsers.REQUIRES_BROWSER, pytest.mark.soak]
+pytestmark = [*browsers.REQUIRES_BROWSER, pytest.mark.soak, pytest.mark.no_processes]
 
 ROOT = Path(__file__).parents[2]
 FIRST_RESULTS = {

@@ -14,6 +14,8 @@ from comity.server.embedded import ClosedError, CommandError
 from comity.server.embedded_txn import Transaction
 from comity.server.errors import SettingsError, StartError
 
+pytestmark = pytest.mark.no_processes
+
 
 def test_data_persists_across_reopen(tmp_path: Path) -> None:
     with comity.open(str(tmp_path / "store")) as store:
@@ -115,6 +117,7 @@ def test_unknown_setting_is_rejected_with_suggestion(tmp_path: Path) -> None:
         comity.open(str(tmp_path), engin="memory")
 
 
+@pytest.mark.processes
 def test_directory_is_interchangeable_between_embedded_and_server(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
         with comity.open(str(node.data)) as store:

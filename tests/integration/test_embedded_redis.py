@@ -13,6 +13,8 @@ from tests.support.waiting import until
 import comity
 from comity.server.embedded import ClosedError
 
+pytestmark = pytest.mark.no_processes
+
 
 @pytest.fixture
 def store(tmp_path):

@@ -20,6 +20,8 @@ from comity.ops.follow.source import Changes
 from comity.ops.transfer.servers import source_options
 from comity.ops.transfer.target import Target
 
+pytestmark = pytest.mark.no_processes
+
 
 @pytest.fixture
 def source(tmp_path):

@@ -30,6 +30,8 @@ from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import SEARCH_ALIAS, SEARCH_INDEXES, RdbFile
 from comity.store.rdb.skipping import _MODULE_NAME_ALPHABET
 
+pytestmark = pytest.mark.no_processes
+
 BOOKS = (
     "ON JSON PREFIX 2 a: b: STOPWORDS 1 the SCHEMA $.t AS t TEXT WEIGHT 2 NOSTEM SORTABLE UNF "
     "$.g[*] AS g TAG CASESENSITIVE INDEXMISSING $.s AS s TAG SEPARATOR ; $.n AS n NUMERIC SORTABLE NOINDEX "

@@ -3,10 +3,13 @@
 import socket
 from unittest.mock import Mock
 
+import pytest
 from tests.support.memory_client import OK, Client, started
 
 from comity.server.clients import Client as Protocol
 from comity.server.clients import ClientPort
+
+pytestmark = pytest.mark.no_processes
 
 IDLE_OPTION = getattr(socket, "TCP_KEEPIDLE", None) or socket.TCP_KEEPALIVE
 

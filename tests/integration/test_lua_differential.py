@@ -9,7 +9,10 @@ from tests.support.memory_client import started
 from tests.support.reference_server import Redis, running
 from tests.support.replies import parse_reply
 
-pytestmark = pytest.mark.skipif(valkey_program() is None, reason="valkey-server 9 is not installed")
+pytestmark = [
+    pytest.mark.skipif(valkey_program() is None, reason="valkey-server 9 is not installed"),
+    pytest.mark.no_processes,
+]
 
 LENIENT = (
     *("bit.", "struct.", "cjson.decode", "cjson.encode_", "cmsgpack.unpack"),

@@ -77,7 +77,10 @@ CASES = [pytest.param(shutil.which("valkey-server"), text, id=name) for name, te
 if redis_8 := os.environ.get("REDIS_8_SERVER"):
     CASES += [pytest.param(redis_8, text, id=f"redis-{name}") for name, text in REDIS.items()]
 
-pytestmark = pytest.mark.skipif(not shutil.which("valkey-server"), reason="valkey-server is not installed")
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("valkey-server"), reason="valkey-server is not installed"),
+    pytest.mark.no_processes,
+]
 
 
 def fill(chooser, template):

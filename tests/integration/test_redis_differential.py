@@ -25,7 +25,10 @@ def port() -> Iterator[int]:
     yield from running(server)
 
 
-pytestmark = pytest.mark.skipif(server_program() is None, reason="redis-server 7 is not installed")
+pytestmark = [
+    pytest.mark.skipif(server_program() is None, reason="redis-server 7 is not installed"),
+    pytest.mark.no_processes,
+]
 
 
 KEYS = [b"a", b"b", b"c", b"key:1", b"key:2", b"\x00\xff bin\r\n", b"", b"[x]*?\\"]

@@ -20,6 +20,8 @@ from tests.support.reference_server import ComityMachine, Redis, running
 from tests.support.replies import parse_reply
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
+pytestmark = pytest.mark.no_processes
+
 
 @pytest.fixture(scope="module")
 def port() -> Iterator[int]:

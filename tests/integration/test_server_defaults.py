@@ -17,6 +17,8 @@ from comity.simulator.rounds.thresholds import THRESHOLDS
 from comity.simulator.runtime.cluster import Cluster as SimulatedCluster
 from comity.simulator.runtime.process import SMALL_NODE_LIMITS, SMALL_OPTIONS
 
+pytestmark = pytest.mark.no_processes
+
 
 def because(reason, *names):
     return dict.fromkeys(names, reason)

@@ -19,7 +19,7 @@ from comity.cli.simulate_files import write_diagram
 from comity.simulator.diagrams.recording import record
 from comity.simulator.generate import case_of
 
-pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
+pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow, pytest.mark.no_processes]
 BOXES = """return [...document.querySelectorAll('text')].map(each => {
     const box = each.getBBox();
     return [each.textContent, box.x, box.x + box.width, box.y + 1, box.y + box.height - 1];

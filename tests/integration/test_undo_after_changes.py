@@ -26,6 +26,8 @@ from comity.ops.transfer.destination import open_target
 from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetLinks
 
+pytestmark = pytest.mark.no_processes
+
 
 def no_bar(_label):
     return nullcontext(lambda *_: None)

@@ -14,7 +14,7 @@ from comity.chaos.ports import free_ports
 from comity.chaos.upgrade import unpack_release
 from comity.ops.backup_control import backup_progress
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
 
 @contextmanager

@@ -18,6 +18,8 @@ from tools.fixtures.connections import SocketConnection, error_code
 from comity.formats.versions import SUPPORTED
 from comity.version import TOOL_LIBRARY
 
+pytestmark = pytest.mark.processes
+
 SIZE = 60
 REGISTERS = ("quorum", "siblings")
 SHORT_LOG = ("OPTION", "max_message_bytes", "1500", "OPTION", "max_log_bytes", "1500")

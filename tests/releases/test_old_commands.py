@@ -10,7 +10,7 @@ from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def member(*words):

@@ -176,6 +176,7 @@ def test_promise_block_describes_a_chain(release):
     assert "linearizable" in run_block(release, "choose-a-guarantee#0")["promise"].levels
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("release", "name"), [(FIRST, "README#0"), (SECOND, "use-from-python#0")])
 def test_watch_block_updates_the_balance(release, name, store):
     run_block(release, name)
@@ -188,6 +189,7 @@ def test_embedded_store_block_prints_what_its_comment_says(release, name, capsys
     assert capsys.readouterr().out == "PA/EL\n"
 
 
+@pytest.mark.processes
 @both_releases
 def test_recording_block_saves_a_history_that_comity_check_accepts(release, store):
     assert len(run_block(release, "record-a-history#0")["h"].history) == 2
@@ -264,11 +266,13 @@ def test_sqlite_example_runs():
     assert "240 transactions, strictly serializable" in run_example("sqlite_transactions")
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
 def test_redis_example_runs():
     assert "2000 operations of 8 clients, linearizable" in run_example("redis_register")
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(
     not shutil.which("initdb") and not list(Path("/usr/lib/postgresql").glob("*/bin")),
     reason="PostgreSQL is not installed",
@@ -284,6 +288,7 @@ def test_postgres_example_runs():
 # -- the second release
 
 
+@pytest.mark.processes
 def test_client_and_lease_blocks_run(store):
     with run_block(SECOND, "fail-over#0")["client"] as client:
         run_block(SECOND, "fail-over#1", client=client)
@@ -292,12 +297,14 @@ def test_client_and_lease_blocks_run(store):
         assert store.exists("runs", "report") == 2
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("name", ["fail-over#2", "use-cluster-clients#0"])
 def test_sentinel_and_cluster_blocks_write_a_key(name, store):
     run_block(SECOND, name)["client"].close()
     assert store.get("greeting") == "hello"
 
 
+@pytest.mark.processes
 def test_client_cache_block_reads_a_key(store):
     store.set("greeting", "hello")
     with run_block(SECOND, "run-applications#0")["client"] as client:
@@ -340,6 +347,7 @@ def test_protocol_example_of_the_second_release_passes_a_seed(name):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("release", [SECOND, FOURTH])
 def test_client_examples_run(release, node, store):
     write_examples(release, Path())
@@ -356,6 +364,7 @@ def test_client_examples_run(release, node, store):
 # -- the third release
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("name", sorted(SELF_CONTAINED))
 def test_block_of_the_third_release_prints_what_its_comments_say(name, store, capsys):
     store.mset({"greeting": "hello", "city": "Porto"})
@@ -372,6 +381,7 @@ def test_block_of_the_third_release_prints_what_its_comments_say(name, store, ca
 # -- the fourth release
 
 
+@pytest.mark.processes
 def test_change_feed_block_and_mirror_example_see_a_write(node, store, capsys):
     def mirrored():
         with closing(sqlite3.connect("mirror.db")) as database:
@@ -391,6 +401,7 @@ def test_change_feed_block_and_mirror_example_see_a_write(node, store, capsys):
     assert capsys.readouterr().out == "b'products:1' b'lamp'\n"
 
 
+@pytest.mark.processes
 def test_async_lease_block_writes_its_report(node, store):
     async def report():
         async with comity.AsyncClient(host="127.0.0.1", port=node.port) as client:
@@ -400,6 +411,7 @@ def test_async_lease_block_writes_its_report(node, store):
     assert "done" in store.hvals("report")
 
 
+@pytest.mark.processes
 def test_etcd_recipes_lock_update_elect_and_register(node, store):
     def work(_token):
         assert next(recipes["observe"](client)) == b"candidate"

@@ -118,6 +118,7 @@ def test_log_protocol_that_uses_removed_names_passes_without_faults(tmp_path):
     assert result.operations["ok"] > 100
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_abd_serves_on_real_nodes_and_takes_over_existing_keys(tmp_path):
     with running_cluster(tmp_path, 3, engine="memory", protocol=written(tmp_path, ABD)) as nodes:
@@ -135,6 +136,7 @@ def test_abd_serves_on_real_nodes_and_takes_over_existing_keys(tmp_path):
         assert third.call("DEL", "mine:after") == "ERR ABD registers only take blind writes"
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_log_protocol_that_uses_removed_names_serves_and_is_backed_up(tmp_path):
     with running_cluster(tmp_path, protocol=written(tmp_path, older_log())) as nodes:

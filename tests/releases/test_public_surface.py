@@ -56,6 +56,7 @@ def live_interfaces():
     return live_node.record({each for baseline in BASELINES.values() for each in baseline["live"]})
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize("release", BASELINES)
 def test_live_interfaces_of_release_still_work(release, live_interfaces):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.releases.old_sources import FIRST, LAST
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 REPOSITORY = Path(__file__).parents[2]
 

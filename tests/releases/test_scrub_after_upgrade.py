@@ -13,6 +13,8 @@ from tools.fixtures.connections import SocketConnection, wait_for
 
 from comity.formats.versions import SUPPORTED
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.slow
 def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_path):

@@ -14,6 +14,8 @@ from tests.support.waiting import until
 
 from comity.formats.versions import SUPPORTED
 
+pytestmark = pytest.mark.processes
+
 FRESH = 20
 DEFINITION = ("PREFIX", "1", "doc:", "SCHEMA", "text", "TEXT", "state", "TAG", "number", "NUMERIC")
 

@@ -69,6 +69,7 @@ def test_first_release_has_keys_above_todays_length_limit():
     assert {f"{keyspace}:1-<5000 bytes>" for keyspace in ("paxos", "quorum", "gossip")} <= keys.keys()
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @each_fixture("cluster")
 def test_data_directories_keep_everything_through_writes_finalize_and_restart(fixture, tmp_path):
@@ -105,6 +106,7 @@ def test_data_directories_keep_everything_through_writes_finalize_and_restart(fi
         TODAY.run("audit", "verify", *logs, *key, cwd=tmp_path)
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @each_fixture("embedded")
 def test_embedded_store_keeps_everything_through_writes_and_reopening(fixture, tmp_path):
@@ -120,6 +122,7 @@ def test_embedded_store_keeps_everything_through_writes_and_reopening(fixture, t
         store.close()
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @each_fixture("backup")
 def test_backup_restores_every_key_and_user(fixture, tmp_path):

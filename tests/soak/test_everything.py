@@ -10,7 +10,7 @@ from tests.soak.run import Result, Soak
 
 from comity.chaos.network import CannotCutLinks
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
 
 def run(directory: Path, **options: Any) -> Result:

@@ -5,6 +5,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from tests.conftest import PROCESS_FOLDERS
 
 TESTS = Path(__file__).parents[1]
 RUN_BY_OTHER_INTERPRETERS = ("releases/surface/", "chaos/applications/")
@@ -45,3 +46,15 @@ def test_shared_helper_has_no_copy(helper):
     assert {name for name in found if not name.startswith(RUN_BY_OTHER_INTERPRETERS)} == owners, (
         f"use {helper}"
     )
+
+
+def test_file_that_starts_nodes_has_tests_marked_processes():
+    """Otherwise, `make test-stalls` would leave it out."""
+    starts_nodes = re.compile(r"^from (tests.support.real_nodes|tools.fixtures.cluster) import", re.MULTILINE)
+    imports_cluster = re.compile(r"^from comity.chaos.cluster import .*\bCluster\b", re.MULTILINE)
+    for name, text in sources().items():
+        is_in_folder = any(map((TESTS / name).is_relative_to, PROCESS_FOLDERS))
+        if "/test_" not in name or (is_in_folder and "mark.no_processes" not in text):
+            continue
+        if starts_nodes.search(text) or (imports_cluster.search(text) and re.search(r"\bCluster\(", text)):
+            assert "mark.processes" in text, name

@@ -36,6 +36,7 @@ node_process.main()
 """
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize("mishap", ["Finalized", "miss_signal"])
 def test_process_cleans_up_and_exits_although_the_first_signal_is_lost(mishap):
