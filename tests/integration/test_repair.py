@@ -40,7 +40,7 @@ def fill(nodes: Nodes, keyspaces: dict[str, str] = KEYSPACES) -> dict[str, bytes
     for node in nodes.all:
         assert node.stop() == 0
         node.start()
-        nodes.wait_until_settled()
+        nodes.settle()
     return values
 
 

@@ -348,7 +348,7 @@ def strand_a_write(nodes: Nodes) -> NodeProcess | None:
 
     If the leader steps down before the write arrives, leave the cluster whole and return None.
     """
-    nodes.wait_until_settled()
+    nodes.settle()
     leader = nodes.leader()
     until("a write", lambda: leader.call("SET", "kept", "1") == b"OK")
     assert read_with_quorum(leader, "exposed") == [None]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -13,11 +13,12 @@ from typing import Any
 from tests.support.replies import INCOMPLETE, ReplyParser
 from tests.support.waiting import until
 
-from comity.chaos.cluster import ENTRY_POINT, Cluster, Node
+from comity.chaos.cluster import ENTRY_POINT, Cluster, Node, change, settle
 from comity.chaos.network import Endpoint
 from comity.chaos.ports import free_ports
 from comity.ops.login import Login
 from comity.ops.processes import ServerProcess
+from comity.ops.settled import Statuses
 
 TIMEOUT_S = 30.0
 
@@ -179,14 +180,18 @@ class Nodes:
 
         return until("one leader", agreed)
 
-    def wait_until_settled(self) -> None:
-        """Wait until all nodes are ready at once and connected. Two followers can be ready without a link."""
+    def settle(self, timeout_s: float = TIMEOUT_S, nodes: Iterable[NodeProcess] | None = None) -> Statuses:
+        """Wait until the given nodes are settled. The default is those that were started, and not stopped,
+        killed or paused since.
+        """
+        return settle(self._active() if nodes is None else [node.process for node in nodes], timeout_s)
 
-        def is_settled(node: NodeProcess) -> bool:
-            status = node.ready().status()
-            return status is not None and status["ready"] and all(status["links"].values())
+    def change(self, *words: str | bytes | int, timeout_s: float = 2 * TIMEOUT_S) -> Any:
+        """Send an administrative command, wait until the cluster is settled, and return redis-py's reply."""
+        return change(self._active(), words, timeout_s)
 
-        until("all nodes are ready and connected", lambda: all(map(is_settled, self.all)))
+    def _active(self) -> list[Node]:
+        return [node.process for node in self.all if node.process.should_run]
 
     def follower(self) -> NodeProcess:
         leader = self.leader()
@@ -203,7 +208,7 @@ def running_cluster(directory: Path, count: int = 1, **flags: Any) -> Iterator[N
         for node in nodes.all:
             node.ready()
         if count > 1:
-            nodes.wait_until_settled()
+            nodes.settle()
         yield nodes
     finally:
         for node in nodes.all:

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from http import HTTPStatus
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -22,10 +23,13 @@ from comity.chaos.network import Endpoint, Loopback, Network
 from comity.chaos.servers import Server, Servers
 from comity.ops.login import Login, current
 from comity.ops.processes import ProcessFailed, wait_until
+from comity.ops.settled import NotSettledError, Status, Statuses, wait_until_settled, with_changes
 from comity.server import pki_dir, tls
 
 ENTRY_POINT = "comity.console.main"
 """The module that starts a node. Upgrade tests run earlier releases, which have only this entry point."""
+
+STATUS_TIMEOUT_S = 5.0
 
 
 class NotConverged(RuntimeError):
@@ -78,6 +82,19 @@ class Node(Server):
             return None
         return status if isinstance(status, dict) else None
 
+    def report(self) -> Status | None:
+        """Return the status from which `comity.ops.settled` judges this node, or None if it is unreachable.
+
+        If the node rejects `login`, the status has only the result of /health, which needs none.
+        """
+        code, body = self.admin_get("/status", STATUS_TIMEOUT_S) or (0, b"")
+        if code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            return {"ready": self.healthy(), "health": "/health fails, and /status needs a login"}
+        if code != HTTPStatus.OK:
+            return None
+        with self.client() as client:
+            return with_changes(json.loads(body), client.execute_command)
+
     def client(self, timeout_s: float = 5.0) -> redis.Redis:
         """Return a redis-py client for this node, with retries disabled."""
         return connect(self.endpoint.host, self.endpoint.redis_port, timeout_s, self.login)
@@ -98,6 +115,34 @@ def connect(host: str, port: int, timeout_s: float, login: Login | None = None) 
         retry=Retry(NoBackoff(), 0),
         **(login or current()).for_redis,
     )
+
+
+def settle(nodes: Sequence[Node], timeout_s: float) -> Statuses:
+    """Wait until these nodes are settled, as `comity.ops.settled` defines it, and return their statuses.
+    Other members are taken to be down.
+
+    Raise `NotConverged` on timeout, or `ProcessFailed` if one of the nodes exits.
+    """
+
+    def fetch() -> Statuses:
+        for node in nodes:
+            node.expect_running()
+        return {node.number: node.report() for node in nodes}
+
+    try:
+        return wait_until_settled(fetch, timeout_s)
+    except NotSettledError as error:
+        raise NotConverged(str(error)) from None
+
+
+def change(nodes: Sequence[Node], words: Sequence[str | bytes | int], timeout_s: float) -> Any:
+    """Send an administrative command to the first of these nodes, wait until they are settled, and return the
+    reply. Raise `redis.ResponseError` for an error reply, and otherwise as `settle` does.
+    """
+    with nodes[0].client(timeout_s) as client:
+        reply = client.execute_command(*words)
+    settle(nodes, timeout_s)
+    return reply
 
 
 def _format_members(members: Sequence[Endpoint]) -> str:
@@ -190,10 +235,23 @@ class Cluster(Servers):
         return _format_members(self._advertised_endpoints)
 
     def start(self, timeout_s: float = 30.0) -> None:
-        """Start every node and wait until all are healthy."""
+        """Start every node and wait until the cluster is settled."""
         for node in self.nodes:
             node.start()
-        self.wait_ready(timeout_s)
+        self.settle(timeout_s, self.nodes)
+
+    def settle(self, timeout_s: float = 30.0, nodes: Iterable[Node] | None = None) -> Statuses:
+        """Call `settle` for the given nodes. The default is those that were started, and not stopped, killed
+        or paused since.
+        """
+        return settle(self._active_nodes() if nodes is None else list(nodes), timeout_s)
+
+    def change(self, *words: str | bytes | int, timeout_s: float = 60.0) -> Any:
+        """Send an administrative command, wait until the cluster is settled, and return the reply."""
+        return change(self._active_nodes(), words, timeout_s)
+
+    def _active_nodes(self) -> list[Node]:
+        return [node for node in self.nodes if node.should_run]
 
     def wait_ready(self, timeout_s: float = 30.0, nodes: Iterable[Node] | None = None) -> None:
         """Wait until the given nodes (default: all) are healthy. Raise `NotConverged` on timeout, or

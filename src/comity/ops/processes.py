@@ -71,6 +71,11 @@ class ServerProcess:
         return self.pid is not None
 
     @property
+    def should_run(self) -> bool:
+        """Whether the process was started, and has not been paused, killed or terminated since."""
+        return not (self._exit_expected or self.paused)
+
+    @property
     def exit_code(self) -> int | None:
         """The exit code of the latest run, or None if it has not exited. A code of -N means death by signal
         N.

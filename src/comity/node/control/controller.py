@@ -27,6 +27,7 @@ from comity.keyspaces.options import (
     majority_settles,
     one_replica_suffices,
 )
+from comity.keyspaces.progress import is_reconfiguring
 from comity.node.control.acl_lease import LEASE_EXPIRY_WAIT_NS
 from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
@@ -315,7 +316,7 @@ class Controller:
         reconfiguring = (
             catalogue.migrations
             or catalogue.desired
-            or any(map(_is_reconfiguring, self.metadata.unsettled_groups.values()))
+            or any(map(is_reconfiguring, self.metadata.unsettled_groups.values()))
         )
         if reconfiguring or catalogue.format < WITH_SHARDS:
             self.rebalancer.discard_samples()
@@ -600,12 +601,6 @@ class Controller:
 
         first = max(nodes, key=log_position)
         return [first, *(node for node in nodes if node != first)]
-
-
-def _is_reconfiguring(group: GroupSpec) -> bool:
-    """Return whether a group's current replicas differ from the desired ones, or are being changed."""
-    view = group.view
-    return bool(view.joining or view.outgoing) or set(view.nodes) != set(group.nodes)
 
 
 def _significant_fields(report: NodeReport) -> tuple[object, ...]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces import databases
+from comity.keyspaces import databases, progress
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.manager import ClientManager
@@ -110,10 +110,12 @@ class LocalStatus:
         """Return the node's status as JSON-compatible data, for /status and COMITY.STATUS."""
         healthy, text = self.health()
         context, config, wal = self.context, self.config, self.wal
+        catalogue = self.reconciler.metadata.catalogue
+        declared = [name.decode() for name in self.reconciler.static_keyspaces.missing_keyspaces]
         return {
             "node": config.node,
             "cluster": config.cluster,
-            "identity": min(self.reconciler.metadata.catalogue.directories.values(), default=""),
+            "identity": min(catalogue.directories.values(), default=""),
             "version": config.version,
             "incarnation": context.incarnation,
             "uptime_s": (context.now_ns - context.started_ns) // 1_000_000_000,
@@ -126,17 +128,18 @@ class LocalStatus:
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,
             "encrypted": wal.cipher is not None,
-            "needs_join_token": self.reconciler.metadata.catalogue.acl_enforced,
+            "needs_join_token": catalogue.acl_enforced,
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),
             "groups": {group.name: group.status() for group in self.router.replicas.values()},
             "elsewhere": {remote.name: remote.status() for remote in self.router.proxies.values()},
-            "databases": databases.numbers_by_keyspace(self.reconciler.metadata.catalogue),
+            "databases": databases.numbers_by_keyspace(catalogue),
             "catalogue": {
-                "version": self.reconciler.metadata.catalogue.version,
+                "version": catalogue.version,
                 "confirmed": self.reconciler.confirmed_version,
                 "settings": self.reconciler.static_keyspaces.status(),
+                "changes": progress.unfinished_changes(catalogue, declared),
             },
             "connections": len(self.clients.connections),
             "commands": self.clients.command_index.total_calls(),
