@@ -14,7 +14,7 @@ from comity.ops.errors import CommandError
 from comity.ops.follow import reconcile
 from comity.ops.follow.control import ControlClient, ControlServer
 from comity.ops.follow.follower import Duties, Follower
-from comity.ops.follow.markers import Claim, Marker, Side, running
+from comity.ops.follow.markers import FollowerLock, Marker, Side, running
 from comity.ops.follow.requests import Ending
 from comity.ops.follow.source import Changes
 from comity.ops.transfer.servers import source_options
@@ -359,24 +359,24 @@ def test_marker_allows_resuming_only_the_same_unfinished_import(tmp_path, monkey
     forward, reverse = Marker(old, new), Marker(new, old)
 
     def resumes(marker):
-        with closing(Claim(marker)) as claim:
-            return claim.is_resuming
+        with closing(FollowerLock(marker)) as lock:
+            return lock.is_resuming
 
-    with closing(Claim(forward)) as claim:
-        claim.write_marker()
+    with closing(FollowerLock(forward)) as lock:
+        lock.write_marker()
         assert [each.source.url for each in running().values()] == ["old"]
         for rival in (forward, reverse, Marker(Side("new 2", ["new 2"]), old), Marker(other, new, "a*")):
             with pytest.raises(CommandError, match="still running"):
-                Claim(rival)
+                FollowerLock(rival)
     assert not running()
     assert [resumes(each) for each in (forward, Marker(other, new), Marker(old, new, "a*"))] == [
         True,
         False,
         False,
     ]
-    with closing(Claim(reverse)) as claim:
-        claim.write_marker()
-        claim.finish()
+    with closing(FollowerLock(reverse)) as lock:
+        lock.write_marker()
+        lock.finish()
     assert not resumes(forward)
 
 
@@ -386,24 +386,24 @@ def test_finished_import_starts_again_only_after_a_cutover_back(tmp_path, monkey
     forward, reverse = Marker(old, new), Marker(new, old)
 
     def run(marker, finishes):
-        with closing(Claim(marker)) as claim:
-            claim.write_marker()
+        with closing(FollowerLock(marker)) as lock:
+            lock.write_marker()
             if finishes:
-                claim.finish()
-            return claim.is_resuming
+                lock.finish()
+            return lock.is_resuming
 
     run(forward, finishes=True)
     run(reverse, finishes=False)
     with pytest.raises(CommandError, match="has finished"):
-        Claim(forward)
+        FollowerLock(forward)
     assert run(reverse, finishes=True)
     assert not run(forward, finishes=False)
     assert not run(forward._replace(is_standby=True), finishes=False)
     assert not run(forward, finishes=False)
-    with closing(Claim(forward)) as claim:
-        claim.finish(has_source_lost_keys=True)
+    with closing(FollowerLock(forward)) as lock:
+        lock.finish(has_source_lost_keys=True)
     with pytest.raises(CommandError, match="had lost keys"):
-        Claim(forward)
+        FollowerLock(forward)
 
 
 @pytest.mark.slow

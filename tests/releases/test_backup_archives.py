@@ -52,7 +52,7 @@ def test_version_2_backup_restores_from_bundles_and_idle_periods(kind, tmp_path)
 def test_label_gets_version_2_with_the_first_bundle_or_idle_period(kind, new_object):
     target = MemoryTarget()
     archive = Archive(target, KEYS[kind])
-    archive.claim_for_cluster("cluster")
+    archive.reserve_for_cluster("cluster")
     name = PackName("run", 1, 1, START_MS, WHOLE)
     archive.write_pack(name, b"segment")
     assert target.objects["label"].startswith(b"comity back-up 1 ")
@@ -61,5 +61,5 @@ def test_label_gets_version_2_with_the_first_bundle_or_idle_period(kind, new_obj
         archive.write_bundle({name: b"segment"})
     else:
         archive.write_pack(name._replace(idle_until_ms=START_MS), b"segment")
-    Archive(target, KEYS[kind]).claim_for_cluster("cluster")
+    Archive(target, KEYS[kind]).reserve_for_cluster("cluster")
     assert target.objects["label"].startswith(b"comity back-up 2 ")

@@ -71,7 +71,7 @@ class BackupHarness(Nodes):
         self._draw = random.Random(1)
         self.shelf = MemoryTarget()
         self.archive = Archive(self.shelf, key)
-        self.archive.claim_for_cluster("cluster")
+        self.archive.reserve_for_cluster("cluster")
         self.do("CONFIG", "SET", SESSION_ID_SETTING, "run")
         cluster.run(100)
         self.taker = BackupCapture(self, list(map(str, cluster.hosts)), packer("run", self._write), Progress)

@@ -42,7 +42,7 @@ class Timeline:
     def __init__(self, plan: Plan = DEFAULT_PLAN) -> None:
         self.target = CountingTarget()
         self.archive = Archive(self.target)
-        self.archive.claim_for_cluster("cluster")
+        self.archive.reserve_for_cluster("cluster")
         self.packer = IdleAwarePacker("run", self._write)
         self.packer.format = SUPPORTED.newest
         self.log: list[str] = []

@@ -149,7 +149,7 @@ class Archive:
         """Return False if the target is labelled as the backup of another cluster."""
         return self._read_label() in (None, cluster)
 
-    def claim_for_cluster(self, cluster: str) -> None:
+    def reserve_for_cluster(self, cluster: str) -> None:
         """Label the target as this cluster's backup. Fails if it belongs to another cluster."""
         label = self.target.get(LABEL_OBJECT_NAME)
         if label is None:

@@ -91,7 +91,7 @@ def has_uncatalogued_groups(host: Host) -> bool:
     in the catalogue: static keyspaces from `--keyspaces`, or Byzantine keyspaces.
     """
     catalogued = range(FIRST_GROUP_ID, FIRST_GROUP_ID + host.metadata_group.catalogue.numbers)
-    return any(number not in catalogued for number in host.wal.unclaimed_groups())
+    return any(number not in catalogued for number in host.wal.untaken_groups())
 
 
 def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[SalvagedGroup]]:

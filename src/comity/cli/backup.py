@@ -35,8 +35,8 @@ from comity.ops.backup_common import archive_at
 from comity.ops.backup_control import (
     RECOVERY_POINT_TIMEOUT_S,
     backup_progress,
-    claim_target,
     create_service,
+    reserve_target,
     stop_backup,
     verify_in_subprocess,
     wait_for_exit,
@@ -123,7 +123,7 @@ def start(
             for_standby,
         )
         max_bytes, archive = _parse_size("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
-        spool_dir = claim_target(url, archive, spool)
+        spool_dir = reserve_target(url, archive, spool)
         if context.info_name == "start":
             given = {
                 name: value

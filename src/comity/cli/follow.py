@@ -28,7 +28,7 @@ from comity.ops.follow.choice import FollowOptions
 from comity.ops.follow.control import ControlServer
 from comity.ops.follow.cutover_record import CutoverRecord
 from comity.ops.follow.follower import Follower
-from comity.ops.follow.markers import Claim, Marker, Side
+from comity.ops.follow.markers import FollowerLock, Marker, Side
 from comity.ops.follow.requests import Status
 from comity.ops.follow.source import SourceLostKeysError
 from comity.ops.follow.standby import StandbyError
@@ -79,17 +79,17 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         )
         stack.callback(target.close)
         stack.callback(lambda: name_unfinished(target.unfinished.listed()))
-        claim = stack.enter_context(closing(Claim(_marker(options, servers, target))))
+        lock = stack.enter_context(closing(FollowerLock(_marker(options, servers, target))))
         stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
-        tempfile.tempdir = claim.temporary_directory
+        tempfile.tempdir = lock.temporary_directory
         record = CutoverRecord(target) if target.limits.is_comity and not options.standby else None
         if record:
             record.require_none()
-        _check_destination(options, servers, target, claim.is_resuming)
+        _check_destination(options, servers, target, lock.is_resuming)
         follower = stack.enter_context(choice.open_follower(options, servers, target, _tell))
-        server = stack.enter_context(ControlServer(markers.socket_of(claim.path), follower))
-        claim.write_marker()
-        _tell(f"{'resuming; ' * claim.is_resuming}to finish, run `comity cutover` on this machine")
+        server = stack.enter_context(ControlServer(markers.socket_of(lock.path), follower))
+        lock.write_marker()
+        _tell(f"{'resuming; ' * lock.is_resuming}to finish, run `comity cutover` on this machine")
         try:
             with _showing(follower.status, as_json):
                 ending, finished = follower.run(partial(_objection, target.report, options.database))
@@ -97,9 +97,9 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
             _tell("stopped before a cutover; repeat the command to resume")
             raise
         except SourceLostKeysError:
-            claim.finish(has_source_lost_keys=True)
+            lock.finish(has_source_lost_keys=True)
             raise
-        claim.finish()
+        lock.finish()
         if record and (error := record.write()):
             _tell(f"warning: cannot record the cutover ({error}); other machines could repeat the import")
         report = target.report

@@ -69,7 +69,7 @@ from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
-from comity.node.dispatch.batched_read_server import BundleServer
+from comity.node.dispatch.batched_read_server import BatchedReadServer
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.client_input import ClientInput
@@ -97,7 +97,7 @@ from comity.node.groups.space_reclaimer import SpaceReclaimer
 from comity.node.repair.coordinator import Repairs
 from comity.node.repair.hooks import RepairHooks
 from comity.node.runtime import messages
-from comity.node.runtime.batched_read_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
+from comity.node.runtime.batched_read_messages import KIND_BATCHED_READ, KIND_BATCHED_READ_REPLIES
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.context import NodeContext
@@ -136,7 +136,7 @@ from comity.node.txn.retries import Retries
 from comity.node.txn.route.cross_shard import CrossShardRouter
 from comity.node.txn.route.exec import ExecRouter
 from comity.node.txn.route.multi import MultiQueue
-from comity.node.txn.route.pipelines import Bundles
+from comity.node.txn.route.pipelines import PipelineCombiner
 from comity.node.txn.route.scripts import ScriptRouter
 from comity.node.txn.route.watch import WatchCommands
 from comity.node.txn.validate.lock_free import LockFreeReads
@@ -350,7 +350,7 @@ class Components:
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
         execs = ExecRouter(*stage, databases, nested, runner, self.speculator, committer, self.cross_shard)
-        self.bundles = Bundles(
+        self.pipelines = PipelineCombiner(
             *common, order, runner, upcalls.dispatch, lambda: bool(control.catalogue.feeds)
         )
         self.multi, self.watches = MultiQueue(*common, order, execs), WatchCommands(*stage)
@@ -538,7 +538,7 @@ class Components:
             scatter_gather=self.scatter_gather,
             databases=self.databases,
             flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather, self.recorder),
-            dequeue_bundle=self.bundles.dequeue,
+            dequeue_pipeline=self.pipelines.dequeue,
         )
         has_gate = self.config.minds_waiting_clients and not self.config.charters_only
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
@@ -585,8 +585,8 @@ class Components:
                 messages.KnownScripts, self.scripts.cache.on_known_scripts
             ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.cache.on_script),
-            KIND_READ_BUNDLE: BundleServer(self.client_input.direct).on_bundle,
-            KIND_BUNDLE_REPLIES: self.factory.relay_queues.on_replies,
+            KIND_BATCHED_READ: BatchedReadServer(self.client_input.direct).on_request,
+            KIND_BATCHED_READ_REPLIES: self.factory.relay_queues.on_replies,
             KIND_TERM_QUERY: self.confirmations.on_query,
             KIND_TERM_REPORT: self.confirmations.on_report,
             messages.KIND_KEY_CLAIMS: decoding_handler(messages.KeyClaims, self.coordinator.on_claims),

@@ -62,7 +62,7 @@ class EarlierWrites:
         return len(self._newer_points) > 1 and newer_by_s > 1
 
 
-def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
+def reserve_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
     """Reserve the backup's storage location for this cluster, and return the path of the local spool
     directory for that cluster and location.
     """
@@ -73,7 +73,7 @@ def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
         )
     cluster = execute(url, "CONFIG", "GET", CLUSTER_ID_SETTING)[1] or secrets.token_hex(16)
     execute(url, "CONFIG", "SET", CLUSTER_ID_SETTING, cluster)
-    archive.claim_for_cluster(cluster)
+    archive.reserve_for_cluster(cluster)
     root = spool_root or state_directory()
     return root / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"
 

@@ -71,7 +71,7 @@ def test_archive_rejects_a_wrong_key_and_another_cluster() -> None:
         with pytest.raises(BackupError, match=args):
             Archive(backup.shelf, key).list_packs()
     with pytest.raises(BackupError, match="another cluster"):
-        backup.archive.claim_for_cluster("other")
+        backup.archive.reserve_for_cluster("other")
 
 
 def test_retention_keeps_the_last_complete_recovery_point() -> None:

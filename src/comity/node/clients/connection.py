@@ -129,9 +129,9 @@ class Connection(msgspec.Struct, eq=False):
     skip it, because they have seen the whole command.
     """
     is_tentative: bool = False
-    """Whether this internal connection runs a bundle, which gives up where a transaction would persist."""
+    """Whether this fork runs a combined pipeline, which gives up where a transaction would persist."""
     may_lock: bool = True
-    """False for a bundle that gives up if it turns out to need two-phase commit."""
+    """False for a combined pipeline that gives up if it turns out to need two-phase commit."""
     proxied_group: int = NO_GROUP
     """For commands proxied from another node, the scheduling key (see `GroupHandle`) of the only local
     replica that may serve them. Otherwise `NO_GROUP`.
@@ -171,8 +171,8 @@ class Connection(msgspec.Struct, eq=False):
     """Whether pipelined reads are sent to one shard at a time instead of in parallel, because their replies
     were too large to buffer.
     """
-    unbundled_until: int = 0
-    """The value of `answered_commands` before which no bundle is attempted."""
+    one_by_one_until: int = 0
+    """The value of `answered_commands` before which no pipeline is combined."""
     has_waited: bool = False
     """Whether the current pipeline has waited for a window, or behind a request that timed out. Its commands
     then do not wait again for a group that is stalled.
@@ -373,7 +373,7 @@ class Connection(msgspec.Struct, eq=False):
         """Send the rest of the pipeline to one group at a time, because its replies are too large."""
         self.serial_reads, self.covered_reads = True, 0
 
-    def may_bundle(self) -> bool:
+    def may_combine(self) -> bool:
         """Return whether this is a client with no state that applies to just one of its next commands."""
         return self.number > 0 and not (
             self.on_cluster_port
@@ -388,8 +388,8 @@ class Connection(msgspec.Struct, eq=False):
         )
 
     def run_one_by_one(self, count: int) -> None:
-        """Keep the next `count` commands out of bundles."""
-        self.unbundled_until = self.answered_commands + count
+        """Keep the next `count` commands out of combined pipelines."""
+        self.one_by_one_until = self.answered_commands + count
 
     def suspend(self) -> None:
         """Dispatch nothing until `resume`."""
@@ -784,7 +784,7 @@ class Connection(msgspec.Struct, eq=False):
             is_uncounted=True,
         )
 
-    def fork_bundle(
+    def fork_pipeline(
         self, number: int, now_ns: int, commands: list[tuple[CommandInfo, list[bytes]]], may_lock: bool
     ) -> Connection:
         """Return a tentative fork whose next command is the EXEC of a transaction with `commands`."""

@@ -10,7 +10,7 @@ from xxhash import xxh3_128_digest
 
 from comity.node.clients.ticket import Ticket
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
-from comity.store.payloads.batches import Claim
+from comity.store.payloads.batches import TicketRecord
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 """The consistency levels that a client can request."""
@@ -67,8 +67,8 @@ class Session(msgspec.Struct, eq=False):
     """The replica that still owes this connection replies, although it no longer serves its group."""
     ticket: Ticket | None = None
     """The ticket of the request, if another node has proxied it here."""
-    claims: Sequence[Claim] = ()
-    """In the session of a commit of scripts, the claims of those that have tickets."""
+    ticket_records: Sequence[TicketRecord] = ()
+    """In the session of a commit of scripts, the ticket records of those that have tickets."""
     has_spanning_script: bool = False
     """Whether a replica has returned the client's next script, because it needs other groups too."""
     awaited_index: int = 0
@@ -113,9 +113,9 @@ class Session(msgspec.Struct, eq=False):
         """Have the replies to this sender's writes recorded under a ticket."""
         self.ticket = ticket
 
-    def commit_for(self, claims: Sequence[Claim]) -> None:
-        """Have this sender's commit of scripts carry their claims."""
-        self.claims = claims
+    def commit_for(self, ticket_records: Sequence[TicketRecord]) -> None:
+        """Have this sender's commit of scripts carry their ticket records."""
+        self.ticket_records = ticket_records
 
     def on_script_returned(self) -> None:
         """Record that the next script has to run on this node, because it needs several groups."""

@@ -6,7 +6,7 @@ import msgspec
 
 
 class Ticket(msgspec.Struct, eq=False):
-    """Each write of the request must be logged in the request's group, with a `Claim` of this ticket."""
+    """Each write of the request must be logged in the request's group, with a `TicketRecord`."""
 
     channel: bytes
     sequence: int

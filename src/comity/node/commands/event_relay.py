@@ -92,7 +92,7 @@ class EventRelay:
         self.update()  # Clients may have been listening since before the upgrade was finalized.
         for group, stream in list(self._streams.items()):
             if stream.is_routed and group in self.router.replicas:
-                self._interrupt(group, stream)  # A standby replica has served them, up to another index.
+                self._interrupt(group, stream)  # The local replica has served them, up to another index.
 
     def _is_held(self, group: int) -> bool:
         return group in self.router.replicas and group not in self.router.proxies

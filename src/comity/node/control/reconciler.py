@@ -359,7 +359,7 @@ class CatalogueReconciler:
                 self._fail_stale_requests(migration)
         self.router.lineage.record_cutovers(before, catalogue)
         self._track_handovers(before, next_version, leaving)
-        serving = [log for log in self.router.log_replicas() if not log.is_standby]
+        serving = [log for log in self.router.log_replicas() if not log.is_catching_up]
         for keyspace in changed:
             self._reconcile_group(keyspace)
         self.stored.on_catalogue_changed(catalogue)
@@ -379,7 +379,7 @@ class CatalogueReconciler:
                 replica.set_catalogue_version(version, leaving=number in stages)
         self._reroute_requests(before)
         for log in serving:
-            if log.is_standby:  # It has left the view, and may get no entries for a long time.
+            if log.is_catching_up:  # It has left the view, and may get no entries for a long time.
                 log.requeue_unsent()
         if version > next_version:
             self._reroute_writes()

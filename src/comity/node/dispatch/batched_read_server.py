@@ -1,4 +1,4 @@
-"""Executes the bundles of reads that other nodes send; see `comity.node.groups.batched_reads`.
+"""Executes the batched reads that other nodes send; see `comity.node.groups.batched_reads`.
 
 The reads share confirmations with those of this node's clients. A part that would have to wait, that fails or
 that has large replies is declined.
@@ -19,15 +19,15 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session
 from comity.node.runtime import messages
 from comity.node.runtime.batched_read_messages import (
-    KIND_BUNDLE_REPLIES,
-    BundleReplies,
+    KIND_BATCHED_READ_REPLIES,
+    BatchedReadReplies,
+    BatchedReadRequest,
     GroupReads,
-    ReadBundle,
 )
 from comity.replica import LINEARIZABLE
 
 MAX_REPLY_BYTES = 256 << 10
-"""The limit on all replies to one bundle."""
+"""The limit on all replies to one batched read."""
 
 
 class _Progress(msgspec.Struct):
@@ -39,21 +39,21 @@ class _Progress(msgspec.Struct):
     replies: dict[int, list[bytes]] = {}
 
 
-class BundleServer:
-    """The server side of read bundles."""
+class BatchedReadServer:
+    """The server side of batched reads."""
 
     def __init__(self, direct: DirectDispatch) -> None:
         self._direct, self._context, self._router = direct, direct.context, direct.router
 
-    def on_bundle(self, peer: int, _: int, body: bytes | memoryview) -> None:
-        """Start the reads of a `ReadBundle`, and respond when all parts are answered or declined."""
-        bundle, context = messages.decode(ReadBundle, body), self._context
+    def on_request(self, peer: int, _: int, body: bytes | memoryview) -> None:
+        """Start the reads of a `BatchedReadRequest`, and respond when all parts are answered or declined."""
+        message, context = messages.decode(BatchedReadRequest, body), self._context
         if context.groups_with_postponed_entries:
             self._router.apply_postponed()
         room_bytes = min(MAX_REPLY_BYTES, context.bounds.frame_bytes)
-        progress = _Progress(peer, bundle.name, len(bundle.parts), room_bytes, Session(LINEARIZABLE))
+        progress = _Progress(peer, message.name, len(message.parts), room_bytes, Session(LINEARIZABLE))
         progress.session.mark_shared()
-        for at, part in enumerate(bundle.parts):
+        for at, part in enumerate(message.parts):
             if not self._submit(progress, at, part):
                 self._count_part(progress)
 
@@ -93,5 +93,5 @@ class BundleServer:
     def _count_part(self, progress: _Progress) -> None:
         progress.unanswered_parts -= 1
         if not progress.unanswered_parts:
-            answer = BundleReplies(progress.name, progress.replies, progress.session.tokens)
-            self._context.send(progress.peer, 0, KIND_BUNDLE_REPLIES, messages.encode(answer))
+            answer = BatchedReadReplies(progress.name, progress.replies, progress.session.tokens)
+            self._context.send(progress.peer, 0, KIND_BATCHED_READ_REPLIES, messages.encode(answer))

@@ -74,7 +74,7 @@ class Executors:
     databases: Databases
     """Runs the reads of databases that do not exist."""
     flushes: Flushes
-    dequeue_bundle: Callable[[Connection], ClientRequest | None]
+    dequeue_pipeline: Callable[[Connection], ClientRequest | None]
     """Takes the pipelined transactions and scripts that can run as one, with the commands between them."""
 
 
@@ -154,7 +154,7 @@ class Dispatcher:
             elif (
                 len(queue) > 2
                 and (info.runs_script or info.name == "multi" or connection.last_command == "publish")
-                and (request := self.executors.dequeue_bundle(connection)) is not None
+                and (request := self.executors.dequeue_pipeline(connection)) is not None
             ):
                 return request
             elif info.runs_script:

@@ -24,7 +24,7 @@ from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.confirmations import CONFIRMATIONS_KEY
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.relay_queues import RELAYS_KEY
-from comity.node.runtime.batched_read_messages import BUNDLE_KINDS
+from comity.node.runtime.batched_read_messages import BATCHED_READ_KINDS
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_RECEIPT
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
@@ -38,7 +38,7 @@ MAX_APPENDS_PER_STEP = 16
 
 _FLOW_SIGNALS = (KIND_MARK, KIND_RECEIPT)
 _decode = CODEC.decode
-_READ_KINDS = CONFIRMATION_KINDS | BUNDLE_KINDS
+_READ_KINDS = CONFIRMATION_KINDS | BATCHED_READ_KINDS
 _READ_KEYS = frozenset({CONFIRMATIONS_KEY, RELAYS_KEY})
 
 

@@ -1,7 +1,7 @@
 """Sends the pooled reads of all shards on one set of replicas to one of those nodes, in one message.
 
-A bundle is tried once. Reads have no effect, so those that are declined or not answered soon return to their
-pools. They then travel as ordinary proxied requests, which handle all failures.
+Such a *batched read* is tried once. Reads have no effect, so those that are declined or not answered soon
+return to their pools. They then travel as ordinary proxied requests, which handle all failures.
 """
 
 from __future__ import annotations
@@ -11,14 +11,19 @@ from collections.abc import Callable
 import msgspec
 
 from comity.node.runtime import messages
-from comity.node.runtime.batched_read_messages import KIND_READ_BUNDLE, BundleReplies, GroupReads, ReadBundle
+from comity.node.runtime.batched_read_messages import (
+    KIND_BATCHED_READ,
+    BatchedReadReplies,
+    BatchedReadRequest,
+    GroupReads,
+)
 from comity.node.runtime.context import NodeContext
 
 PartCallback = Callable[[list[bytes], bytes], bool]
 """Takes a part's replies, if any, and its session token. Returns False if the reads must be sent again."""
 
 
-class Bundle(msgspec.Struct, eq=False):
+class BatchedRead(msgspec.Struct, eq=False):
     """The reads that leave together."""
 
     room: int
@@ -35,11 +40,13 @@ class Bundle(msgspec.Struct, eq=False):
         self.callbacks.append(done)
 
     def send(self, context: NodeContext) -> None:
-        """Name the bundle and send it to `target`."""
+        """Name the request and send it to `target`."""
         self.name = context.incarnation, context.next_request_id()
-        context.send(self.target, 0, KIND_READ_BUNDLE, messages.encode(ReadBundle(self.name, self.parts)))
+        context.send(
+            self.target, 0, KIND_BATCHED_READ, messages.encode(BatchedReadRequest(self.name, self.parts))
+        )
 
-    def finish(self, answer: BundleReplies | None) -> bool:
+    def finish(self, answer: BatchedReadReplies | None) -> bool:
         """Pass on the outcome of each part, and return whether none must be sent again."""
         replies, tokens = (answer.replies, answer.tokens) if answer else ({}, {})
         is_complete = True

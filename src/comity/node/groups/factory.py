@@ -161,7 +161,7 @@ class ReplicaFactory:
         """
         remote = self.router.proxies.pop(group.number, None)
         self.router.by_name[group.name.encode()] = group
-        group.is_standby = False
+        group.is_catching_up = False
         if remote is not None and not remote.idle:
             remote.retire()
             self.router.retired_proxies[group.number] = remote
@@ -171,7 +171,7 @@ class ReplicaFactory:
         number, directory = keyspace.number, self.router
         remote, replica = directory.proxies.get(number), directory.replicas.get(number)
         if replica is not None:
-            replica.is_standby = True
+            replica.is_catching_up = True
         if remote is None:
             protocol = self.protocols[keyspace.replication]
             remote = directory.retired_proxies.pop(number, None) or GroupProxy(
@@ -206,7 +206,7 @@ class ReplicaFactory:
         data is being restored. Such a group cannot copy its votes into a new segment.
         """
         idle = self.router.unsupported.keys() | self.router.restoring
-        self.wal.pinned = not idle.isdisjoint(self.wal.unclaimed_groups())
+        self.wal.pinned = not idle.isdisjoint(self.wal.untaken_groups())
 
     def drop(self, number: int) -> None:
         """Remove a group's replica and proxies, fail their pending commands, and queue the erasure of the
@@ -251,7 +251,7 @@ class ReplicaFactory:
 
     def _report_unobserved_owners(self, earlier_owners: Collection[int]) -> None:
         """Report the groups that send no changes here, to which a local replica may have lost keys."""
-        observed = {log.keyspace_name for log in self.router.log_replicas() if not log.is_standby}
+        observed = {log.keyspace_name for log in self.router.log_replicas() if not log.is_catching_up}
         for group in self.router.groups():
             is_new = group.number not in earlier_owners
             is_heard = isinstance(group, LogReplicaBase) or (
@@ -264,7 +264,7 @@ class ReplicaFactory:
 
     def has_stored_data(self, number: int) -> bool:
         """Return whether the WAL or the storage engine has data of a group."""
-        return number in self.wal.unclaimed_groups() or self.engine.get(layout.meta_key(number)) is not None
+        return number in self.wal.untaken_groups() or self.engine.get(layout.meta_key(number)) is not None
 
     def erase_dropped_groups(self, numbers: range) -> None:
         """Queue the erasure of the stored data of those groups in `numbers` that have no replica on this node
@@ -273,7 +273,7 @@ class ReplicaFactory:
         Such a group was dropped while this node was down, or just before it crashed. Call this only once the
         catalogue is up to date.
         """
-        left = {number for number in self.wal.unclaimed_groups() if number in numbers}
+        left = {number for number in self.wal.untaken_groups() if number in numbers}
         place, end = numbers.start, layout.group_start(numbers.stop)
         while place < numbers.stop:
             found = next(iter(self.engine.scan(layout.group_start(place), end)), None)

@@ -91,7 +91,7 @@ class GroupProxy(RemoteGroup):
         self.requests: dict[int, InflightRequest] = {}
         """The requests in flight, by request ID, oldest first."""
         self.request_ids = ProxyRequestIds(context)
-        self.pool = RelayPool(self, clients, self._start, self._bundle_target)
+        self.pool = RelayPool(self, clients, self._start, self._batched_read_target)
         self._queues = queues
         self._queue_by_mode: dict[int, RelayQueue] = {}
         self.waiting_bytes = 0
@@ -386,8 +386,8 @@ class GroupProxy(RemoteGroup):
         near = self.peers.nearest(able)
         return near[request.sender % len(near)]
 
-    def _bundle_target(self) -> int:
-        """Choose the replica for a bundle. Nodes without a replica spread evenly over the nearest ones."""
+    def _batched_read_target(self) -> int:
+        """Choose the replica for a batched read. Nodes without one spread evenly over the nearest ones."""
         near = self.peers.nearest(sorted(self._candidate_replicas()))
         rank = bisect_left(sorted(self.peers.members.difference(self.replica_nodes)), self.context.node)
         return near[rank % len(near)]
@@ -512,7 +512,7 @@ class GroupProxy(RemoteGroup):
 
     def oldest_ns(self) -> int:
         runs = [inflight.client_request for inflight in self.requests.values()]
-        runs += [waiting[0] for waiting in (*self.pool.waiting.values(), *self.pool.bundled.values())]
+        runs += [waiting[0] for waiting in (*self.pool.waiting.values(), *self.pool.batched.values())]
         return min((run.arrived_ns for run in runs), default=NEVER)
 
     def deadline_ns(self) -> int:
@@ -584,7 +584,7 @@ class GroupProxy(RemoteGroup):
 
     @property
     def idle(self) -> bool:
-        return not (self.requests or self.pool.waiting or self.pool.bundled)
+        return not (self.requests or self.pool.waiting or self.pool.batched)
 
     def status(self) -> dict[str, Any]:
         return {

@@ -19,7 +19,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest, begin_writes, session_of, shared_request
 from comity.node.clients.session import Session
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.batched_reads import Bundle
+from comity.node.groups.batched_reads import BatchedRead
 from comity.node.groups.relay_queues import RelayQueue
 from comity.node.runtime.batched_read_messages import GroupReads
 from comity.node.runtime.errors import MOVED
@@ -46,19 +46,19 @@ class RelayPool:
         proxy: GroupHandle,
         clients: ClientManager,
         start: Callable[[ClientRequest, int, Pooled], None],
-        bundle_target: Callable[[], int],
+        batched_read_target: Callable[[], int],
     ) -> None:
         """`start` sends a request, given the swap epoch under which its commands were routed.
-        `bundle_target` chooses the node for a bundle.
+        `batched_read_target` chooses the node for a batched read.
         """
         self._proxy, self._clients, self._start = proxy, clients, start
         self.waiting: dict[Sort, list[ClientRequest]] = {}
         """The requests by queue, swap epoch, RESP version and consistency level."""
-        self.bundled: dict[Sort, list[ClientRequest]] = {}
-        """The reads that are in a bundle. They can be taken back at any time."""
+        self.batched: dict[Sort, list[ClientRequest]] = {}
+        """The reads that are in a batched read. They can be taken back at any time."""
         self._inflight: dict[Pooled, None] = {}
         """The proxied requests, oldest first."""
-        self._bundle_target = bundle_target
+        self._batched_read_target = batched_read_target
         self.unanswered = 0
         """The number of commands that wait here or are in flight."""
         bounds = proxy.context.bounds
@@ -84,8 +84,12 @@ class RelayPool:
         is_stalled = bool(self._inflight) and now_ns - next(iter(self._inflight)).sent_ns >= queue.limit_ns
         for sort in list(self.waiting):
             requests = self.waiting.pop(sort) if sort[0] is queue else []
-            if queue.bundle and not is_stalled and 0 < len(requests) <= min(limit, queue.bundle.room):
-                self._join(queue.bundle, sort, requests)
+            if (
+                queue.batched_read
+                and not is_stalled
+                and 0 < len(requests) <= min(limit, queue.batched_read.room)
+            ):
+                self._join(queue.batched_read, sort, requests)
                 continue
             while requests:
                 has_started = True
@@ -97,14 +101,16 @@ class RelayPool:
                 self._start(shared_request(members) if len(members) > 1 else members[0], sort[1], pooled)
         return has_started
 
-    def _join(self, bundle: Bundle, sort: Sort, requests: list[ClientRequest]) -> None:
-        self.bundled[sort] = requests
-        bundle.target = bundle.target or self._bundle_target()
+    def _join(self, batched_read: BatchedRead, sort: Sort, requests: list[ClientRequest]) -> None:
+        self.batched[sort] = requests
+        batched_read.target = batched_read.target or self._batched_read_target()
         commands = list(chain.from_iterable(map(_commands, requests)))
-        bundle.add(GroupReads(self._proxy.number, sort[1], sort[2], commands), partial(self._on_part, sort))
+        batched_read.add(
+            GroupReads(self._proxy.number, sort[1], sort[2], commands), partial(self._on_part, sort)
+        )
 
     def _on_part(self, sort: Sort, replies: list[bytes], token: bytes) -> bool:
-        if (requests := self.bundled.pop(sort, None)) is None:
+        if (requests := self.batched.pop(sort, None)) is None:
             return True
         if len(replies) != len(requests):
             self.waiting[sort] = requests + self.waiting.get(sort, [])
@@ -116,9 +122,9 @@ class RelayPool:
         return True
 
     def requeue(self) -> None:
-        """Return the waiting and the bundled commands to their clients' queues."""
-        requests = list(chain(*self.bundled.values(), *self.waiting.values()))
-        self.bundled, self.waiting = {}, {}
+        """Return the waiting and the batched commands to their clients' queues."""
+        requests = list(chain(*self.batched.values(), *self.waiting.values()))
+        self.batched, self.waiting = {}, {}
         self.unanswered -= len(requests)
         self._clients.requeue(requests)
 

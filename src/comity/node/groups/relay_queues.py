@@ -11,10 +11,10 @@ from collections.abc import Callable
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.command_info import READ
 from comity.node.groups.answer_time import SLOW_FACTOR, AnswerTime
-from comity.node.groups.batched_reads import Bundle
+from comity.node.groups.batched_reads import BatchedRead
 from comity.node.groups.log.linger import Backoff, BatchLinger
 from comity.node.runtime import messages
-from comity.node.runtime.batched_read_messages import BundleReplies
+from comity.node.runtime.batched_read_messages import BatchedReadReplies
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import Timer, TimerId
 from comity.replica import NEVER
@@ -26,16 +26,16 @@ MAX_HOLD_NS, MAX_SLOW_HOLD_NS = 50 * MILLISECOND_NS, 400 * MILLISECOND_NS
 """A batch that takes longer is waiting for a distant or stalled shard, and stops holding back others.
 The second limit applies if most answers are late; see `AnswerTime`.
 """
-MIN_BUNDLE_GROUPS = 2
-MAX_BUNDLE_COMMANDS = 512
-BUNDLE_PAUSE_NS = 1000 * MILLISECOND_NS
-"""How long a queue sends no bundle after one has failed."""
+MIN_BATCHED_GROUPS = 2
+MAX_BATCHED_COMMANDS = 512
+BATCHING_PAUSE_NS = 1000 * MILLISECOND_NS
+"""How long a queue sends no batched read after one has failed."""
 RELAYS_KEY = -2
 """The key in `NodeContext.dirty_groups` that asks for a call of `RelayQueues.run`."""
 
 
 Sender = Callable[["RelayQueue"], bool]
-"""Sends a proxy's waiting commands, and returns whether some have left outside a bundle."""
+"""Sends a proxy's waiting commands, and returns whether some have left outside a batched read."""
 
 
 class RelayQueue:
@@ -51,12 +51,12 @@ class RelayQueue:
         self._inflight: dict[object, int] = {}
         """The number of commands in each request that later commands may have to wait for."""
         self._sent_commands = self._sent_ns = 0
-        self.bundle: Bundle | None = None
-        """The bundle that `flush` is filling, or that is in flight. It is given up at `until_ns`."""
-        self._next_bundle_ns = 0 if has_reads else NEVER
+        self.batched_read: BatchedRead | None = None
+        """The batched read that `flush` is filling, or that is in flight. It is given up at `until_ns`."""
+        self._next_batching_ns = 0 if has_reads else NEVER
         self._has_declined_reads = False
-        """Whether the next batch has reads that a bundle has returned. They must not join another."""
-        self._bundle_commands = min(MAX_BUNDLE_COMMANDS, context.bounds.frame_bytes // SINGLE_BYTES)
+        """Whether the next batch has reads that a batched read has returned. They must not join another."""
+        self._max_batched_commands = min(MAX_BATCHED_COMMANDS, context.bounds.frame_bytes // SINGLE_BYTES)
         self._answer_time = AnswerTime(context, MAX_HOLD_NS // SLOW_FACTOR)
         self.limit_ns = MAX_HOLD_NS
         """How long a batch holds back the next."""
@@ -79,23 +79,23 @@ class RelayQueue:
             return
         context, senders, self._senders = self._context, self._senders, {}
         if (
-            len(senders) >= MIN_BUNDLE_GROUPS
+            len(senders) >= MIN_BATCHED_GROUPS
             and self._waiting_commands >= MIN_BUSY_COMMANDS
             and not self._has_declined_reads
-            and self._may_bundle()
+            and self._may_batch_reads()
         ):
-            self.bundle = Bundle(self._bundle_commands)
+            self.batched_read = BatchedRead(self._max_batched_commands)
         self._linger.tick(context.now_ns, self._waiting_commands)
         self._linger.until_ns, self._waiting_commands = NEVER, 0
         for key, send in senders.items():
             if send(self) and self.is_due:
                 context.dirty_groups[key] = None  # The proxy must set its timer.
         self.is_due = self._has_declined_reads = False
-        if (bundle := self.bundle) and bundle.parts:
-            bundle.send(context)
-            self.on_sent(bundle, self._bundle_commands - bundle.room)
+        if (batched_read := self.batched_read) and batched_read.parts:
+            batched_read.send(context)
+            self.on_sent(batched_read, self._max_batched_commands - batched_read.room)
         else:
-            self.bundle = None
+            self.batched_read = None
             if sum(self._inflight.values()) < MIN_BUSY_COMMANDS:
                 return
             if self._backoff.skips():
@@ -105,21 +105,21 @@ class RelayQueue:
         self._sent_commands, self._sent_ns = sum(self._inflight.values()), context.now_ns
         self._hold(self._sent_ns + self.limit_ns)
 
-    def _may_bundle(self) -> bool:
-        """Return whether a bundle is likely to be answered in time."""
+    def _may_batch_reads(self) -> bool:
+        """Return whether a batched read is likely to be answered in time."""
         return (
-            self._context.now_ns >= self._next_bundle_ns and 2 * self._answer_time.median_ns < self.limit_ns
+            self._context.now_ns >= self._next_batching_ns and 2 * self._answer_time.median_ns < self.limit_ns
         )
 
-    def end_bundle(self, answer: BundleReplies | None) -> None:
-        """Deliver the replies to the bundle in flight, and return its other reads to their pools."""
-        bundle, self.bundle = self.bundle, None
-        assert bundle is not None
-        if not bundle.finish(answer):
+    def end_batched_read(self, answer: BatchedReadReplies | None) -> None:
+        """Deliver the replies to the batched read in flight, and return its other reads to their pools."""
+        batched_read, self.batched_read = self.batched_read, None
+        assert batched_read is not None
+        if not batched_read.finish(answer):
             self._has_declined_reads = True
-            self._next_bundle_ns = self._context.now_ns + BUNDLE_PAUSE_NS
+            self._next_batching_ns = self._context.now_ns + BATCHING_PAUSE_NS
         if answer is not None:
-            self.on_answered(bundle, self._sent_ns)
+            self.on_answered(batched_read, self._sent_ns)
 
     def on_sent(self, request: object, count: int) -> None:
         """Record that a request with `count` commands is in flight."""
@@ -139,8 +139,8 @@ class RelayQueue:
 
     def on_timeout(self) -> None:
         """End the wait at `until_ns`."""
-        if self.bundle is not None:
-            self.end_bundle(None)
+        if self.batched_read is not None:
+            self.end_batched_read(None)
         if self._inflight:
             self._inflight.clear()
             self._backoff.on_timeout()
@@ -152,7 +152,9 @@ class RelayQueue:
 
     def _open(self) -> None:
         self.until_ns = NEVER
-        self.is_due = len(self._senders) >= MIN_BUNDLE_GROUPS and self._context.now_ns >= self._next_bundle_ns
+        self.is_due = (
+            len(self._senders) >= MIN_BATCHED_GROUPS and self._context.now_ns >= self._next_batching_ns
+        )
         self._context.dirty_groups.update(dict.fromkeys([RELAYS_KEY] if self.is_due else self._senders))
 
 
@@ -172,17 +174,21 @@ class RelayQueues:
         return self._queues[name]
 
     def run(self) -> None:
-        """Send the reads that have waited for a bundle."""
+        """Send the reads that have waited for a batched read."""
         for queue in self._queues.values():
             if queue.is_due:
                 queue.flush()
 
     def on_replies(self, peer: int, _: int, body: bytes | memoryview) -> None:
-        """Handle a `BundleReplies`, unless its bundle was given up or is from before a restart."""
-        answer = messages.decode(BundleReplies, body)
+        """Handle a `BatchedReadReplies`, unless its batched read was given up or is from before a restart."""
+        answer = messages.decode(BatchedReadReplies, body)
         for queue in self._queues.values():
-            if queue.bundle is not None and queue.bundle.name == answer.name and queue.bundle.target == peer:
-                queue.end_bundle(answer)
+            if (
+                queue.batched_read is not None
+                and queue.batched_read.name == answer.name
+                and queue.batched_read.target == peer
+            ):
+                queue.end_batched_read(answer)
                 return
 
     def _on_timer(self) -> None:

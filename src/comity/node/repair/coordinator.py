@@ -33,7 +33,7 @@ from comity.store.errors import REBUILD_ADVICE
 from comity.units import MILLISECOND_NS
 
 ANNOUNCE_INTERVAL_NS = 100 * MILLISECOND_NS
-CLAIM_NS = 300 * MILLISECOND_NS
+WAIT_FOR_RIVALS_NS = 300 * MILLISECOND_NS
 """How long a node announces that it wants the turn before it takes it."""
 REMEMBER_NS = 2000 * MILLISECOND_NS
 """How long a peer's announcement or offer counts."""
@@ -70,7 +70,7 @@ class Repairs:
         self._offers: dict[NodeId, tuple[int, RepairOffer]] = {}
         self._announced: dict[NodeId, tuple[int, RepairState]] = {}
         """The time and the content of each peer's last announcement."""
-        self._claimed_ns = NEVER
+        self._first_since_ns = NEVER
         """Since when this node wants the turn, and knows of no node that precedes it."""
         self._is_restarting = False
         self._ordered_ns = 0
@@ -192,7 +192,7 @@ class Repairs:
         restorer = self._restorer
         assert restorer is not None
         rival = 0 if restorer.has_turn else self._rival()
-        restorer.has_turn |= self._claim(restorer.wants_turn and not rival)
+        restorer.has_turn |= self._has_stayed_first(restorer.wants_turn and not rival)
         restorer.resume()
         waiting = restorer.waiting or (_turn_of(rival) if restorer.wants_turn else "")
         flags = (True, self._is_stopped, restorer.wants_turn, restorer.has_turn)
@@ -210,7 +210,7 @@ class Repairs:
         obstacle = rival = None
         if not self._is_restarting:
             obstacle, rival = self._missing_requirement(order, hooks), self._rival()
-            if self._claim(not obstacle and not rival) and not (obstacle := self._record(order)):
+            if self._has_stayed_first(not obstacle and not rival) and not (obstacle := self._record(order)):
                 self._is_restarting = True
                 hooks.restart()
         is_early = self._context.now_ns - self._ordered_ns < REMEMBER_NS
@@ -265,11 +265,11 @@ class Repairs:
                 return peer
         return 0
 
-    def _claim(self, is_first: bool) -> bool:
-        """Return whether this node has been first in line for `CLAIM_NS`."""
+    def _has_stayed_first(self, is_first: bool) -> bool:
+        """Return whether this node has been first in line for `WAIT_FOR_RIVALS_NS`."""
         now_ns = self._context.now_ns
-        self._claimed_ns = min(self._claimed_ns, now_ns) if is_first else NEVER
-        return now_ns - self._claimed_ns >= CLAIM_NS
+        self._first_since_ns = min(self._first_since_ns, now_ns) if is_first else NEVER
+        return now_ns - self._first_since_ns >= WAIT_FOR_RIVALS_NS
 
     def _on_finished(self) -> None:
         assert self._hooks is not None
@@ -288,7 +288,7 @@ class Repairs:
                 self._factory.erase_dropped_groups(range(number, number + 1))
         self._factory.pin_wal()
         self._restorer = self._state = None
-        self._claimed_ns, self._order, self._later_order = NEVER, self._later_order, None
+        self._first_since_ns, self._order, self._later_order = NEVER, self._later_order, None
         if self._order is not None and self._order.groups:
             self._record(self._order)  # A restart must not bring a differing replica back.
         self._announce(RepairState("", "", False, False, False, False, 0, ()))

@@ -73,7 +73,7 @@ def configured_groups(factory: ReplicaFactory) -> list[StoredGroup]:
 
 def catalogue_groups(factory: ReplicaFactory, catalogue: Catalogue) -> list[StoredGroup]:
     """Return all groups of a catalogue. A former replica keeps its data, so this node may have any."""
-    node, logged = factory.context.node, factory.wal.unclaimed_groups()
+    node, logged = factory.context.node, factory.wal.untaken_groups()
     return [
         StoredGroup(
             spec.number,
@@ -93,7 +93,7 @@ def catalogue_groups(factory: ReplicaFactory, catalogue: Catalogue) -> list[Stor
 def is_outdated(factory: ReplicaFactory, catalogue: Catalogue) -> bool:
     """Return whether the WAL has records of a group that was created after `catalogue`."""
     configured = {group.number for group in configured_groups(factory)}
-    unknown = set(factory.wal.unclaimed_groups()) - configured
+    unknown = set(factory.wal.untaken_groups()) - configured
     return any(number >= FIRST_GROUP_ID + catalogue.numbers for number in unknown)
 
 

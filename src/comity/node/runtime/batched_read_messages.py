@@ -6,11 +6,11 @@ from typing import Annotated
 
 import msgspec
 
-KIND_READ_BUNDLE = 213
-"""A `ReadBundle`."""
-KIND_BUNDLE_REPLIES = 214
-"""A `BundleReplies`."""
-BUNDLE_KINDS = frozenset({KIND_READ_BUNDLE, KIND_BUNDLE_REPLIES})
+KIND_BATCHED_READ = 213
+"""A `BatchedReadRequest`."""
+KIND_BATCHED_READ_REPLIES = 214
+"""A `BatchedReadReplies`."""
+BATCHED_READ_KINDS = frozenset({KIND_BATCHED_READ, KIND_BATCHED_READ_REPLIES})
 
 
 class GroupReads(msgspec.Struct, frozen=True, array_like=True):
@@ -22,7 +22,7 @@ class GroupReads(msgspec.Struct, frozen=True, array_like=True):
     commands: Annotated[list[Annotated[list[bytes], msgspec.Meta(min_length=1)]], msgspec.Meta(min_length=1)]
 
 
-class ReadBundle(msgspec.Struct, frozen=True, array_like=True):
+class BatchedReadRequest(msgspec.Struct, frozen=True, array_like=True):
     """Reads for several groups that the receiver replicates."""
 
     name: tuple[int, int]
@@ -30,8 +30,8 @@ class ReadBundle(msgspec.Struct, frozen=True, array_like=True):
     parts: list[GroupReads]
 
 
-class BundleReplies(msgspec.Struct, frozen=True, array_like=True):
-    """The response to the `ReadBundle` with the same name."""
+class BatchedReadReplies(msgspec.Struct, frozen=True, array_like=True):
+    """The response to the `BatchedReadRequest` with the same name."""
 
     name: tuple[int, int]
     replies: dict[int, list[bytes]]

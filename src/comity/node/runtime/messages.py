@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 
 from comity.node.runtime.backup_messages import BarrierPlan, Progress
-from comity.node.runtime.batched_read_messages import BundleReplies, ReadBundle
+from comity.node.runtime.batched_read_messages import BatchedReadReplies, BatchedReadRequest
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, TermQuery, TermReport
 from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
@@ -464,10 +464,10 @@ class ScriptStatus(msgspec.Struct, frozen=True, array_like=True):
 class KeyClaims(msgspec.Struct, frozen=True, array_like=True):
     """The contended keys of the sender's cross-shard transactions. They lapse unless they are repeated."""
 
-    tickets: dict[bytes, int]
-    """The oldest ticket that claims each key."""
+    timestamps: dict[bytes, int]
+    """The oldest Lamport timestamp among the claims on each key."""
     clock: int
-    """The newest ticket that the sender knows."""
+    """The newest timestamp that the sender knows."""
     commits: int
     """How many of the sender's transactions with claims have succeeded."""
 
@@ -851,7 +851,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
         *(KeyClaims, OutcomeQuery, OutcomeReport),
-        *(TermQuery, TermReport, ReadBundle, BundleReplies),
+        *(TermQuery, TermReport, BatchedReadRequest, BatchedReadReplies),
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),

@@ -185,7 +185,7 @@ class WriteAheadLog:
         return self._recovered.pop(group, ())
 
     def peek_recovered(self, group: int) -> Sequence[Record]:
-        """Return the recovered records of a group without claiming them."""
+        """Return the recovered records of a group without taking them."""
         return self._recovered.get(group, ())
 
     def add_to_recovered(self, group: int, records: Sequence[Record]) -> None:
@@ -194,8 +194,8 @@ class WriteAheadLog:
         self._open_batch.records += [(group, record.index, record.data) for record in records]
         self.write_due = self.inflight is None
 
-    def unclaimed_groups(self) -> Sequence[int]:
-        """Return the groups whose recovered records have not been claimed with `take_recovered`."""
+    def untaken_groups(self) -> Sequence[int]:
+        """Return the groups whose recovered records have not been taken with `take_recovered`."""
         return tuple(sorted(self._recovered))
 
     def forget(self, group: int) -> None:

@@ -54,7 +54,7 @@ CONFLICTS_BEFORE_HOLD = 3
 does so after the first.
 """
 MAX_TENTATIVE_CONFLICTS = 2
-"""The number of conflicts at which a bundle gives up."""
+"""The number of conflicts at which a combined pipeline gives up."""
 BACKOFF_NS = MILLISECOND_NS
 MAX_BACKOFF_NS = 32 * MILLISECOND_NS
 """The upper bound of the randomized backoff before an aborted two-phase commit is retried."""
@@ -124,8 +124,8 @@ class Retries:
         else:
             self.order.send(txn, resp.null_array(connection.protocol) if reason == CHANGED else reason)
 
-    def drops_bundle(self, txn: Transaction) -> bool:
-        """Fail an attempt and return True if it is a bundle, whose commands then run one by one.
+    def drops_pipeline(self, txn: Transaction) -> bool:
+        """Fail an attempt and return True if it is a combined pipeline, whose commands then run one by one.
         Call this before anything that a pipeline must not cause, such as holding up other clients.
         """
         if is_tentative := txn.request.connection.is_tentative:
@@ -170,7 +170,7 @@ class Retries:
         flushes, txn.unrecorded_flushes = txn.unrecorded_flushes, ()
         if not flushes:
             self.lease.catch_up(done)
-        elif not self.drops_bundle(txn):
+        elif not self.drops_pipeline(txn):
             self.recorder.record(txn.request.connection, (), flushes, done)
 
     # -- conflicts
@@ -185,7 +185,7 @@ class Retries:
             txn.conflicts, txn.footprint = txn.conflicts + 1, frozenset()  # It may access undeclared keys.
             if txn.conflicts >= MIN_ATTEMPTS and txn.request.arrived_ns <= late_ns:
                 self.order.send(txn, SCRIPT_CONTENTION_ERROR)
-            elif txn.conflicts < MAX_TENTATIVE_CONFLICTS or not self.drops_bundle(txn):
+            elif txn.conflicts < MAX_TENTATIVE_CONFLICTS or not self.drops_pipeline(txn):
                 again.append(txn)
         return again[::-1]
 
@@ -201,7 +201,7 @@ class Retries:
             self.fail(txn, vote)
         elif not self.gives_up(txn):
             txn.conflicts += 1
-            return not (txn.conflicts >= MAX_TENTATIVE_CONFLICTS and self.drops_bundle(txn))
+            return not (txn.conflicts >= MAX_TENTATIVE_CONFLICTS and self.drops_pipeline(txn))
         return False
 
     def after_failed_read(self, txn: Transaction, error: bytes) -> bool:

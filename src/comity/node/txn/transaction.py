@@ -48,7 +48,7 @@ class Transaction(msgspec.Struct, eq=False):
     """On fetched keys: the keys of the latest execution, for which a retry queues too."""
     is_optimistic: bool = False
     """On fetched keys: whether it may share an attempt, and read local replicas, which may lag."""
-    ticket: int = 0
+    timestamp: int = 0
     """Its place in the cluster's queue of cross-shard transactions; see `commit.claims`."""
     changed_groups: tuple[int, ...] = ()
     """For each attempt that another write has invalidated, the group in which that happened."""

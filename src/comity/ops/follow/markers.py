@@ -118,7 +118,7 @@ def running() -> dict[Path, Marker]:
         return {path: marker for path, marker in _markers() if _is_running(path)}
 
 
-class Claim:
+class FollowerLock:
     """The right to be the only follower of a destination and selection. Raises `CommandError`."""
 
     def __init__(self, wanted: Marker) -> None:

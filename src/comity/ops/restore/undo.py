@@ -44,7 +44,7 @@ from comity.ops.restore.differences import Comparison, Difference, differing
 from comity.ops.restore.events import interference_text, recorded_events
 from comity.ops.restore.live_target import await_keyspace, keyspace_states, open_database
 from comity.ops.restore.restore import SCRATCH_MEMORY_BYTES
-from comity.ops.restore.undo_claim import claim_cluster
+from comity.ops.restore.undo_lock import lock_cluster
 from comity.ops.restore.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
 from comity.ops.transfer.destination import members_url
 from comity.ops.transfer.evictions import CLOCK_MARGIN_MS
@@ -460,7 +460,7 @@ def plan_undo(
         found.image.release_memory()
         parts = _parts(found, event, selected)
         undo = Undo(url, event, found.image, parts, _notes(found, event, parts), _dropped_index(found, event))
-        stack.enter_context(claim_cluster(url))
+        stack.enter_context(lock_cluster(url))
         undo.compare(is_selected=bool(selected))
         yield undo
 

@@ -98,8 +98,8 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.dispatch.tracking.MAX_EVICTED_KEYS": (1,),
     "node.dispatch.proxy_server.PARTIAL_AFTER_BYTES": (1, 20),
     "node.groups.relay_queues.MIN_BUSY_COMMANDS": (1, 1, 2),
-    "node.groups.relay_queues.MIN_BUNDLE_GROUPS": (1,),
-    "node.groups.relay_queues.BUNDLE_PAUSE_NS": (1,),
+    "node.groups.relay_queues.MIN_BATCHED_GROUPS": (1,),
+    "node.groups.relay_queues.BATCHING_PAUSE_NS": (1,),
     "node.groups.relay_pool.MAX_SHARED_COMMANDS": (3,),
     # JSON and search
     "store.types.json.stored.PIECE_BYTES": (7, 40),
@@ -138,6 +138,8 @@ _MOVED = {
     "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (
         "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES"
     ),
+    "node.groups.relay_queues.MIN_BUNDLE_GROUPS": "node.groups.relay_queues.MIN_BATCHED_GROUPS",
+    "node.groups.relay_queues.BUNDLE_PAUSE_NS": "node.groups.relay_queues.BATCHING_PAUSE_NS",
     "node.txn.route.bundles.MIN_WAITS": "node.txn.route.pipelines.MIN_WAITS",
     "node.txn.route.bundles.MIN_WAITS_WITH_LOCKS": "node.txn.route.pipelines.MIN_WAITS_WITH_LOCKS",
 }

@@ -51,7 +51,7 @@ class CopyPayload(NamedTuple):
 
 
 def payload_of(protocol: int, commands: Sequence[list[bytes]]) -> Payload:
-    """Bundle commands on one key and the RESP version of their replies into an operation for the gossip
+    """Pack commands on one key and the RESP version of their replies into an operation for the gossip
     protocol.
     """
     return protocol, commands

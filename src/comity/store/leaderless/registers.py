@@ -74,7 +74,7 @@ Payload = tuple[int, Sequence[list[bytes]], bytes]
 
 
 def payload_of(protocol: int, commands: Sequence[list[bytes]], key: bytes) -> Payload:
-    """Bundle commands on one key and the RESP version of their replies into one operation for a register
+    """Pack commands on one key and the RESP version of their replies into one operation for a register
     protocol, which runs them in order and atomically.
     """
     return protocol, commands, key

@@ -65,7 +65,7 @@ class Semantics:
         self._too_large = TOO_LARGE if register else TOO_LARGE_FOR_LATTICES
 
     def payload(self, protocol: int, commands: list[list[bytes]], key: bytes) -> Payload | LatticePayload:
-        """Bundle commands on one key into an operation for the protocol core. `protocol` is the client's RESP
+        """Pack commands on one key into an operation for the protocol core. `protocol` is the client's RESP
         version.
         """
         if self.kind == "lattice":

@@ -53,7 +53,7 @@ from comity.store.machine.migration_cursor import REPLACED, REWOUND, MigrationCu
 from comity.store.machine.recorder import Recorder
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
-from comity.store.machine.ticket_records import execute_with_claims, put_with_claims
+from comity.store.machine.ticket_records import execute_with_tickets, put_with_tickets
 from comity.store.payloads.batches import (
     FROZEN,
     LOCKED,
@@ -423,16 +423,16 @@ class StateMachine:
             replies = []
             if keys:
                 replies = [OK] * len(keys)
-                if batch.claims:
-                    put_with_claims(batch, context, replies)
+                if batch.ticket_records:
+                    put_with_tickets(batch, context, replies)
                 else:
                     context.put_all(keys, batch.values)
             if commands:
                 if batch.protocol != context.protocol:
                     context.set_protocol(batch.protocol)
                 context.reply_budget = self._answer_bytes if wanted else 0
-                if batch.claims:
-                    execute = partial(execute_with_claims, batch)
+                if batch.ticket_records:
+                    execute = partial(execute_with_tickets, batch)
                     self._execute_with_prepares(context, commands, replies, execute)
                 elif count >= MIN_COMPACT_COMMANDS and set_all_expiring(context, commands):
                     replies += [OK] * len(commands)

@@ -8,7 +8,7 @@ from itertools import compress
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_WHOLE_REQUESTS
 from comity.store.execution import FailureHandler, execute_batch
-from comity.store.payloads.batches import Batch, Claim
+from comity.store.payloads.batches import Batch, TicketRecord
 from comity.store.sessions.tickets import (
     FENCED,
     MAX_SHARED_REPLY_BYTES,
@@ -23,7 +23,7 @@ from comity.store.sessions.tickets import (
 from comity.store.state.context import CommandContext
 
 
-def execute_with_claims(
+def execute_with_tickets(
     batch: Batch,
     ctx: CommandContext,
     commands: Sequence[list[bytes]],
@@ -31,36 +31,36 @@ def execute_with_claims(
     failed: FailureHandler,
 ) -> None:
     """Do what `execute_batch` does, for `commands` that are taken from `batch`."""
-    claims_by_command: dict[int, list[Claim]] = {}
-    for claim in batch.claims:
-        if claim.at < len(batch.commands):
-            claims_by_command.setdefault(id(batch.commands[claim.at]), []).append(claim)
+    records_by_command: dict[int, list[TicketRecord]] = {}
+    for record in batch.ticket_records:
+        if record.at < len(batch.commands):
+            records_by_command.setdefault(id(batch.commands[record.at]), []).append(record)
     done = 0
-    for at in compress(range(len(commands)), map(claims_by_command.__contains__, map(id, commands))):
+    for at in compress(range(len(commands)), map(records_by_command.__contains__, map(id, commands))):
         if done < at and not ctx.is_budget_spent:
             execute_batch(ctx, commands[done:at], replies, failed)
         if ctx.is_budget_spent:
             return
         if done <= at:
-            claims = claims_by_command[id(commands[at])]
-            done = at + (claims[0].count or 1)
-            _execute_claimed(claims, ctx, commands[at:done], replies, failed)
+            records = records_by_command[id(commands[at])]
+            done = at + (records[0].count or 1)
+            _execute_recorded(records, ctx, commands[at:done], replies, failed)
     if done < len(commands) and not ctx.is_budget_spent:
         execute_batch(ctx, commands[done:], replies, failed)
 
 
-def _execute_claimed(
-    claims: list[Claim],
+def _execute_recorded(
+    records: list[TicketRecord],
     ctx: CommandContext,
     commands: Sequence[list[bytes]],
     replies: list[bytes],
     failed: FailureHandler,
 ) -> None:
-    if not (admitted := _admit(claims, ctx)):
+    if not (admitted := _admit(records, ctx)):
         replies += [FENCED] * len(commands)
         return
     recorded = []
-    claim, attempt = admitted[0]
+    record, attempt = admitted[0]
     size = sum(map(len, attempt.replies))
     for args in commands:
         ctx.has_local_reply = ctx.format < WITH_WHOLE_REQUESTS
@@ -68,49 +68,49 @@ def _execute_claimed(
         recorded.append(UNKNOWN_REPLY if ctx.has_local_reply else replies[-1])
         if ctx.is_budget_spent:
             break
-        if claim.is_shared and (size := size + len(recorded[-1])) > MAX_SHARED_REPLY_BYTES:
+        if record.is_shared and (size := size + len(recorded[-1])) > MAX_SHARED_REPLY_BYTES:
             attempt.is_fenced = True
             replies += [FENCED] * (len(commands) - len(recorded))
             break
-    for claim, attempt in admitted:
-        if claim.count or replies[-1] == OK:
-            _record(claim, attempt, ctx, recorded[: claim.count])
+    for record, attempt in admitted:
+        if record.count or replies[-1] == OK:
+            _store_replies(record, attempt, ctx, recorded[: record.count])
 
 
-def put_with_claims(batch: Batch, ctx: CommandContext, replies: list[bytes]) -> None:
+def put_with_tickets(batch: Batch, ctx: CommandContext, replies: list[bytes]) -> None:
     """Execute the SETs of a compact batch. `replies` has OK for each, which a refusal replaces."""
     keys, values = batch.keys, batch.values
-    for claim in batch.claims:
-        claimed = slice(claim.at, claim.at + claim.count)
-        if admitted := _admit([claim], ctx):
-            _record(claim, admitted[0][1], ctx, replies[claimed])
+    for record in batch.ticket_records:
+        covered = slice(record.at, record.at + record.count)
+        if admitted := _admit([record], ctx):
+            _store_replies(record, admitted[0][1], ctx, replies[covered])
         else:
-            replies[claimed] = [FENCED] * len(replies[claimed])
+            replies[covered] = [FENCED] * len(replies[covered])
     if FENCED in replies:
         are_admitted = [reply == OK for reply in replies]
         keys, values = list(compress(keys, are_admitted)), list(compress(values, are_admitted))
     ctx.put_all(keys, values)
 
 
-def _admit(claims: list[Claim], ctx: CommandContext) -> list[tuple[Claim, Attempt]]:
-    """Return the claims of one command with their attempts, or nothing if it must not be executed."""
+def _admit(records: list[TicketRecord], ctx: CommandContext) -> list[tuple[TicketRecord, Attempt]]:
+    """Return the records of one command with their attempts, or nothing if it must not be executed."""
     table, admitted, lacks_room = ctx.clients, [], False
-    for claim in claims:
-        attempt = find_attempt(table, claim.channel, claim.sequence, ctx.now_ms)
+    for record in records:
+        attempt = find_attempt(table, record.channel, record.sequence, ctx.now_ms)
         if attempt is None or attempt.is_fenced:
             return []
-        admitted.append((claim, attempt))
-        if not has_room(table, claim.channel):
+        admitted.append((record, attempt))
+        if not has_room(table, record.channel):
             lacks_room = True
     if not lacks_room:
         return admitted
-    for claim, attempt in admitted:
+    for record, attempt in admitted:
         attempt.is_fenced = True  # Otherwise later commands could find room, and overtake these.
-        store_attempt(table, claim.channel, claim.sequence, attempt, ctx.now_ms)
+        store_attempt(table, record.channel, record.sequence, attempt, ctx.now_ms)
     return []
 
 
-def _record(claim: Claim, attempt: Attempt, ctx: CommandContext, replies: list[bytes]) -> None:
-    attempt.add(claim.position, claim.replies + replies)
+def _store_replies(record: TicketRecord, attempt: Attempt, ctx: CommandContext, replies: list[bytes]) -> None:
+    attempt.add(record.position, record.replies + replies)
     attempt.replies = within(attempt.replies, max_recorded_bytes(ctx.limits))
-    store_attempt(ctx.clients, claim.channel, claim.sequence, attempt, ctx.now_ms)
+    store_attempt(ctx.clients, record.channel, record.sequence, attempt, ctx.now_ms)

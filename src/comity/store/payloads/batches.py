@@ -25,7 +25,7 @@ from comity.store.limits import MAX_STORED_BYTES
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
-class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class TicketRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Puts commands of a batch under a ticket; see `sessions.tickets`."""
 
     channel: bytes
@@ -72,7 +72,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     """
     normalized: tuple[Natural, ...] = ()
     """The positions of the commands whose last argument comes from `Command.normalize`. Since format 10."""
-    claims: tuple[Claim, ...] = ()
+    ticket_records: tuple[TicketRecord, ...] = ()
     """The tickets of blocking pops, and of the commands that were proxied to the origin. Since format 11."""
 
 
@@ -207,17 +207,17 @@ def encode_batch(
     version: int = 0,
     refusals: int = 0,
     normalized: Sequence[int] = (),
-    claims: Sequence[Claim] = (),
+    ticket_records: Sequence[TicketRecord] = (),
 ) -> bytes:
     """Encode a `Batch`, using the compact form if it has at least `MIN_COMPACT_COMMANDS` commands and all are
     plain SETs.
     """
-    if len(commands) < MIN_COMPACT_COMMANDS and not (refusals or normalized or claims):
+    if len(commands) < MIN_COMPACT_COMMANDS and not (refusals or normalized or ticket_records):
         return _encode((origin, incarnation, sequence, after, version, protocol, commands))
     head = (origin, incarnation, sequence, after, version, protocol)
     last: tuple[object, ...] = (refusals,) if refusals else ()
-    if normalized or claims:
-        last = (refusals, normalized, claims) if claims else (refusals, normalized)
+    if normalized or ticket_records:
+        last = (refusals, normalized, ticket_records) if ticket_records else (refusals, normalized)
     if len(commands) >= MIN_COMPACT_COMMANDS and set(map(len, commands)) == {3}:
         words: list[bytes] = reduce(iadd, commands, [])  # `zip` would allocate an iterator for each command.
         names = words[::3]

@@ -249,8 +249,8 @@ def test_subscriber_stays_if_its_node_learns_late_of_a_cancelled_migration(monke
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_standby", [False, True])
-def test_subscriber_misses_nothing_silently_when_the_upgrade_is_finalized(has_standby):
+@pytest.mark.parametrize("is_catching_up", [False, True])
+def test_subscriber_misses_nothing_silently_when_the_upgrade_is_finalized(is_catching_up):
     cluster = started(5, formats=Formats(FIRST, WITH_RELAYED_EVENTS - 1))
     cluster.run(1000)
     cluster.formats = SUPPORTED
@@ -260,7 +260,7 @@ def test_subscriber_misses_nothing_silently_when_the_upgrade_is_finalized(has_st
     cluster.elect()
     cluster.run(1500)
     setup = Listening(cluster=cluster)
-    if has_standby:
+    if is_catching_up:
         setup.node = setup.holders[-1]
         host = cluster.hosts[setup.node]
         host.reconciler.factory.serve_by_proxy(host.metadata_group.catalogue.keyspaces["k"])
@@ -270,4 +270,4 @@ def test_subscriber_misses_nothing_silently_when_the_upgrade_is_finalized(has_st
     assert setup.writer("COMITY.FINALIZE") == SUPPORTED.newest
     cluster.run(100)
     expected = setup.write([1])
-    assert (setup.heard(), setup.is_closed) == (([], True) if has_standby else (expected, False))
+    assert (setup.heard(), setup.is_closed) == (([], True) if is_catching_up else (expected, False))

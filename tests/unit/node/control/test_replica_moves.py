@@ -123,8 +123,8 @@ def test_only_replica_can_be_removed_after_raising_the_replica_count() -> None:
 def test_outgoing_replica_answers_its_clients_without_throttling() -> None:
     cluster = cluster_with()
     node = next(node for node in keyspace(cluster).view.nodes if node != leader(cluster))
-    # Make the replica a standby whose background throttle is exhausted.
-    log(cluster, node).is_standby = True
+    # Let the replica catch up with its background throttle exhausted.
+    log(cluster, node).is_catching_up = True
     cluster.hosts[node].context.catch_up_throttle.until_ns = NEVER
     assert cluster.call(node, ("SET", "k:a", 2), within_ms=10) == OK
 

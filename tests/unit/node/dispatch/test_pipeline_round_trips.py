@@ -138,7 +138,7 @@ def test_generated_pipelines_equal_their_commands_sent_one_by_one(shards):
 
 
 @pytest.mark.parametrize("shards", [1, 4])
-def test_long_script_leaves_its_bundle_and_everything_runs_once(shards):
+def test_long_script_leaves_its_pipeline_and_everything_runs_once(shards):
     client = new_client(shards)
     long = ["EVAL", "for i = 1, 5e6 do end return redis.call('INCR', KEYS[1])", 1, "p0"]
     around = repeated(f"EVALSHA {SHA} 1 p#;INCR q#", 4)
@@ -165,7 +165,7 @@ def test_contending_pipelines_keep_their_order_when_the_leader_dies(shards, cras
         assert [entry[1:] for entry in log if entry[0] == str(client.node)] == repeated("a#;b#", 4)
 
 
-def test_bundle_with_unknown_outcome_is_not_repeated():
+def test_combined_pipeline_with_unknown_outcome_is_not_repeated():
     client = new_client(1)
     cluster = client.cluster
     cluster.cut = {(other, client.node) for other in cluster.hosts}

@@ -116,7 +116,7 @@ NODE_CONDITIONS = [
     ("role", "path", "value"),
     [
         *(("follower", *condition) for condition in NODE_CONDITIONS),
-        ("follower", "default.is_standby", True),
+        ("follower", "default.is_catching_up", True),
         ("leader", "default.committed_entries", True),
         ("leader", "default.traced_entries", True),
         ("leader", "default.writes.proposer.forwarded", True),

@@ -8,7 +8,7 @@ from tests.support.memory_cluster import Cluster, encode
 from comity.formats.resp import bulk
 from comity.node.groups import relay_queues
 from comity.node.groups.log.reads import ReadPipeline
-from comity.node.runtime.batched_read_messages import KIND_BUNDLE_REPLIES, KIND_READ_BUNDLE
+from comity.node.runtime.batched_read_messages import KIND_BATCHED_READ, KIND_BATCHED_READ_REPLIES
 from comity.node.runtime.messages import KIND_CORE, KIND_RELAY
 from comity.node.runtime.turn import Envelope, Turn
 
@@ -41,7 +41,7 @@ class Readers(Cluster):
     def turned(self, node: int, turn: Turn) -> None:
         for peer, envelopes in turn.frames:
             self.requests += [
-                (peer, kind) for _, kind, _ in envelopes if kind in (KIND_RELAY, KIND_READ_BUNDLE)
+                (peer, kind) for _, kind, _ in envelopes if kind in (KIND_RELAY, KIND_BATCHED_READ)
             ]
             self.held += [each for each in envelopes if self.holds(peer, *each[:2])]
             envelopes[:] = [each for each in envelopes if not self.holds(peer, *each[:2])]
@@ -61,15 +61,15 @@ class Readers(Cluster):
 def test_one_message_brings_replies_and_tokens() -> None:
     cluster = Readers()
     assert cluster.read() == VALUES
-    assert cluster.requests == [(TARGET, KIND_READ_BUNDLE)]
+    assert cluster.requests == [(TARGET, KIND_BATCHED_READ)]
     connections = cluster.hosts[PROXY].clients.connections
     assert all(any(connections[client].session.tokens.values()) for client in cluster.readers)
 
 
 @pytest.mark.parametrize("fault", ["none", "kill", "requeue"])
-def test_lost_bundle_is_replaced_and_keeps_the_order(fault: str) -> None:
+def test_lost_batched_read_is_replaced_and_keeps_the_order(fault: str) -> None:
     cluster = Readers()
-    cluster.holds = lambda peer, group, kind: kind == KIND_BUNDLE_REPLIES
+    cluster.holds = lambda peer, group, kind: kind == KIND_BATCHED_READ_REPLIES
     assert not any(cluster.read())
     cluster.send(PROXY, cluster.readers[0], ("SET", KEYS[0], "new"))
     if fault == "kill":
@@ -85,9 +85,9 @@ def test_lost_bundle_is_replaced_and_keeps_the_order(fault: str) -> None:
     )
 
 
-def test_late_replies_do_not_answer_the_next_bundle() -> None:
+def test_late_replies_do_not_answer_the_next_batched_read() -> None:
     cluster = Readers()
-    cluster.holds = lambda peer, group, kind: kind == KIND_BUNDLE_REPLIES
+    cluster.holds = lambda peer, group, kind: kind == KIND_BATCHED_READ_REPLIES
     assert cluster.read(1200) == VALUES
     cluster.ask("SET", KEYS[0], "new")
     assert not any(cluster.read())
@@ -103,14 +103,14 @@ def test_replica_that_has_missed_writes_returns_nothing_stale() -> None:
     for key in KEYS:
         assert cluster.call(3, ("SET", key, "new"), within_ms=4000) == b"+OK\r\n"
     early = cluster.read()
-    assert cluster.requests[0] == (TARGET, KIND_READ_BUNDLE)
+    assert cluster.requests[0] == (TARGET, KIND_BATCHED_READ)
     cluster.holds = lambda peer, group, kind: False
     assert list(map(bytes.__add__, early, cluster.outputs(1500))) == [bulk(b"new")] * len(KEYS)
 
 
 @pytest.mark.parametrize("size", [300_000, 5_000_000])
-def test_errors_and_large_replies_travel_outside_the_bundle(size: int, monkeypatch) -> None:
-    monkeypatch.setattr(relay_queues, "BUNDLE_PAUSE_NS", 0)
+def test_errors_and_large_replies_travel_outside_the_batched_read(size: int, monkeypatch) -> None:
+    monkeypatch.setattr(relay_queues, "BATCHING_PAUSE_NS", 0)
     monkeypatch.setattr(relay_queues, "MIN_BUSY_COMMANDS", 1)
     cluster = Readers()
     cluster.ask("SET", KEYS[0], "x" * size)
@@ -119,7 +119,7 @@ def test_errors_and_large_replies_travel_outside_the_bundle(size: int, monkeypat
     *values, error = cluster.read(200)
     assert values == [bulk(b"x" * size), *VALUES[1:-1]]
     assert error.startswith(b"-WRONGTYPE")
-    assert {kind for _, kind in cluster.requests} == {KIND_READ_BUNDLE, KIND_RELAY}
+    assert {kind for _, kind in cluster.requests} == {KIND_BATCHED_READ, KIND_RELAY}
 
 
 def test_slow_log_has_each_command_also_after_the_traces_have_run_out() -> None:
@@ -132,7 +132,7 @@ def test_slow_log_has_each_command_also_after_the_traces_have_run_out() -> None:
     assert len({each.number for each in entries}) == len(entries)
 
 
-def test_stalled_group_stays_out_of_later_bundles(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_group_stays_out_of_later_batched_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, submit = Readers(), ReadPipeline.submit
     monkeypatch.setattr(
         ReadPipeline, "submit", lambda reads, run: run.commands[0][-1][:2] == b"o:" or submit(reads, run)
@@ -142,15 +142,15 @@ def test_stalled_group_stays_out_of_later_bundles(monkeypatch: pytest.MonkeyPatc
     cluster.run(1000)
     cluster.readers = [cluster.connect(PROXY) for _ in KEYS]
     assert cluster.read() == healthy
-    assert (TARGET, KIND_READ_BUNDLE) in cluster.requests
+    assert (TARGET, KIND_BATCHED_READ) in cluster.requests
 
 
 @pytest.mark.parametrize("change", ["SHARDS 3", "REPLICATION chain", "NODES 1,2,3"])
 def test_reads_are_fresh_after_transactions_expiry_and_migration(
     change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay_queues, "BUNDLE_PAUSE_NS", 0)
-    cluster, bundles = Readers(), 0
+    monkeypatch.setattr(relay_queues, "BATCHING_PAUSE_NS", 0)
+    cluster, batched_reads = Readers(), 0
     writer = cluster.connect(3)
     for step in range(30):
         if step == 5:
@@ -165,13 +165,13 @@ def test_reads_are_fresh_after_transactions_expiry_and_migration(
                 break
         cluster.run(15 * expires)
         replies = cluster.read()
-        bundles += any(kind == KIND_READ_BUNDLE for _, kind in cluster.requests)
+        batched_reads += any(kind == KIND_BATCHED_READ for _, kind in cluster.requests)
         for _ in range(200):
             if not all(replies):
                 replies = list(map(bytes.__add__, replies, cluster.outputs(20)))
         value = bulk(b"%d" % step)
         assert replies == [value] * 7 + [b"$-1\r\n" if expires else value]
-    assert bundles > 5
+    assert batched_reads > 5
 
 
 def test_each_client_keeps_its_command_protocol_permissions_and_tracking() -> None:
@@ -183,7 +183,7 @@ def test_each_client_keeps_its_command_protocol_permissions_and_tracking() -> No
         cluster.send(PROXY, cluster.readers[at], tuple(text.split()))
     cluster.outputs(100)
     denied, tracked, *values = cluster.read()
-    assert (TARGET, KIND_READ_BUNDLE) in cluster.requests
+    assert (TARGET, KIND_BATCHED_READ) in cluster.requests
     assert denied.startswith(b"-NOPERM")
     assert values == [b"_\r\n", b"$-1\r\n", *VALUES[4:]]
     assert tracked.startswith(VALUES[1] + b">2\r\n" + bulk(b"invalidate"))  # The node sees no changes.
@@ -201,5 +201,5 @@ def test_different_commands_share_one_message() -> None:
     cluster.hosts[PROXY].client_input.on_chunks(dict(zip(cluster.readers, mixed, strict=True)))
     cluster.turn(PROXY)
     assert cluster.outputs(20) == VALUES[2:6] + [b":3\r\n"] * 4
-    assert cluster.requests == [(TARGET, KIND_READ_BUNDLE)]
+    assert cluster.requests == [(TARGET, KIND_BATCHED_READ)]
     assert b"cmdstat_strlen:calls=4," in cluster.call(TARGET, ("INFO", "commandstats"))

@@ -24,7 +24,7 @@ from comity.ops.follow.source import WritesNotBlockedError
 )
 def test_primary_is_blocked_only_if_the_backup_is_its_own(tmp_path, monkeypatch, setting, error):
     url, blocks = f"file://{tmp_path}", []
-    archive_at(url, "").claim_for_cluster("east")
+    archive_at(url, "").reserve_for_cluster("east")
     monkeypatch.setattr(
         opening._Cluster, "backup_progress", lambda _: Progress(for_standby=True, newest_ms=1)
     )

@@ -6,20 +6,20 @@ from comity.store.commands.settlement import RELEASE, SETTLE, settled_replies
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
-from comity.store.payloads.batches import Claim, encode_batch, encode_proposal
+from comity.store.payloads.batches import TicketRecord, encode_batch, encode_proposal
 from comity.store.scripts.effects import encode_effects
 from comity.store.sessions.tickets import FENCED, UNKNOWN_REPLY
 
 INCR, SETTLE_FIRST = [b"INCR", b"n"], [SETTLE, b"channel", b"1"]
 
 
-def claim(at=0, count=1, position=0, replies=(), sequence=1):
-    return Claim(b"channel", sequence, at, count, position, list(replies))
+def record(at=0, count=1, position=0, replies=(), sequence=1):
+    return TicketRecord(b"channel", sequence, at, count, position, list(replies))
 
 
-def apply(machine, commands, *claims, now_ms=1000):
+def apply(machine, commands, *records, now_ms=1000):
     index = machine.applied + 1
-    batch = encode_batch(1, 1, index, 0, 2, commands, claims=claims)
+    batch = encode_batch(1, 1, index, 0, 2, commands, ticket_records=records)
     return machine.apply(index, 1, encode_proposal(now_ms, [batch]))[0].replies
 
 
@@ -29,27 +29,27 @@ def settle(machine):
 
 def test_settling_fences_the_rest_of_a_request_also_after_a_restart():
     machine = StateMachine(1, MemoryEngine())
-    first, settled, second = apply(machine, [INCR, SETTLE_FIRST, INCR], claim(), claim(at=2, position=1))
+    first, settled, second = apply(machine, [INCR, SETTLE_FIRST, INCR], record(), record(at=2, position=1))
     assert (settled_replies(settled), second) == ([first], FENCED)
     job = machine.begin_flush()
     job.run()
     machine.end_flush(job)
     machine = StateMachine(1, machine.engine)
-    assert apply(machine, [INCR], claim(position=1)) == [FENCED]
+    assert apply(machine, [INCR], record(position=1)) == [FENCED]
     assert settle(machine) == [b":1\r\n"]
 
 
 def test_next_ticket_of_a_channel_fences_the_earlier_one_and_ignores_its_settlement():
     machine = StateMachine(1, MemoryEngine())
-    assert apply(machine, [INCR, INCR], claim(sequence=2), claim(at=1)) == [b":1\r\n", FENCED]
+    assert apply(machine, [INCR, INCR], record(sequence=2), record(at=1)) == [b":1\r\n", FENCED]
     assert settle(machine) is None
-    assert apply(machine, [INCR], claim(sequence=2, position=1)) == [b":2\r\n"]
+    assert apply(machine, [INCR], record(sequence=2, position=1)) == [b":2\r\n"]
 
 
 def test_reply_of_a_script_counts_only_if_it_commits():
     machine = StateMachine(1, MemoryEngine())
-    apply(machine, [encode_effects([(b"n", 99, 0)], [INCR], 0)], claim(count=0, replies=[b"+stale\r\n"]))
-    apply(machine, [encode_effects([], [INCR], 0)], claim(count=0, replies=[b"+current\r\n"]))
+    apply(machine, [encode_effects([(b"n", 99, 0)], [INCR], 0)], record(count=0, replies=[b"+stale\r\n"]))
+    apply(machine, [encode_effects([], [INCR], 0)], record(count=0, replies=[b"+current\r\n"]))
     assert settle(machine) == [b"+current\r\n"]
 
 
@@ -59,7 +59,7 @@ def test_proxy_without_room_waits_for_a_release_or_for_its_replies_to_age_and_ho
     apply(machine, [[b"RPUSH", b"jobs", *[bytes(2000)] * 9]])
 
     def pops(channel, sequence=1, now_ms=1000):
-        ticket = Claim(channel, sequence, 0, 1, 0, [])
+        ticket = TicketRecord(channel, sequence, 0, 1, 0, [])
         return apply(machine, [[b"RPOP", b"jobs"]], ticket, now_ms=now_ms) != [FENCED]
 
     assert [pops(b"a:1"), pops(b"a:2")] == [True, True]
@@ -81,6 +81,6 @@ def test_oversized_replies_and_those_that_differ_between_replicas_are_returned_b
     limits = StoreLimits(replicated=ReplicatedLimits(answer_bytes=1000))
     machine = StateMachine(1, MemoryEngine(), limits=limits)
     apply(machine, [[b"SET", b"large", bytes(100_000)]])
-    replies = apply(machine, [[b"KEYS", b"*"], [b"GET", b"large"], INCR], claim(count=3))
+    replies = apply(machine, [[b"KEYS", b"*"], [b"GET", b"large"], INCR], record(count=3))
     assert [reply[:1] for reply in replies] == [b"*", b"$", b":"]
     assert settle(machine) == [UNKNOWN_REPLY, UNKNOWN_REPLY, b":1\r\n"]

@@ -78,7 +78,7 @@ class LeaderlessEviction:
         limit. Return the nanoseconds until the next call.
         """
         replica, budget = self.replica, self.budget
-        if budget is None or replica.closed_reason or replica.is_standby:
+        if budget is None or replica.closed_reason or replica.is_catching_up:
             return PAUSE_NS
         if self._deleting:
             return STEP_NS

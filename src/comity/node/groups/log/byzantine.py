@@ -271,7 +271,7 @@ def batches_of(request: Request) -> list[Batch]:
         batches = [decode_batch(data) for data in decode_proposal(request.payload).batches]
     except msgspec.MsgspecError:
         return []
-    if any(batch.claims for batch in batches):
+    if any(batch.ticket_records for batch in batches):
         return []  # Nothing is proxied here, and replicas of earlier releases find such a request malformed.
     return [batch for batch in batches if batch.origin == request.node]
 

@@ -62,7 +62,7 @@ class PopTickets:
 
         request.finish = on_replies
         self._replica.submit(request)
-        if request.pop_position:  # Adjacent pops need only one claim.
+        if request.pop_position:  # Adjacent pops need only one ticket record.
             batch.advance_last(shared.first_place + request.pop_position)
 
     def close(self) -> None:

@@ -373,7 +373,7 @@ class ReadPipeline:
             is_long, needs_all = 0 <= long_position - position < run.count, _needs_all_replies(run)
             position += run.count
             if is_long and needs_all and run.session.is_shared:
-                self.clients.requeue([run])  # The other parts of its bundle must not wait.
+                self.clients.requeue([run])  # The other parts of its batched read must not wait.
                 continue
             if is_long and self.context.has_slow_disk:
                 if read and not needs_all:

@@ -16,7 +16,7 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, BatchBuilder, BatchQueue, InflightBatch
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.proposer import Proposer
-from comity.node.groups.log.ticket_records import ClaimBuilder
+from comity.node.groups.log.ticket_records import TicketRecordBuilder
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime import messages
@@ -27,7 +27,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.command_table import NORMALIZERS, with_normalized_arguments
 from comity.store.commands.two_phase import DECIDE
-from comity.store.payloads.batches import FROZEN, Claim, encode_batch
+from comity.store.payloads.batches import FROZEN, TicketRecord, encode_batch
 from comity.units import MILLISECOND_NS
 
 SLOW_BATCH_BYTES = 2 << 20
@@ -324,13 +324,13 @@ class WritePipeline:
             builder.catalogue_version,
             builder.refusals,
             normalized,
-            self._claims_of(builder) if self.replica.serves_tickets else (),
+            self._ticket_records_of(builder) if self.replica.serves_tickets else (),
         )
 
-    def _claims_of(self, builder: BatchBuilder) -> list[Claim]:
-        found = ClaimBuilder(self.replica.machine.context)
+    def _ticket_records_of(self, builder: BatchBuilder) -> list[TicketRecord]:
+        found = TicketRecordBuilder(self.replica.machine.context)
         found.add_requests(builder.requests)
-        return found.claims
+        return found.records
 
     def _postpone_resend(self) -> None:
         """Give a large batch in flight half of the `TimeoutExtension` before it is resent."""
@@ -524,8 +524,8 @@ class WritePipeline:
             return not (is_final or run.is_alone) and run.awaits_outcome(self.context)
 
         def waits_here(run: ClientRequest) -> bool:
-            # A standby replica may get no more entries, so `LostPop` asks another.
-            asks_another = self.replica.is_standby and run.pop_ticket is not None and run.is_alone
+            # A replica that is catching up may get no more entries, so `LostPop` asks another.
+            asks_another = self.replica.is_catching_up and run.pop_ticket is not None and run.is_alone
             return run.awaits_outcome(self.context) and not asks_another
 
         abandoned = []

@@ -8,7 +8,7 @@ from enum import Enum, auto
 import msgspec
 
 from comity.node.runtime import messages
-from comity.node.runtime.batched_read_messages import BUNDLE_KINDS
+from comity.node.runtime.batched_read_messages import BATCHED_READ_KINDS
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS
 from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS
 from comity.node.runtime.repair_messages import KIND_CHUNK_RESPONSE
@@ -26,7 +26,13 @@ MAX_INSPECTED_BYTES = 2 * MIB
 """A message with more bytes is not decoded to find its lane. Transfers use smaller chunks."""
 
 UNLIMITED_KINDS = frozenset(
-    {messages.KIND_PUBLICATION, messages.KIND_RELAY, messages.KIND_RELAYED, KIND_ENTRY_EVENTS, *BUNDLE_KINDS}
+    {
+        messages.KIND_PUBLICATION,
+        messages.KIND_RELAY,
+        messages.KIND_RELAYED,
+        KIND_ENTRY_EVENTS,
+        *BATCHED_READ_KINDS,
+    }
 )
 """Clients can cause any number of these messages, so even small ones count towards the window."""
 TRANSFER_KINDS = frozenset(

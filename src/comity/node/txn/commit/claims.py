@@ -1,7 +1,7 @@
 """Extends each node's queue of cross-shard transactions to the whole cluster, for contended keys only.
 
-Every transaction takes a ticket from a Lamport clock. One that meets a conflict claims its keys: its node
-announces them with the ticket, and other nodes keep their later tickets away from them. The oldest ticket
+Every transaction takes a timestamp from a Lamport clock. One that meets a conflict claims its keys: its node
+announces them with the timestamp, and other nodes keep their later transactions away from them. The oldest
 never waits, so there is no deadlock (Lamport's bakery, without its wait for acknowledgements).
 
 Safety does not depend on claims, because the groups still validate and lock. A claim is a lease, so that of a
@@ -26,7 +26,7 @@ RENEWAL_NS = 200 * MILLISECOND_NS
 LEASE_NS = 3 * RENEWAL_NS
 """How long a peer's claims stay valid unless it repeats them."""
 MAX_ANNOUNCED_BYTES = 32 << 10
-"""The total size of the keys in one announcement. Those with the oldest tickets go first."""
+"""The total size of the keys in one announcement. Those with the oldest timestamps go first."""
 
 
 @dataclass(eq=False)
@@ -49,11 +49,11 @@ class Claims:
     def __contains__(self, txn: Transaction) -> bool:
         return txn in self._own
 
-    def ticket_of(self, txn: Transaction) -> int:
+    def timestamp_of(self, txn: Transaction) -> int:
         """Return a transaction's place in the queue, which it keeps through its retries."""
-        if not txn.ticket:
-            txn.ticket = self._clock = self._clock + 1
-        return txn.ticket
+        if not txn.timestamp:
+            txn.timestamp = self._clock = self._clock + 1
+        return txn.timestamp
 
     def claim(self, txn: Transaction, keys: Collection[bytes]) -> None:
         """Claim keys until a transaction ends, in place of those that it has claimed before."""
@@ -66,10 +66,10 @@ class Claims:
         """
         found: list[bytes] = []
         for peer, (theirs, _) in self._remote.items():
-            if shared := [key for key in keys if key in theirs.tickets]:
+            if shared := [key for key in keys if key in theirs.timestamps]:
                 self.claim(txn, keys)
-                place = txn.ticket, self.context.node
-                found += [key for key in shared if (theirs.tickets[key], peer) < place]
+                place = txn.timestamp, self.context.node
+                found += [key for key in shared if (theirs.timestamps[key], peer) < place]
         return found
 
     def on_committed(self, txn: Transaction) -> None:
@@ -83,11 +83,11 @@ class Claims:
             behind = [
                 txn.request.arrived_ns
                 for txn, keys in self._own.items()
-                if any(before.tickets.get(key, NEVER) <= txn.ticket for key in keys)
+                if any(before.timestamps.get(key, NEVER) <= txn.timestamp for key in keys)
             ]
             if behind:
                 self.context.deadlines.on_progress(min(behind))
-        if theirs.tickets:
+        if theirs.timestamps:
             self._remote[peer] = theirs, self.context.now_ns + LEASE_NS + self.context.timeout_extension.ns
         self._clock = max(self._clock, theirs.clock)
 
@@ -103,17 +103,17 @@ class Claims:
             return
         self._own, self._is_changed = live, False
         self.deadline_ns = context.now_ns + RENEWAL_NS if live else NEVER
-        payload = messages.encode(messages.KeyClaims(self._oldest_tickets(), self._clock, self._commits))
+        payload = messages.encode(messages.KeyClaims(self._oldest_timestamps(), self._clock, self._commits))
         for peer in sorted(self.peers.up):
             context.send(peer, 0, messages.KIND_KEY_CLAIMS, payload)
         self.hold_writes({number for txn in live for number in groups_to_hold(txn)})
 
-    def _oldest_tickets(self) -> dict[bytes, int]:
-        tickets: dict[bytes, int] = {}
+    def _oldest_timestamps(self) -> dict[bytes, int]:
+        timestamps: dict[bytes, int] = {}
         room = MAX_ANNOUNCED_BYTES
-        for txn in sorted(self._own, key=lambda each: each.ticket):
-            for key in sorted(set(self._own[txn]).difference(tickets)):
+        for txn in sorted(self._own, key=lambda each: each.timestamp):
+            for key in sorted(set(self._own[txn]).difference(timestamps)):
                 if (room := room - len(key)) < 0:
-                    return tickets
-                tickets[key] = txn.ticket
-        return tickets
+                    return timestamps
+                timestamps[key] = txn.timestamp
+        return timestamps

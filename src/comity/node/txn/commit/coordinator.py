@@ -160,7 +160,7 @@ class TxnCoordinator(Stage):
     ) -> QueuedTxn:
         on_timeout = partial(self.retries.time_out, txn, is_prepared=False)
         queued = QueuedTxn(keys, txn.request.arrived_ns, begin, on_timeout, retry_ns, batch_key)
-        queued.ticket = self.claims.ticket_of(txn)
+        queued.timestamp = self.claims.timestamp_of(txn)
         queued.claimed_earlier = partial(self.claims.claimed_earlier, txn, keys)
         queued.on_locked = partial(self._claim_if_overdue, txn, keys)
         self._wait_queue.add(queued)

@@ -19,14 +19,14 @@ from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import anonymous_session, submit
 from comity.node.groups.local import LogReplicaBase
-from comity.node.groups.log.ticket_records import ClaimBuilder
+from comity.node.groups.log.ticket_records import TicketRecordBuilder
 from comity.node.runtime.errors import HELD, MOVED
 from comity.node.txn.commit.clock import ScriptClock
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import ResolvedCommands, Transaction
 from comity.store.commands.transactions import encode_exec
-from comity.store.payloads.batches import Claim
+from comity.store.payloads.batches import TicketRecord
 from comity.store.scripts.effects import Read, encode_effects, with_format_check
 from comity.store.scripts.net_writes import MIN_MERGED_COMMANDS, net_writes
 from comity.store.scripts.overlay import Overlay
@@ -79,18 +79,18 @@ class ConflictSet(msgspec.Struct, eq=False):
         self.items[position], self.effects[position] = txn, effects
         self.footprint |= footprint
 
-    def claims(self, group: LogReplicaBase) -> list[Claim]:
-        """Return the claims of the proxied requests whose scripts have effects."""
+    def ticket_records(self, group: LogReplicaBase) -> list[TicketRecord]:
+        """Return the ticket records of the proxied requests whose scripts have effects."""
         by_sender: dict[int, list[int]] = {}
         for position in sorted(self.items):
             if (request := self.items[position].request).session.ticket is not None:
                 by_sender.setdefault(request.sender, []).append(position)
-        found = ClaimBuilder(group.machine.context)
+        found = TicketRecordBuilder(group.machine.context)
         for positions in by_sender.values():
             if any(self.effects[position] for position in positions):
                 txns = [self.items[position] for position in positions]
                 found.add_scripts(txns[0].request, txns[0].command, [txn.reply for txn in txns])
-        return found.claims
+        return found.records
 
 
 @dataclass(eq=False)
@@ -146,7 +146,7 @@ class GroupCommitter(Stage):
         sender = anonymous_session()
         sender.act_for(conflict_set.dependents)
         if group.serves_tickets:
-            sender.session.commit_for(conflict_set.claims(group))
+            sender.session.commit_for(conflict_set.ticket_records(group))
         submit(
             group,
             [command],

@@ -26,7 +26,7 @@ MAX_BATCH_TXNS = 256
 
 
 class QueuedTxn(msgspec.Struct, eq=False):
-    """A transaction that waits for its keys, ordered by its ticket (see `claims`).
+    """A transaction that waits for its keys, ordered by its timestamp (see `claims`).
 
     `not_before_ns` is the end of its backoff after a conflict. Transactions with the same `batch_key` need
     not wait for each other; None means unbatched.
@@ -38,7 +38,7 @@ class QueuedTxn(msgspec.Struct, eq=False):
     on_timeout: Callable[[], None]
     not_before_ns: int = 0
     batch_key: Hashable = None
-    ticket: int = 0
+    timestamp: int = 0
     claimed_earlier: Callable[[], Collection[bytes]] = tuple
     """Returns those of the keys on which another node goes first."""
     on_locked: Callable[[], None] = lambda: None
@@ -66,10 +66,10 @@ class TxnWaitQueue:
         self._lock_tables = lock_tables
 
     def add(self, txn: QueuedTxn) -> None:
-        """Add a transaction, keeping the queue sorted by ticket."""
+        """Add a transaction, keeping the queue sorted by timestamp."""
         self.waiting.append(txn)
-        if len(self.waiting) > 1 and self.waiting[-2].ticket > txn.ticket:
-            self.waiting.sort(key=lambda each: each.ticket)
+        if len(self.waiting) > 1 and self.waiting[-2].timestamp > txn.timestamp:
+            self.waiting.sort(key=lambda each: each.timestamp)
 
     def release(self, keys: Collection[bytes]) -> None:
         """Release keys that were reserved for a transaction."""

@@ -282,7 +282,7 @@ class ReplicaExecutor(Stage):
                     fetch_records(group, txn, missed, self._restarter(group, txn))
                 elif overlay.abort_reason != OUTGROWN:
                     self._divert(group, txn, overlay.abort_reason)
-                elif not self.retries.drops_bundle(txn):
+                elif not self.retries.drops_pipeline(txn):
                     txn.is_long, txn.footprint = True, frozenset()
                     waiting.appendleft(txn)
                 break
@@ -349,7 +349,7 @@ class ReplicaExecutor(Stage):
             # Only the coordinator of a two-phase commit is sure to learn its outcome.
             ticket.spans_groups = True
             self.retries.fail(txn, MOVED)
-        elif txn.request.connection.may_lock or not self.retries.drops_bundle(txn):
+        elif txn.request.connection.may_lock or not self.retries.drops_pipeline(txn):
             database = self.router.database_of(group.number)
             keys = sorted([(database, key) for key in txn.footprint if isinstance(key, bytes)])
             self.retries.start_over(txn)

@@ -81,8 +81,8 @@ class ReplyOrder(Commands):
                 txn.request.connection.expect_plain_reply()
         self.clients.deliver([txn.request for txn in txns], replies)
 
-    def send_bundled(self, whole: ClientRequest, step: QueuedCommands, reply: bytes) -> None:
-        """Answer and count the next command or transaction of a bundle, as if it had run by itself."""
+    def send_combined(self, whole: ClientRequest, step: QueuedCommands, reply: bytes) -> None:
+        """Answer and count the next step of a combined pipeline, as if it had run by itself."""
         connection, (info, args) = whole.connection, step[-1]
         if len(step) > 1:
             connection.finish(len(step) - 1)

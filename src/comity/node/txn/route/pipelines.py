@@ -1,11 +1,11 @@
-"""Runs the transactions, scripts and other commands of a pipeline together, as one transaction: a *bundle*.
+"""Combines the transactions, scripts and other commands of a pipeline into one transaction.
 
 A MULTI or a script may have to be retried, and a script may access any key, so nothing can start behind one
-until it has committed. One by one, each would cost a round trip. A bundle costs one EXEC, and since
-it is atomic, no client sees its commands out of order, not even across shards or after a retry.
+until it has committed. One by one, each would cost a round trip. A *combined pipeline* costs one EXEC, and
+since it is atomic, no client sees its commands out of order, not even across shards or after a retry.
 
 The EXEC runs on a tentative fork of the connection, and so takes the usual path. The client has not asked for
-atomicity, and must not pay for it: if the bundle fails, runs long or keeps conflicting, it has had no effect,
+atomicity, and must not pay for it: if the EXEC fails, runs long or keeps conflicting, it has had no effect,
 and its commands run one by one. Only an unknown outcome is passed on.
 """
 
@@ -40,17 +40,17 @@ from comity.units import SECOND_NS
 MAX_COMMANDS = 256
 MAX_BYTES = 128 << 10
 MAX_PLAIN_RUN = 16
-"""A bundle ends after this many plain commands in a row, which share a round trip anyway."""
+"""A combined pipeline ends after this many plain commands in a row, which share a round trip anyway."""
 MIN_WAITS = 3
 MIN_WAITS_WITH_LOCKS = 5
-"""How often the commands would have to wait for a group, for a bundle to pay: in one log entry, and with
+"""How often the commands would have to wait for a group, for combining to pay: in one log entry, and with
 two-phase commit.
 """
 PAUSE_NS = SECOND_NS
-"""After a bundle with locks has failed, the node makes no other for this long."""
+"""After a combined pipeline with locks has failed, the node makes no other for this long."""
 
 
-class Bundle(msgspec.Struct, eq=False):
+class CombinedPipeline(msgspec.Struct, eq=False):
     """The commands at the head of a connection's queue that can run as one transaction."""
 
     steps: list[QueuedCommands] = []
@@ -68,56 +68,56 @@ class Bundle(msgspec.Struct, eq=False):
 
     @property
     def takes_locks(self) -> bool:
-        """Whether the bundle needs two-phase commit."""
+        """Whether the pipeline needs two-phase commit."""
         is_remote = any(isinstance(group, RemoteGroup) for group in self.groups)
         return len(self.groups) > 1 or (self.has_scripts and is_remote)
 
 
 @dataclass(eq=False)
-class Bundles(Commands):
-    """The executor of bundles."""
+class PipelineCombiner(Commands):
+    """The executor of combined pipelines."""
 
     order: ReplyOrder
     runner: ScriptRunner
     dispatch: Callable[[Connection], None]
     has_feeds: Callable[[], bool]
     """Returns whether any keyspace has a change feed."""
-    _running: dict[ClientRequest, Bundle] = field(default_factory=dict)
+    _running: dict[ClientRequest, CombinedPipeline] = field(default_factory=dict)
     _running_commands: int = 0
     _paused_until_ns: int = 0
 
     # -- choosing the commands
 
     def dequeue(self, connection: Connection) -> ClientRequest | None:
-        """Dequeue a bundle, or return None if the first command has to take its own path."""
+        """Dequeue a combined pipeline, or return None if the first command has to take its own path."""
         queue = connection.queue
-        if connection.outstanding or connection.answered_commands < connection.unbundled_until:
+        if connection.outstanding or connection.answered_commands < connection.one_by_one_until:
             return None
         name = queue[0][0].upper()
         if name == b"MULTI" and queue[-1][0].upper() == b"EXEC" and queue.index(queue[-1]) == len(queue) - 1:
             return None  # The usual case: one transaction.
-        if name == b"PUBLISH" or not self._may_bundle(connection):
+        if name == b"PUBLISH" or not self._may_combine(connection):
             return None
-        bundle = self._collect(connection)
-        if not self._pays(bundle):
-            connection.run_one_by_one(bundle.count)
+        pipeline = self._collect(connection)
+        if not self._pays(pipeline):
+            connection.run_one_by_one(pipeline.count)
             return None
-        total, info = len(queue), bundle.steps[0][-1][0]
-        commands = [queue.popleft() for _ in range(bundle.count)]
+        total, info = len(queue), pipeline.steps[0][-1][0]
+        commands = [queue.popleft() for _ in range(pipeline.count)]
         self.clients.stats.add_calls(commands, 1)
         request = ClientRequest(
-            connection, self, info, LOG, "", commands, self.context.now_ns, 0, bundle.count
+            connection, self, info, LOG, "", commands, self.context.now_ns, 0, pipeline.count
         )
         connection.on_dequeued(request, total)
-        self._running[request] = bundle
-        self._running_commands += bundle.count
+        self._running[request] = pipeline
+        self._running_commands += pipeline.count
         return request
 
-    def _may_bundle(self, connection: Connection) -> bool:
-        """Return whether the node has room for a bundle, and no feature has to see each command run."""
+    def _may_combine(self, connection: Connection) -> bool:
+        """Return whether the node has room for a pipeline, and no feature has to see each command run."""
         clients, context = self.clients, self.context
         return (
-            connection.may_bundle()
+            connection.may_combine()
             and context.format >= WITH_WHOLE_REQUESTS
             and self._running_commands < context.bounds.batch_commands
             and self.router.tables[connection.database].exists
@@ -155,26 +155,33 @@ class Bundles(Commands):
                 yield step
                 step = []
 
-    def _collect(self, connection: Connection) -> Bundle:
-        bundle, estimate, plain_run = Bundle(), ReplyEstimate(self.context.bounds), 0
+    def _collect(self, connection: Connection) -> CombinedPipeline:
+        pipeline, estimate, plain_run = CombinedPipeline(), ReplyEstimate(self.context.bounds), 0
         last_batch: object = None
         for step in self._steps(connection):
             info, args = step[0]
             plain_run = 0 if info.kind == LOCAL or info.runs_script else plain_run + 1
-            if plain_run > MAX_PLAIN_RUN or (groups := self._add(bundle, step, connection, estimate)) is None:
+            if (
+                plain_run > MAX_PLAIN_RUN
+                or (groups := self._add(pipeline, step, connection, estimate)) is None
+            ):
                 break
-            # Plain commands share a wait without a bundle too, and so do the scripts of one group.
+            # Plain commands share a wait without being combined, and so do the scripts of one group.
             batch: object = "plain" if plain_run else None
             if info.runs_script and len(groups) == 1 and not self.runner.awaits_lease(args):
                 batch = groups
-            bundle.waits += bool(groups) and (batch is None or batch != last_batch)
+            pipeline.waits += bool(groups) and (batch is None or batch != last_batch)
             last_batch = batch
-        return bundle
+        return pipeline
 
     def _add(
-        self, bundle: Bundle, step: QueuedCommands, connection: Connection, estimate: ReplyEstimate
+        self,
+        pipeline: CombinedPipeline,
+        step: QueuedCommands,
+        connection: Connection,
+        estimate: ReplyEstimate,
     ) -> dict[GroupHandle, None] | None:
-        """Add a step to a bundle and return its groups, or return None if the bundle has to end before it."""
+        """Add a step to a pipeline and return its groups, or return None if it has to end before it."""
         table = self.router.tables[connection.database]
         groups: dict[GroupHandle, None] = {}
         for info, args in step:
@@ -182,21 +189,21 @@ class Bundles(Commands):
                 # It runs after the commit, so it would follow the messages of later writes and scripts.
                 if self._sends_notifications():
                     return None
-                bundle.has_publications = True
+                pipeline.has_publications = True
             elif info.name not in ("multi", "exec"):
                 keys = keys_of(info.command, args)
                 owners = table.route_keys(keys) if keys else [table.route_command(info, args)]
-                if (info.runs_script and bundle.has_publications) or not estimate.add(table, info, args):
+                if (info.runs_script and pipeline.has_publications) or not estimate.add(table, info, args):
                     return None
                 groups.update(dict.fromkeys(owners))
-                bundle.keys.update([(connection.database, key) for key in keys])
-                bundle.has_scripts |= info.runs_script
-                bundle.cross_shard_scripts += info.runs_script and len(set(owners)) > 1
-        if not all(group in bundle.groups or self._accepts(connection, group) for group in groups):
+                pipeline.keys.update([(connection.database, key) for key in keys])
+                pipeline.has_scripts |= info.runs_script
+                pipeline.cross_shard_scripts += info.runs_script and len(set(owners)) > 1
+        if not all(group in pipeline.groups or self._accepts(connection, group) for group in groups):
             return None
-        bundle.steps.append(step)
-        bundle.count += len(step)
-        bundle.groups |= groups
+        pipeline.steps.append(step)
+        pipeline.count += len(step)
+        pipeline.groups |= groups
         return groups
 
     def _accepts(self, connection: Connection, group: GroupHandle) -> bool:
@@ -211,34 +218,34 @@ class Bundles(Commands):
         return bool(self.context.settings.text("notify-keyspace-events"))
 
     def _may_lock(self) -> bool:
-        """Return whether a bundle may use two-phase commit, which can merge or rename the events of a key."""
+        """Return whether pipelines may use two-phase commit, which can merge or rename the events of a key."""
         return self.context.now_ns >= self._paused_until_ns and not (
             self._sends_notifications() or self.has_feeds()
         )
 
-    def _pays(self, bundle: Bundle) -> bool:
-        """Return whether a bundle is likely to be faster than its steps. Bundles that lock the same key would
-        wait for each other.
+    def _pays(self, pipeline: CombinedPipeline) -> bool:
+        """Return whether combining is likely to be faster. Pipelines that lock the same key would wait
+        for each other.
         """
-        if not bundle.takes_locks:
-            return bundle.waits >= MIN_WAITS
-        if bundle.cross_shard_scripts > 1:  # They would lock anyway, and bundles of them share a commit.
-            return bundle.waits > 1 and self._may_lock()
+        if not pipeline.takes_locks:
+            return pipeline.waits >= MIN_WAITS
+        if pipeline.cross_shard_scripts > 1:  # They would lock anyway, and then share a commit.
+            return pipeline.waits > 1 and self._may_lock()
         return (
-            bundle.waits >= MIN_WAITS_WITH_LOCKS
+            pipeline.waits >= MIN_WAITS_WITH_LOCKS
             and self._may_lock()
-            and all(bundle.keys.isdisjoint(other.keys) for other in self._running.values())
+            and all(pipeline.keys.isdisjoint(other.keys) for other in self._running.values())
         )
 
     # -- running
 
     def submit(self, request: ClientRequest) -> None:
-        """Start the bundle that `dequeue` has returned."""
+        """Start the pipeline that `dequeue` has returned."""
         request.begin(LOG, NO_GROUP)
         request.bar_pipelining()
         commands = [each for step in self._running[request].steps for each in step if _needs_group(each[0])]
         number, now_ns = -self.context.next_request_id(), self.context.now_ns
-        fork = request.connection.fork_bundle(number, now_ns, commands, self._may_lock())
+        fork = request.connection.fork_pipeline(number, now_ns, commands, self._may_lock())
         fork.divert_output(partial(self._on_output, request, fork))
         self.dispatch(fork)
 
@@ -246,26 +253,26 @@ class Bundles(Commands):
         if not fork.output:
             return  # EXEC has been requeued.
         fork.close_internal()
-        connection, reply, bundle = request.connection, fork.output[0], self._running.pop(request)
-        self._running_commands -= bundle.count
+        connection, reply, pipeline = request.connection, fork.output[0], self._running.pop(request)
+        self._running_commands -= pipeline.count
         if reply[:1] == b"*":
             results = iter(split_array(reply))
-            for step in bundle.steps:
-                self.order.send_bundled(request, step, self._result(connection, step, results))
+            for step in pipeline.steps:
+                self.order.send_combined(request, step, self._result(connection, step, results))
         elif may_have_committed(reply):
-            for step in bundle.steps:
+            for step in pipeline.steps:
                 info = step[0][0]
-                self.order.send_bundled(
+                self.order.send_combined(
                     request, step, NO_QUORUM if info.kind == READ or info.name == "publish" else reply
                 )
         elif self.clients.outage.has_lost_client(request):
             self.clients.take_back([request])
         else:
-            if bundle.takes_locks:
+            if pipeline.takes_locks:
                 self._paused_until_ns = self.context.now_ns + PAUSE_NS
             if reply.startswith(TIMEOUT_PREFIXES):
                 connection.on_waited()
-            connection.run_one_by_one(bundle.count)
+            connection.run_one_by_one(pipeline.count)
             connection.enqueue((), request.size)
             self.clients.requeue([request])
 

@@ -1,7 +1,7 @@
 """Lets only one restore in place run on a cluster.
 
 A restore names a connection to every node, and then looks for other connections with such a name. Of two
-restores, at least one sees the other. The claim stores nothing, so a flush does not erase it, and it ends
+restores, at least one sees the other. The lock stores nothing, so a flush does not erase it, and it ends
 when its process is killed.
 """
 
@@ -21,7 +21,7 @@ NAME_PREFIX = "comity-undo-"
 
 
 @contextmanager
-def claim_cluster(url: str) -> Iterator[None]:
+def lock_cluster(url: str) -> Iterator[None]:
     """Keep other restores in place from starting. Raise `CommandError` if one is running."""
     name = NAME_PREFIX + secrets.token_hex(8)
     addresses, errors = [member.redis for member in query_members(url) if member.status], []
