@@ -117,9 +117,15 @@ nav:
       - Mode options: reference/mode-options.md
       - Limits: reference/limits.md
       - Node errors: reference/node-errors.md
+      - Node failures and recovery: reference/node-recovery.md
+      - Backups, standbys and exports: reference/backups.md
+      - Security details: reference/security.md
+      - Byzantine fault tolerance: reference/byzantine.md
+      - External backend details: reference/external-backends.md
       - INFO and MEMORY: reference/info.md
       - Metrics: reference/metrics.md
       - Alerts: reference/alerts.md
+      - Monitoring details: reference/monitoring.md
       - Formats: reference/formats.md
       - Public interfaces: reference/public-interfaces.md
       - Consistency models: reference/consistency-models.md

@@ -9,7 +9,7 @@ from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
 from comity.simulator.campaign import Plan, cores, run_seed
 from comity.workers import spread
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "operating" / "byzantine-keyspaces.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "byzantine.md"
 SEEDS = 10
 ROWS = [(kind, 1) for kind in ("raft", "paxos", "primary-backup", "chain", "quorum", "gossip", "byzantine")]
 ROWS.append(("byzantine", 2))

@@ -23,7 +23,7 @@ from typing import Any
 from tools.docs.figure_tables import TABLES, Cell
 from tools.provenance import FIGURES, is_current, stamp
 
-PAGES = (Path("README.md"), Path("docs/reference/benchmarks.md"), Path("docs/operating/sizing.md"))
+PAGES = (Path("README.md"), Path("docs/reference/benchmarks.md"))
 BLOCK = re.compile(r"(<!-- make figures: (\w+) -->\n).*?(<!-- end of \2 -->)", re.DOTALL)
 
 

@@ -93,7 +93,7 @@ def name(request: pytest.FixtureRequest, cluster: Cluster, urls: dict[str, str])
 
 def test_docs_list_every_tested_command() -> None:
     tried = {step.split()[0] for script in SCRIPTS.values() for step in script.split(";")}
-    guide = (Path(__file__).parents[3] / "docs/operating/external-backends.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/reference/external-backends.md").read_text()
     assert len(tried) > 60
     assert tried <= set(guide.split())
 

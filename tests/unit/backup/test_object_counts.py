@@ -12,7 +12,7 @@ from comity.backup.archive import expired_packs, restorable_spans
 from comity.backup.format import PackName
 from comity.store.state.probe_keys import make_probe_key
 
-MANUAL = Path(__file__).parents[3] / "docs" / "operating" / "backup.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "backups.md"
 WRITE, PROBE_WRITE = set_payload(b"key"), set_payload(make_probe_key(b"probe"))
 
 
