@@ -218,7 +218,7 @@ class PipelineCombiner(Commands):
         return bool(self.context.settings.text("notify-keyspace-events"))
 
     def _may_lock(self) -> bool:
-        """Return whether pipelines may use two-phase commit, which can merge or rename the events of a key."""
+        """Return whether pipelines may use two-phase commit, which can merge or rename a key's events."""
         return self.context.now_ns >= self._paused_until_ns and not (
             self._sends_notifications() or self.has_feeds()
         )
