@@ -107,9 +107,14 @@ nav:
       - Failure detectors: learning/failure-detectors.md
   - Reference:
       - Commands: reference/commands.md
+      - Differences from Redis: reference/redis-differences.md
+      - How commands are executed: reference/execution.md
+      - JSON and search in detail: reference/search.md
+      - Replication modes in detail: reference/modes.md
       - Features by replication mode: reference/features.md
       - Valkey compatibility: reference/compatibility.md
       - Command line: reference/cli.md
+      - Import in detail: reference/import.md
       - Configuration: reference/configuration.md
       - Values and URLs: reference/values.md
       - Python API: reference/python-api.md

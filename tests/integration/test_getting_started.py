@@ -37,7 +37,9 @@ PAGES = [
     *sorted(
         {str(page.relative_to(ROOT)) for page in ROOT.glob("docs/getting-started/*.md")} - {ETCD_RECIPES}
     ),
+    *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/concepts/*.md")),
     *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/developing/*.md")),
+    "docs/reference/modes.md",
     "docs/reference/python-api.md",
 ]
 CUTOVER = "tests/integration/test_cutover.py"

@@ -1,4 +1,4 @@
-"""Links in the Markdown files outside docs/. MkDocs checks the links inside it."""
+"""Links in the Markdown files outside docs/, and the manual's index. MkDocs checks the other links."""
 
 import re
 from pathlib import Path
@@ -23,6 +23,16 @@ def test_relative_links_lead_to_existing_files_and_headings(page):
         if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(f"{path}#{anchor}")
     assert broken == []
+
+
+def linked_from(index):
+    return {index.parent / path for path in re.findall(r"\]\(([\w/-]+\.md)[#)]", index.read_text())}
+
+
+def test_index_of_the_manual_links_every_page():
+    index, decisions = ROOT / "docs" / "README.md", ROOT / "docs" / "decisions" / "README.md"
+    linked = {index} | linked_from(index) | linked_from(decisions)  # The decisions have their own index.
+    assert sorted(set(index.parent.rglob("*.md")) - linked) == []
 
 
 def test_no_page_has_merge_conflict_markers():

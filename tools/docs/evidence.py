@@ -1,10 +1,11 @@
-"""Generate docs/reference/test-evidence.md from the JSON output of `comity simulate`.
+"""Generate the results in docs/reference/test-evidence.md from the JSON output of `comity simulate`.
 
     python -m tools.docs.evidence [RESULT.json ...]
 
 Each file is the output of one command in `COMMANDS`, run on the current commit. The script merges the results
 into evidence.json, where a new result replaces the earlier one for the same mode, and then writes the page.
-The figures on mutants are those that `make mutants` has recorded.
+The figures on mutants are those that `make mutants` has recorded. The page is left as it is from
+`FIRST_KEPT_HEADING` on.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from comity.simulator.sim_profiles import TRIALS, VARIANTS
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "reference" / "test-evidence.md"
 KEPT = HERE / "evidence.json"
+FIRST_KEPT_HEADING = "\n## Tests of each guarantee\n"
 
 SEPARATE = ("byzantine", "engine")
 """Replication modes that `--all` does not run."""
@@ -38,8 +40,8 @@ comity simulate --replication engine --seeds N --json"""
 HEAD = f"""# Test evidence
 
 This page lists the recorded results of [simulation testing](../verifying/simulator.md) for each
-replication mode. These are randomized tests, not formal proofs. `make evidence` generates the page
-from the output of these commands:
+replication mode, and then [the tests of each guarantee](#tests-of-each-guarantee). These are randomized
+tests, not formal proofs. `make evidence` generates the results from the output of these commands:
 
 ```sh
 {COMMANDS}
@@ -104,7 +106,8 @@ def page(found: dict[str, Any]) -> str:
         seeds.setdefault(kind, []).append(seed + 1)
     for kind, needed in sorted(seeds.items(), key=lambda item: (-len(item[1]), item[0])):
         text += f"| `{kind}` | {len(needed)} | {max(needed)} |\n"
-    return text
+    current = PAGE.read_text()
+    return text + current[current.index(FIRST_KEPT_HEADING) :]
 
 
 def main(arguments: Sequence[str]) -> None:

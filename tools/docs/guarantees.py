@@ -1,4 +1,4 @@
-"""Generate the tables of docs/concepts/guarantees.md that list what the generated workload allows.
+"""Generate the tables of docs/reference/test-evidence.md that list what the generated workload allows.
 
 python tools/docs/guarantees.py            # write the page
 python tools/docs/guarantees.py --check    # exit with 1 if it is out of date
@@ -16,7 +16,7 @@ from comity.simulator.commands import differences
 from comity.simulator.commands.forms import DATA_COMMANDS
 from comity.simulator.model import allowed
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "concepts" / "guarantees.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "test-evidence.md"
 
 CAUSES = {
     allowed.FAULTS: "a node, link or disk fails",

@@ -1,4 +1,4 @@
-"""Generate the tables in docs/concepts/replication-modes.md from the protocols' declared guarantees.
+"""Generate the tables in docs/reference/modes.md from the protocols' declared guarantees.
 
     python tools/docs/replication_modes.py            # write the page
     python tools/docs/replication_modes.py --check    # exit with 1 if the page is out of date
@@ -20,7 +20,7 @@ from comity.protocols import load
 from comity.simulator.commands.forms import DATA_COMMANDS
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = Path("docs/concepts/replication-modes.md")
+PAGE = Path("docs/reference/modes.md")
 
 KINDS: dict[str, tuple[str, dict[str, str]]] = {
     "`raft`": ("raft", {}),

@@ -14,6 +14,16 @@ from comity.protocols import load
 ROOT = Path(__file__).parents[3]
 
 
+def read(page: str) -> str:
+    return (ROOT / "docs" / page).read_text(encoding="utf-8")
+
+
+def table(text: str, header: str) -> dict[str, str]:
+    """Return the rows of the first two-column table with this header."""
+    rows = text.partition(f"{header}\n|---|---|\n")[2].partition("\n\n")[0]
+    return dict(row.strip("| ").split(" | ") for row in rows.splitlines())
+
+
 @pytest.fixture(scope="module")
 def build() -> ModuleType:
     spec = importlib.util.spec_from_file_location(
@@ -38,27 +48,31 @@ def test_every_protocol_with_guarantees_has_a_row(build: ModuleType) -> None:
     assert {name for name, _ in build.KINDS.values()} == set(WITH_GUARANTEES) - {"engine"}
 
 
-@pytest.mark.parametrize("page", ["concepts/replication-modes.md", "concepts/consistency.md"])
+@pytest.mark.parametrize(
+    "page", ["concepts/replication-modes.md", "concepts/consistency.md", "reference/modes.md"]
+)
 def test_every_link_resolves(page: str) -> None:
     path = ROOT / "docs" / page
-    links = re.findall(r"\]\(([^)#:]+)\)", path.read_text(encoding="utf-8"))
+    links = re.findall(r"\]\(([^)#:]+)\)", read(page))
     assert links
     for link in links:
         assert (path.parent / link).resolve().is_file(), link
 
 
 def test_every_protocol_has_a_section_linking_to_its_readme() -> None:
-    text = (ROOT / "docs" / "concepts" / "consistency.md").read_text(encoding="utf-8")
+    guide, reference = read("concepts/consistency.md"), read("reference/modes.md")
     for name in WITH_GUARANTEES:
-        assert f"### {name}\n" in text
-        assert f"protocols/{name.replace('-', '_')}/README.md" in text
+        assert f"### {name}\n" in guide
+        assert f"### {name}\n" in reference
+        assert f"protocols/{name.replace('-', '_')}/README.md" in reference
 
 
 def test_every_default_guarantee_names_a_test_and_every_named_test_exists() -> None:
-    text = (ROOT / "docs" / "concepts" / "guarantees.md").read_text(encoding="utf-8")
-    table = text.partition("## What holds by default\n\n")[2].partition("\n\n")[0]
-    rows = table.splitlines()[2:]
-    assert rows
-    assert [row for row in rows if not row.endswith(".py` |")] == []
-    named = re.findall(r"`([\w/]+\.py)`", text)
+    evidence = read("reference/test-evidence.md")
+    guarantees = table(read("concepts/guarantees.md"), "| Topic | Guarantee |")
+    tests = table(evidence, "| Guarantee | Tests |")
+    assert guarantees
+    assert list(tests) == list(guarantees)
+    assert [topic for topic, paths in tests.items() if not paths.endswith(".py`")] == []
+    named = re.findall(r"`([\w/]+\.py)`", evidence)
     assert [path for path in named if not (ROOT / "tests" / path).is_file()] == []
