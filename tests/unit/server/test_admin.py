@@ -35,7 +35,7 @@ class Admin:
             access=SimpleNamespace(users={DEFAULT_USER_NAME: Permissions(DEFAULT_USER_NAME, DEFAULT_USER)}),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
-            router=SimpleNamespace(by_name={b"default": None}, apply_postponed=lambda: None),
+            router=SimpleNamespace(by_name={b"default": None}),
             administer=self.administer,
             history=SimpleNamespace(catch_up=lambda: None, to_json=lambda *bounds: b"[%d, %d]" % bounds),
             authenticator=SimpleNamespace(

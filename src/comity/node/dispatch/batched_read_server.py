@@ -48,8 +48,6 @@ class BatchedReadServer:
     def on_request(self, peer: int, _: int, body: bytes | memoryview) -> None:
         """Start the reads of a `BatchedReadRequest`, and respond when all parts are answered or declined."""
         message, context = messages.decode(BatchedReadRequest, body), self._context
-        if context.groups_with_postponed_entries:
-            self._router.apply_postponed()
         room_bytes = min(MAX_REPLY_BYTES, context.bounds.frame_bytes)
         progress = _Progress(peer, message.name, len(message.parts), room_bytes, Session(LINEARIZABLE))
         progress.session.mark_shared()

@@ -142,8 +142,9 @@ _MOVED = {
     "node.groups.relay_queues.BUNDLE_PAUSE_NS": "node.groups.relay_queues.BATCHING_PAUSE_NS",
     "node.txn.route.bundles.MIN_WAITS": "node.txn.route.pipelines.MIN_WAITS",
     "node.txn.route.bundles.MIN_WAITS_WITH_LOCKS": "node.txn.route.pipelines.MIN_WAITS_WITH_LOCKS",
+    "node.groups.log.lazy_apply.MAX_POSTPONED_BYTES": "",
 }
-"""The present names of the thresholds in cases that earlier releases have saved."""
+"""The present names of the thresholds in cases that earlier releases have saved; empty if one is gone."""
 _NODE_PACKAGES = ("comity.node", "comity.store", "comity.replica", "comity.protocols")
 _SCRIPT_LIMITS = {"short scripts": "SHORT_SCRIPT_LIMITS", "long scripts": "LONG_SCRIPT_LIMITS"}
 

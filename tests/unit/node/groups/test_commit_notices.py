@@ -1,16 +1,13 @@
-"""A follower applies small entries in batches, but no client can see the delay."""
+"""Without `eager_commit`, followers learn of commits late, but never later than their clients need."""
 
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.node.groups.log.lazy_apply import MAX_DELAY_NS, MAX_POSTPONED_BYTES
-from comity.units import MILLISECOND_NS
-
 COMMIT_NOTICE_MS = 2
 
 
-class LazyCluster(Cluster):
+class DelayedNoticeCluster(Cluster):
     """A cluster with the Raft options of `comity serve`."""
 
     def configured(self, config):
@@ -22,7 +19,7 @@ class LazyCluster(Cluster):
 
 @pytest.fixture
 def cluster():
-    cluster = LazyCluster(3)
+    cluster = DelayedNoticeCluster(3)
     cluster.leader = cluster.elect()
     cluster.follower = 1 + cluster.leader % 3
     cluster.run(500)
@@ -36,23 +33,11 @@ def write(cluster, *last):
     cluster.run(COMMIT_NOTICE_MS)
 
 
-def unapplied(cluster):
-    return len(cluster.hosts[cluster.follower].default.committed_entries)
-
-
-def test_follower_without_clients_postpones_entries_for_a_bounded_time(cluster):
-    write(cluster, "SET", "key", "new")
-    assert unapplied(cluster) == 3
-    cluster.run(MAX_DELAY_NS // MILLISECOND_NS)
-    assert len({host.default.digest() for host in cluster.hosts.values()}) == 1
-
-
-def test_eventual_read_at_follower_sees_postponed_entries(cluster):
+def test_eventual_read_at_follower_sees_a_write_after_the_commit_notice(cluster):
     connection = cluster.connect(cluster.follower)
     cluster.send(cluster.follower, connection, ("COMITY.CONSISTENCY", "eventual"))
     assert cluster.received(cluster.follower, connection) == b"+OK\r\n"
     write(cluster, "SET", "key", "new")
-    assert unapplied(cluster)
     cluster.send(cluster.follower, connection, ("GET", "key"))
     assert cluster.received(cluster.follower, connection) == b"$3\r\nnew\r\n"
 
@@ -85,12 +70,9 @@ def test_write_at_follower_is_answered_at_once(cluster):
     assert cluster.now_ns == before_ns
 
 
-@pytest.mark.parametrize(
-    "command", [("SET", "key", "v" * MAX_POSTPONED_BYTES), ("KEYSPACE", "CREATE", "other")]
-)
-def test_large_or_internal_entry_is_not_postponed(cluster, command):
-    write(cluster, *command)
-    assert not unapplied(cluster)
+def test_follower_without_clients_applies_with_the_commit_notice(cluster):
+    write(cluster, "SET", "key", "new")
+    assert len({host.default.digest() for host in cluster.hosts.values()}) == 1
 
 
 @pytest.mark.parametrize(("count", "is_announced"), [(1, False), (20, True)])
