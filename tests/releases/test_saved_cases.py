@@ -22,5 +22,6 @@ def test_every_threshold_of_a_release_is_patched_or_known_to_be_gone():
     }
     assert len(names) > 100
     assert {name for name in names if not replacements_for({name: 1})} == {
-        "node.groups.log.lazy_apply.MAX_POSTPONED_BYTES"
+        "node.groups.log.lazy_apply.MAX_POSTPONED_BYTES",
+        "node.fast_path.leader.MAX_DELAYED_BYTES",
     }

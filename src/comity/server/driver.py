@@ -98,7 +98,6 @@ class AsyncioDriver(HostLoop):
         host.fast_path.connect(
             StepOutput(
                 self.peers.broadcast,
-                self.peers.delayed.add,
                 self.peers.send,
                 self.clients.write_all,
                 self._write_now,

@@ -43,8 +43,7 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.node import Envelope
-from comity.node.fast_path import DelayedMessages
-from comity.node.fast_path.entry import MAX_APPENDS_PER_STEP
+from comity.node.fast_path.entry import MAX_STEP_ENVELOPES
 from comity.observe.log import error_text
 from comity.parsing.addresses import replace_wildcard
 from comity.server.cluster_key import ClusterKeyFile
@@ -116,7 +115,7 @@ class Inbound(asyncio.Protocol):
             if self.peer:
                 self._driver.release_held()
                 joined = [whole for frame in frames if (whole := self.assembler.join(frame))]
-                is_small = size_bytes < ZERO_COPY_BYTES and 0 < sum(map(len, joined)) <= MAX_APPENDS_PER_STEP
+                is_small = size_bytes < ZERO_COPY_BYTES and 0 < sum(map(len, joined)) <= MAX_STEP_ENVELOPES
                 if not (is_small and joined == frames):
                     self._on_frames(joined)
                     return
@@ -318,7 +317,6 @@ class PeerPort:
         self.auth = PeerAuthenticator(driver, secret, advertised, tls, addresses or {})
         if tls is not None:
             tls.on_reload.append(self._close_revoked)
-        self.delayed = DelayedMessages(driver.loop.call_later, self.send)
         self.links: dict[int, PeerLink] = {}
         """The outgoing connection to each peer, by node ID."""
         self.inbound: set[Inbound] = set()
@@ -424,8 +422,6 @@ class PeerPort:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once, unless they
         end with a large message.
         """
-        if self.delayed.envelopes:
-            self.delayed.release()
         encoded, frame = None, b""
         for peer, envelopes in frames:
             link = self.links.get(peer)
@@ -441,8 +437,6 @@ class PeerPort:
 
     def broadcast(self, peers: Sequence[int], envelope: Envelope) -> bool:
         """Send one message to each peer. Return whether it is so large that it needs the event loop."""
-        if self.delayed.envelopes and self.delayed.peer in peers:
-            self.delayed.release()
         if len(envelope[2]) >= self._large_bytes:
             self.send([(peer, [envelope]) for peer in peers])
             return True

@@ -28,7 +28,6 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.formats.versions import SUPPORTED, Formats
-from comity.node.fast_path.delayed_messages import MAX_BYTES
 from comity.observe.log import level_of
 from comity.server import peer_client, peer_server
 from comity.server.peer_client import PeerLink
@@ -129,27 +128,6 @@ def test_frame_leaves_before_the_event_loop_runs_again() -> None:
         (inbound,) = two.port.inbound
         one.port.broadcast([2], (7, 1, b"a"))
         assert select.select([inbound.transport.get_extra_info("socket")], [], [], 5)[0]
-
-    run(body)
-
-
-def test_delayed_messages_arrive_together_and_before_later_ones() -> None:
-    async def body() -> None:
-        one, two = Node(1, KEY), Node(2, KEY)
-        one.add_peers(two)
-        await async_until(lambda: one.peers.up)
-        a, b, c = [(7, 1, name) for name in (b"a", b"b", b"c")]
-        for send_later in (lambda: one.port.send([(2, [c])]), lambda: one.port.broadcast([2], c)):
-            one.port.delayed.add(2, a, 10**12)
-            one.port.delayed.add(2, b, 10**12)
-            send_later()
-        one.port.delayed.add(2, a, 0)  # Only the timer sends this one.
-        await async_until(lambda: len(two.peers.received) == 5)
-        assert [frame for _, frame in two.peers.received] == [[a, b], [c], [a, b], [c], [a]]
-        one.port.delayed.add(2, (7, 1, bytes(MAX_BYTES - 1)), 10**12)
-        assert one.port.delayed.envelopes
-        one.port.delayed.add(2, a, 10**12)
-        assert not one.port.delayed.envelopes
 
     run(body)
 

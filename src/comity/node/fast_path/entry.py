@@ -12,7 +12,6 @@ a call, it proceeds as after any other input event, by asking `Host.has_work`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 
 import msgspec
 
@@ -27,14 +26,15 @@ from comity.node.groups.relay_queues import RELAYS_KEY
 from comity.node.runtime.batched_read_messages import BATCHED_READ_KINDS
 from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_RECEIPT
-from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
+from comity.node.runtime.messages import KIND_FORWARD
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore, fast_path
-from comity.protocols.raft.messages import CODEC, Append
+from comity.protocols.raft.messages import CODEC
 from comity.replica import NodeId
 from comity.units import MILLISECOND_NS
 
-MAX_APPENDS_PER_STEP = 16
+MAX_STEP_ENVELOPES = 16
+"""A frame with more messages goes straight to a turn, whatever they are."""
 
 _FLOW_SIGNALS = (KIND_MARK, KIND_RECEIPT)
 _decode = CODEC.decode
@@ -76,7 +76,7 @@ class FastPath:
         try:
             ((number, kind, body),) = envelopes
         except ValueError:
-            self._on_several_messages(peer, envelopes)
+            self._decline(peer, envelopes)
             return
         if kind:  # KIND_CORE is 0.
             if kind == KIND_FORWARD and not context.dirty_groups and peer not in self._rejected:
@@ -100,24 +100,6 @@ class FastPath:
             self._metrics.peer_frames += 1
         else:
             self._decline(peer, envelopes)
-
-    def _on_several_messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Handle a frame with several messages. It takes a turn unless all are Appends of one group."""
-        context, number = self.context, envelopes[0][0] if envelopes else 0
-        appends: list[Append] = []
-        if (
-            not context.dirty_groups
-            and len(envelopes) <= MAX_APPENDS_PER_STEP
-            and all(group == number and kind == KIND_CORE for group, kind, _ in envelopes)
-            and (replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number))
-        ):
-            with suppress(msgspec.DecodeError):
-                appends = [each for _, _, body in envelopes if type(each := _decode(body)) is Append]
-            if 0 < len(appends) == len(envelopes) and replica.receive_appends(peer, appends):
-                self._last_contact_ns[peer] = context.now_ns
-                self._metrics.peer_frames += 1
-                return
-        self._decline(peer, envelopes)
 
     def _on_confirmation(self, peer: NodeId, kind: int, body: bytes | memoryview) -> bool:
         """Handle a message about the shards' reads. Return False if it must take the general path."""
@@ -169,7 +151,7 @@ class FastPath:
         """Pass a frame to the general path. A mark or a receipt at its end needs no turn."""
         context = self.context
         if context.dirty_groups or not (
-            0 < len(envelopes) <= MAX_APPENDS_PER_STEP and envelopes[-1][1] in _FLOW_SIGNALS
+            0 < len(envelopes) <= MAX_STEP_ENVELOPES and envelopes[-1][1] in _FLOW_SIGNALS
         ):
             context.on_fast_path = False
         elif len(envelopes) > 1:

@@ -16,12 +16,6 @@ from comity.protocols.raft.messages import AppendReply, HeartbeatReply, Message,
 from comity.replica import NEVER, NodeId
 from comity.replica.logged.heartbeats import HeartbeatRounds
 from comity.store.payloads.batches import encode_proposal
-from comity.units import MILLISECOND_NS
-
-USEFUL_DELAYS_NS = range(MILLISECOND_NS // 2, 3 * MILLISECOND_NS)
-"""An Append is delayed only if the follower must be told the commit index in 0.5 to 3 ms anyway."""
-MAX_DELAYED_BYTES = 16 << 10
-"""A larger entry is sent at once, because it has enough commands to be worth its own fsync."""
 
 
 class Leader(StableReplica):
@@ -108,7 +102,6 @@ class Leader(StableReplica):
         context = self.context
         context.dirty_groups.clear()
         payload = encode_proposal(context.wall_ms, [batch], context.format, *context.request_limits.logged)
-        notice_ns = self.rounds.commit_deadline_ns - context.now_ns
         record, message = self.rules.append(context.now_ns, payload)
         self.writes.proposer.last_proposal_index = index = self.log.last
         envelope = (self.number, KIND_CORE, encode(message))
@@ -118,29 +111,10 @@ class Leader(StableReplica):
             frames: Frames = [(peer, [envelope]) for peer in self.followers if peer not in paced]
             self.send(frames + context.flow.frames({peer: [envelope] for peer in paced}))
             is_buffered = size > BULK_BYTES
-        elif notice_ns in USEFUL_DELAYS_NS:
-            is_buffered = self._send_to_majority_first(envelope, notice_ns)
         else:
             is_buffered = self.broadcast(self.followers, envelope)
         if self.write(((self.number, index, record),), not is_buffered) and self.is_only_voter:
             self.on_wal_written([])
-
-    def _send_to_majority_first(self, envelope: Envelope, notice_ns: int) -> bool:
-        """Broadcast an Append, but let one follower that the majority does not need wait until its commit
-        notice is due. While small writes follow each other closely, it then stores several with one wake-up
-        and one fsync.
-        """
-        followers, progress = self.followers, self.rules.progress
-        if (
-            len(self.core.members.voters) < 3
-            or self.announces_at_once
-            or len(envelope[2]) > MAX_DELAYED_BYTES
-        ):
-            return self.broadcast(followers, envelope)
-        followers.sort(key=lambda peer: -progress[peer].match)  # The one that lags most waits.
-        is_buffered = self.broadcast(followers[:-1], envelope)
-        self.send_within(followers[-1], envelope, notice_ns)
-        return is_buffered
 
     def on_wal_written(self, released: list[tuple[int, Envelope]]) -> None:
         if index := self.core.as_leader.committable_index():

@@ -20,9 +20,7 @@ class StepOutput(NamedTuple):
     """The functions with which an I/O driver performs the I/O of steps."""
 
     broadcast: Callable[[Sequence[NodeId], Envelope], bool]
-    """Sends one message to each peer without delay. Returns True if it leaves only after the step."""
-    send_within: Callable[[NodeId, Envelope, int], None]
-    """Sends one message within this many nanoseconds, and before any later message to that peer."""
+    """Sends one message to each peer. Returns True if it leaves only after the step."""
     send: Callable[[Frames], object]
     """Sends frames, like `Turn.frames`."""
     reply: Callable[[list[tuple[int, bytes]]], None]
@@ -40,9 +38,7 @@ class CollectedOutput:
 
     def __init__(self, write_now: Callable[[int, bytes], int | None]) -> None:
         self._turn = Turn()
-        self.functions = StepOutput(
-            self._broadcast, self._send_within, self._send, self._reply, write_now, self._start_write
-        )
+        self.functions = StepOutput(self._broadcast, self._send, self._reply, write_now, self._start_write)
 
     def take(self) -> Turn:
         """Return and forget the I/O that has been collected."""
@@ -52,9 +48,6 @@ class CollectedOutput:
     def _broadcast(self, peers: Sequence[NodeId], envelope: Envelope) -> bool:
         self._turn.frames += [(peer, [envelope]) for peer in peers]
         return False
-
-    def _send_within(self, peer: NodeId, envelope: Envelope, delay_ns: int) -> None:
-        self._turn.frames.append((peer, [envelope]))
 
     def _send(self, frames: Frames) -> None:
         self._turn.frames += frames

@@ -12,7 +12,7 @@ from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
-from comity.protocols.raft.messages import CODEC, Append, Message
+from comity.protocols.raft.messages import CODEC, Message
 from comity.replica import NodeId
 from comity.replica.logged import COMMAND
 from comity.store.payloads.batches import has_control_command
@@ -51,7 +51,7 @@ class StableReplica:
         self.number = replica.number
         self.core = replica.core
         self.log = replica.core.log
-        self.broadcast, self.send_within, self.send, self.reply, self.write_now, self.start_write = output
+        self.broadcast, self.send, self.reply, self.write_now, self.start_write = output
         self.update_deadline = update_deadline
         self.write_sequence = 0
         """The sequence number of the last WAL write that this object has started, and not waited for."""
@@ -74,10 +74,6 @@ class StableReplica:
     @abc.abstractmethod
     def on_wal_written(self, released: list[tuple[int, Envelope]]) -> None:
         """Handle the completion of the last WAL write, for which the messages in `released` have waited."""
-
-    def receive_appends(self, peer: NodeId, messages: Sequence[Append]) -> bool:
-        """Handle the Appends that have arrived in one frame. Return what `receive` does."""
-        return False
 
     def on_forward(self, peer: NodeId, body: bytes | memoryview) -> bool:
         """Handle a batch that a peer has forwarded. Return what `receive` does."""

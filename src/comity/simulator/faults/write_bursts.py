@@ -1,7 +1,7 @@
 """The "write-burst" fault: a client at the leader sends each write as soon as the previous one is answered.
 
-The planned operations are too far apart for a leader to delay an Append, or for a follower to receive several
-in one frame. The writes delete a key that does not exist, so no other client can observe them.
+The planned operations are too far apart for one Append to carry the commit index of the one before.
+The writes delete a key that does not exist, so no other client can observe them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def start_write_burst(cluster: Cluster) -> Callable[[], None] | None:
     if leader is None or leader.host is None:
         return None
     if isinstance(core := leader.host.default.core, RaftCore):
-        # No Append is delayed for a second after a follower has forwarded a request. Skip that wait.
+        # For a second after a follower has forwarded a request, it learns of commits at once. End that.
         for peer in core.followers.peers:
             peer.eager_commit_until_ns = 0
     writer = _Writer(cluster, leader.number)

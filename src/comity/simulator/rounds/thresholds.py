@@ -42,7 +42,6 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.groups.log.gathering.MIN_BUSY_COMMANDS": (1,),
     "node.groups.log.confirmations.MIN_HOLDING_READS": (1,),
     "node.groups.log.waves.MIN_WAVE_COMMANDS": (2,),
-    "node.fast_path.leader.MAX_DELAYED_BYTES": (100,),
     "store.scripts.net_writes.MIN_MERGED_COMMANDS": (2,),
     # Trees and caches
     "ReplicatedLimits.node_entries": (8, 128),
@@ -143,6 +142,7 @@ _MOVED = {
     "node.txn.route.bundles.MIN_WAITS": "node.txn.route.pipelines.MIN_WAITS",
     "node.txn.route.bundles.MIN_WAITS_WITH_LOCKS": "node.txn.route.pipelines.MIN_WAITS_WITH_LOCKS",
     "node.groups.log.lazy_apply.MAX_POSTPONED_BYTES": "",
+    "node.fast_path.leader.MAX_DELAYED_BYTES": "",
 }
 """The present names of the thresholds in cases that earlier releases have saved; empty if one is gone."""
 _NODE_PACKAGES = ("comity.node", "comity.store", "comity.replica", "comity.protocols")

@@ -13,6 +13,7 @@ from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
 from comity.node.control.disk_stalls import DiskWork
+from comity.node.fast_path import CollectedOutput
 from comity.node.groups.local import Replica
 from comity.node.runtime.repair_messages import RepairOrder
 from comity.node.runtime.turn import Envelope, Job, LongTask, Turn
@@ -26,7 +27,6 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, check_readable
 from comity.simulator.runtime.clock import NodeClock
 from comity.simulator.runtime.cpu import Processor
-from comity.simulator.runtime.delaying_output import DelayingOutput
 from comity.simulator.runtime.disk import RESERVE_BYTES, Disk
 from comity.simulator.runtime.environment import Environment
 from comity.simulator.runtime.repairs import DamagedEngine, SimulatedRepair
@@ -239,7 +239,7 @@ class Process:
             environment.limits,
             hooks,
         )
-        self._step_output = DelayingOutput(self._write_now, self._call_later)
+        self._step_output = CollectedOutput(self._write_now)
         self._connect(host)
         environment.inject_suspicions(host)
         if self.number in case.liars:
@@ -453,18 +453,6 @@ class Process:
         disk.complete()
         return 0
 
-    def _call_later(self, delay_ns: int, action: Callable[[], None]) -> None:
-        self.world.after(delay_ns, self._on_output_timer, self.generation, action)
-
-    def _on_output_timer(self, generation: int, action: Callable[[], None]) -> None:
-        if generation != self.generation:
-            return
-        if self.paused:
-            self._events_while_paused.append((self._on_output_timer, (generation, action)))
-            return
-        action()
-        self._perform_effects(self._step_output.take())
-
     def link_made(self, generation: int, peer: int) -> None:
         if self.host is not None:
             self.deliver(generation, self.host.peers.link_up, peer, self.environment.formats[peer])
@@ -533,7 +521,6 @@ class Process:
             )
         if self.processor is not None:
             self.processor.charge_turn(self.world.now_ns, self.host.router)
-        self._step_output.release_before(turn)
         self._perform_effects(turn)
         if generation != self.generation:
             return

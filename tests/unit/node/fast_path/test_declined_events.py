@@ -141,7 +141,8 @@ FRAMES = {
     "an unreadable message": lambda a, b: [a, (0, KIND_CORE, b"?")],
     "only an unreadable message": lambda a, b: [(0, KIND_CORE, b"?")],
     "only another kind": lambda a, b: [(0, KIND_REPORT, a[2])],
-    "a gap": lambda a, b: [b, a],
+    "two Appends": lambda a, b: [a, b],
+    "a gap": lambda a, b: [b],
 }
 
 
@@ -165,12 +166,12 @@ def test_turn_stores_the_appends_before_one_that_does_not_extend_the_log(cluster
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_follower_acknowledges_appends_only_when_their_own_write_is_durable(cluster, count):
+def test_follower_acknowledges_an_append_only_when_its_own_write_is_durable(cluster, count):
     host = cluster.follower
     log, output = host.default.core.log, cluster.outputs[host.config.node]
-    assert cluster.accepts(host, cluster.appends(count))
+    assert cluster.accepts(host, cluster.appends(1))
     started, last = output.take(), log.last
-    assert (started.frames, log.durable) == ([], last - count)
+    assert (started.frames, log.durable) == ([], last - 1)
     assert not cluster.accepts(host, cluster.appends(count))
     assert not host.turn().frames
     host.fast_path.on_wal_written(started.wal_write.sequence)
@@ -248,7 +249,7 @@ def test_follower_takes_no_step_until_a_turn_has_seen_the_new_leader(unchanged, 
 
 
 @pytest.mark.parametrize(("kind", "payload"), [(NOOP, b""), (COMMAND, INTERNAL_COMMAND_PREFIX)])
-def test_follower_leaves_a_special_entry_that_joined_appends_commit_to_a_turn(cluster, kind, payload):
+def test_follower_leaves_a_special_entry_that_an_append_commits_to_a_turn(cluster, kind, payload):
     host, term = cluster.follower, cluster.term
     log = host.default.core.log
     ordinary = log.entry(log.last)
@@ -257,10 +258,10 @@ def test_follower_leaves_a_special_entry_that_joined_appends_commit_to_a_turn(cl
     receive = partial(host.peer_input.on_frame, cluster.leader.config.node, frame)
     host.context.on_fast_path = False
     cluster.handle(host.config.node, receive, receive)
-    frame = [core(Append(term, log.last + n, term, log.last + n, [ordinary])) for n in range(2)]
+    frame = [core(Append(term, log.last, term, log.last, [ordinary]))]
     applied = host.default.machine.applied
     assert not cluster.accepts(host, frame)
-    assert (log.commit, host.default.machine.applied) == (applied + 2, applied)
+    assert (log.commit, host.default.machine.applied) == (applied + 1, applied)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

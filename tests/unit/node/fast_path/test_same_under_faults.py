@@ -140,8 +140,8 @@ def test_workload_under_faults_looks_the_same_on_both_paths(
     steps = (
         (Leader, "_commit"),
         (Leader, "complete_reads"),
-        (Follower, "_apply"),
-        (Follower, "receive_appends"),
+        (Follower, "apply_queued"),
+        (Follower, "_on_append"),
     )
     for owner, name in steps:
         count_calls(owner, name)
