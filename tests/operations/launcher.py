@@ -19,7 +19,7 @@ from typer.main import get_command
 
 from comity.cli import main
 from comity.server.config import ServerConfig
-from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 
 STEPS = ((socket.socket, "sendall"), *((os, name) for name in ("fsync", "rename", "replace", "unlink")))
 """The calls between which a mishap can strike."""

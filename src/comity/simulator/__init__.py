@@ -1,16 +1,23 @@
-"""Deterministic simulation: clusters of real nodes run in virtual time, under faults, with their results
-checked.
+"""Deterministic simulation: real nodes run in virtual time under faults, and their results are checked.
 
-A `settings.Case` determines a run completely. `generate` derives a case from a seed, and
-`simulation.Simulation` runs it. `runtime` has the simulated clocks, network, disks and processes, `workloads`
-the clients, `faults` the fault injector, and `oracle` the safety checks made during a run. `campaign` runs
-many seeds, optionally restricted to a `scenario`, and reports their `coverage`. `shrinking` minimizes a
-failing case; `schedule_text` and `diagrams` present it.
+A `settings.Case` determines a run completely. Apart from `campaign`, nothing uses a real clock, a global
+random generator or a real disk. From the top layer down (`pyproject.toml` has the exact order):
 
-Apart from `campaign`, a run uses no real clock, global random generator or real disk.
+- `campaign` runs many seeds, optionally restricted to a `scenario`, and reports their `coverage`. `preflight`
+  first checks that the protocol starts. `shrinking` minimizes a failing case, which `schedule_text` and
+  `diagrams` present. `two_phase` compares two variants of two-phase commit.
+- `generate` derives a case from a seed, and chooses the simulation that runs it.
+- Each further workload has its own plan, clients and checks. `rounds` sends random `commands`, and compares
+  the replies with the `model` of one Redis server. `modes` checks the guarantees of paxos, quorum, gossip,
+  byzantine and engine keyspaces. `load` checks progress on limited hardware.
+- `mutants` are deliberate bugs that the checks must find. `plugins` registers external protocols.
+- `simulation` runs the basic clients of `workloads` under `faults`, with optional `scrubs`, and checks their
+  histories. `byzantine_simulation` extends it to keyspaces with a charter.
+- `runtime` has the simulated clocks, network, disks and processes. A process may be `byzantine`, or run the
+  `previous_release`. The `oracle` checks safety during the run.
+- `settings`, `sim_profiles` and `errors` define a run's inputs and violations.
 
 To add a fault, write a method of `faults.injector.Nemesis` and list its name in `faults.injector.KINDS` and
 `scenario.FAMILIES`. To add a client operation, handle it in `workloads.clients` and give it a weight in
-`workloads.plan`. A protocol's simulation profiles are in its own package, and deliberate bugs are in
-`mutants`.
+`workloads.plan`. A protocol's simulation profiles are in its own package.
 """

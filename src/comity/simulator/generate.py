@@ -11,7 +11,7 @@ from comity.replica import SeededRng
 from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
 from comity.simulator.byzantine.charters import IDEAL_SIGNATURE_PATCHES
 from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
-from comity.simulator.byzantine.simulation import ByzantineSimulation, as_byzantine_case
+from comity.simulator.byzantine_simulation import ByzantineSimulation, as_byzantine_case
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
 from comity.simulator.faults.lost_disk import with_lost_disk

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
-from comity.simulator.byzantine.simulation import BYZANTINE_FAULTS
+from comity.simulator.byzantine_simulation import BYZANTINE_FAULTS
 from comity.simulator.faults.damaged_state import DAMAGE_KINDS
 from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import KINDS, random_fault

@@ -19,6 +19,8 @@ from comity.replica.sim_profiles import SimProfile as Declared
 
 NAME = "t"
 """Name of the keyspace under test."""
+LATE_KEYSPACE = "group1"
+"""A keyspace that the "found" fault creates mid-run. Some workloads use its keys before it exists."""
 
 RAFT = "raft"
 FULL_WORKLOAD_READ_LEVELS = (

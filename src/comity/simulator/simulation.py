@@ -26,6 +26,7 @@ from comity.simulator.settings import Case, Client, Operation
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads import transactions
 from comity.simulator.workloads.clients import SimulatedClient
+from comity.simulator.workloads.collections import CollectionChecker
 from comity.simulator.workloads.tracking_clients import TrackingClient
 from comity.simulator.workloads.waiting_clients import Subscriber, start_waiting_clients
 from comity.units import MILLISECOND_NS
@@ -91,7 +92,7 @@ def create_keyspace(cluster: Cluster) -> None:
     """
     world = cluster.world
     deadline = world.now_ns + cluster.case.recovery_ms * MILLISECOND_NS
-    creator = SimulatedClient(cluster, Client(number=20_000, node=1))
+    creator = SimulatedClient(cluster, Client(number=20_000, node=1), CollectionChecker())
     creator.connect()
     if cluster.case.settings.earlier:
         _create_as_previous_release(cluster)
@@ -150,6 +151,7 @@ class Simulation:
         self.case = case
         self.cluster = Cluster(case, protocols)
         self.world = self.cluster.world
+        self.collection_checker = CollectionChecker()
         self.clients = {plan.number: self.client(plan) for plan in case.clients}
         self.nemesis = Nemesis(self.cluster)
         self.tracking_clients: list[TrackingClient] = []
@@ -163,7 +165,7 @@ class Simulation:
 
     def client(self, plan: Client) -> SimulatedClient:
         """Create a client, without connecting it."""
-        return SimulatedClient(self.cluster, plan)
+        return SimulatedClient(self.cluster, plan, self.collection_checker)
 
     def run(self) -> Result:
         """Run the workload and faults, let the cluster recover, and check the histories."""
@@ -434,7 +436,7 @@ class Simulation:
         if leader is not None and leader.host is not None and self.cluster.trial.runs_full_workload:
             hosts = [self.cluster.processes[node].host for node in self.cluster.honest_nodes]
             tables = [host.router.tables[self.case.settings.database] for host in hosts if host is not None]
-            self.cluster.collection_checker.check_queues(tables)
+            self.collection_checker.check_queues(tables)
         for key in counters:
             certain, unknown = self.cluster.increment_counts[key]
             number = reader.last_counter_values.get(key, certain)

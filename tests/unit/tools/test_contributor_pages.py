@@ -61,6 +61,14 @@ def test_paths_in_the_source_guide_exist():
     assert [path for path in paths if not (SOURCE / path).exists() and not (ROOT / path).exists()] == []
 
 
+def test_package_list_is_complete_and_marks_the_public_packages():
+    rows = re.findall(r"^\| `(\w+)/` \| \d+ \|( yes)? \|", (SOURCE / "README.md").read_text(), re.MULTILINE)
+    interfaces = (ROOT / "docs" / "reference" / "public-interfaces.md").read_text()
+    public = set(re.findall(r"^\| `comity\.(\w+)", interfaces, re.MULTILINE))
+    packages = [path.parent.name for path in SOURCE.glob("*/__init__.py")]
+    assert {name: bool(mark) for name, mark in rows} == {name: name in public for name in packages}
+
+
 def on_site(markdown):
     file = SimpleNamespace(abs_src_path=str(LIFE), src_uri=LIFE.name)
     return on_page_markdown(markdown, page=SimpleNamespace(file=file))

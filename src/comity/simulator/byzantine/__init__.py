@@ -1,1 +1,1 @@
-"""Byzantine nodes, and the simulation of Byzantine keyspaces."""
+"""Byzantine nodes, and the charter and keys of a simulated Byzantine keyspace."""

@@ -1,1 +1,1 @@
-"""A generated workload: every data command, nested as clients nest it, and how replies are compared."""
+"""Draws random data commands, nested as clients nest them, and compares their replies."""

@@ -28,15 +28,13 @@ from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.damaged_state import DAMAGE_KINDS, can_be_repaired, damage_state
 from comity.simulator.faults.hung_disk import hang_disk, resume_disk
 from comity.simulator.faults.lost_disk import empty_disk, remount
-from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
 from comity.simulator.faults.write_bursts import start_write_burst
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Fault, Settings
-from comity.simulator.sim_profiles import NAME
+from comity.simulator.sim_profiles import LATE_KEYSPACE, NAME
 from comity.units import DAY_MS, MILLISECOND_NS
 
-LATE_KEYSPACE = "group1"
-"""A keyspace that the "found" fault creates mid-run. Some workloads use its keys before it exists."""
 Key = TypeVar("Key")
 
 KINDS = (

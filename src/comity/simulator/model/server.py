@@ -15,10 +15,10 @@ from comity.security.rights import Permissions
 from comity.simulator.commands.queries import CreateIndex
 from comity.simulator.commands.replies import parse
 from comity.simulator.commands.steps import Words
-from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
 from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, RECEIPTS, Change, Data, Key, Stored, freeze, thaw
 from comity.simulator.model.full_scan import document_of, read_of
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.store.command_table import arity_fits, find
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute, execute_nested

@@ -21,7 +21,7 @@ from comity.node.control.stored_catalogue import LEADER_WAIT_NS
 from comity.protocols.paxos.core import PaxosCore
 from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import EVENTUAL, LINEARIZABLE, SeededRng
-from comity.simulator.byzantine.simulation import ByzantineSimulation
+from comity.simulator.byzantine_simulation import ByzantineSimulation
 from comity.simulator.commands.steps import Command, Pipeline, Step, command, wire
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.modes.availability import Shard, serves_alone, shard_of, sides_of

@@ -14,8 +14,9 @@ from comity.simulator.commands.steps import Command, Step, SwitchProtocol, Trans
 from comity.simulator.faults.damaged_state import CHECKSUM_DAMAGE_KINDS
 from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
-from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
+from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
 from comity.simulator.faults.storage_swarm import with_storage_swarm
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.themes import with_themes

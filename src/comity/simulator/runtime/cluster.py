@@ -15,7 +15,6 @@ from comity.simulator.runtime.limited_process import LimitedProcess
 from comity.simulator.runtime.process import Process
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import NAME
-from comity.simulator.workloads.collections import CollectionChecker
 
 
 class Cluster(Environment):
@@ -37,7 +36,6 @@ class Cluster(Environment):
         """
         self.increment_counts: dict[str, list[int]] = {}
         """Counter key -> [acknowledged INCRs, INCRs with an unknown outcome]."""
-        self.collection_checker = CollectionChecker()
         self._next_process = 0
         """The last history process ID allocated; unrelated to `processes`."""
 

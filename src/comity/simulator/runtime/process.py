@@ -24,7 +24,7 @@ from comity.replica import InvariantBroken, SeededRng
 from comity.simulator.byzantine.charters import charter_of, faulty_node_for, signing_key_of
 from comity.simulator.byzantine.faulty_node import FaultyNode
 from comity.simulator.errors import ViolationFound
-from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, check_readable
+from comity.simulator.previous_release import PREVIOUS_FORMATS, check_readable
 from comity.simulator.runtime.clock import NodeClock
 from comity.simulator.runtime.cpu import Processor
 from comity.simulator.runtime.disk import RESERVE_BYTES, Disk

@@ -72,8 +72,10 @@ class Request:
 class SimulatedClient(RespConnection):
     """A client that sends its planned operations in order, one at a time unless they are pipelined."""
 
-    def __init__(self, cluster: Cluster, plan: Client) -> None:
+    def __init__(self, cluster: Cluster, plan: Client, checker: collections.CollectionChecker) -> None:
+        """All clients of a run share `checker`."""
         super().__init__(cluster, plan.node)
+        self._collections = checker
         self.world = cluster.world
         self.recorder: Recorder = cluster.recorder
         self.plan = plan
@@ -230,7 +232,7 @@ class SimulatedClient(RespConnection):
             recorder.invoke(process, "GET", key, None, time_ns=self.world.now_ns)
             self.send(Request(operation, process, [encode_command("WATCH", key), encode_command("GET", key)]))
         elif kind == "elements" or (kind in collections.KIND_NAMES and not weak):
-            commands, known = self.cluster.collection_checker.commands(operation, self.stream)
+            commands, known = self._collections.commands(operation, self.stream)
             request = Request(operation, process, [encode_command(*words) for words in commands])
             request.context = known
             self.send(request)
@@ -459,9 +461,7 @@ class SimulatedClient(RespConnection):
                 self.recorder.info(request.history_process, time_ns=now)
         elif outcome != "fail" and operation.kind in collections.KIND_NAMES:
             reply = request.replies[-1] if outcome == "ok" else None
-            self.cluster.collection_checker.check_reply(
-                operation, request.context, reply, known=outcome == "ok"
-            )
+            self._collections.check_reply(operation, request.context, reply, known=outcome == "ok")
         elif outcome == "ok":
             self._check_reply(operation, request.replies[-1])
 

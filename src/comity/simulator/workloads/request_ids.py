@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.simulator.faults.injector import LATE_KEYSPACE
 from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.sim_profiles import LATE_KEYSPACE
 
 
 class OnceNumbering:

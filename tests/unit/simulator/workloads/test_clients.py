@@ -12,6 +12,7 @@ from comity.checkers.history import Outcome
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Client, Operation
 from comity.simulator.workloads.clients import PLAIN_COMMANDS, SimulatedClient
+from comity.simulator.workloads.collections import CollectionChecker
 
 
 def answered(kind: str, *answers: bytes) -> list[Outcome]:
@@ -39,7 +40,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
         forget_connection=lambda _: None,
     )
     node.host.client_input.on_disconnect = None
-    client = SimulatedClient(cluster, Client(number=1, node=1))
+    client = SimulatedClient(cluster, Client(number=1, node=1), CollectionChecker())
     client.connect()
     client.submit(Operation(at_ms=0, client=1, kind=kind, key="t:r1", value="v"))
     for answer in answers:

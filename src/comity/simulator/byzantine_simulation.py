@@ -15,13 +15,13 @@ from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.messages import AMENDMENT
 from comity.replica import RemoveMember, SeededRng, TransferLeadership, View
 from comity.simulator.byzantine.charters import signing_key_of
-from comity.simulator.byzantine.clients import SimulatedBftClient
 from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
 from comity.simulator.runtime.process import Process
 from comity.simulator.settings import Case, Client, Fault, Operation
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import STEP_NS, Simulation
+from comity.simulator.workloads.bft_clients import SimulatedBftClient
 from comity.simulator.workloads.clients import PLAIN_COMMANDS, SimulatedClient
 from comity.units import DAY_MS
 
@@ -78,7 +78,9 @@ class ByzantineSimulation(Simulation):
         as the one that reads all keys at the end, are BFT clients.
         """
         stock = plan in self.case.clients and not plan.doubts
-        return super().client(plan) if stock else SimulatedBftClient(self.cluster, plan)
+        return (
+            super().client(plan) if stock else SimulatedBftClient(self.cluster, plan, self.collection_checker)
+        )
 
     def _prepare(self) -> None:
         vars(self.nemesis).update(_amend=self._amend, _usurp=self._usurp)

@@ -12,6 +12,7 @@ from comity.simulator.byzantine.charters import charter_of, signing_key_of
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Client
 from comity.simulator.workloads.clients import TIMEOUT_NS, Request, SimulatedClient
+from comity.simulator.workloads.collections import CollectionChecker
 from comity.simulator.workloads.connection import RespConnection
 from comity.units import MILLISECOND_NS
 
@@ -63,8 +64,8 @@ class ReplicaConnection(RespConnection):
 class SimulatedBftClient(SimulatedClient):
     """A BFT client with one operation in flight at a time."""
 
-    def __init__(self, cluster: Cluster, plan: Client) -> None:
-        super().__init__(cluster, plan)
+    def __init__(self, cluster: Cluster, plan: Client, checker: CollectionChecker) -> None:
+        super().__init__(cluster, plan, checker)
         self.bft_client = BftClient(charter_of(cluster.case), signing_key_of("client"), b"%d" % plan.number)
         self.connections = [ReplicaConnection(cluster, node, self._on_reply) for node in cluster.processes]
         self.signed_request = b""
