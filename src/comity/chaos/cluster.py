@@ -23,13 +23,21 @@ from comity.chaos.network import Endpoint, Loopback, Network
 from comity.chaos.servers import Server, Servers
 from comity.ops.login import Login, current
 from comity.ops.processes import ProcessFailed, wait_until
-from comity.ops.settled import NotSettledError, Status, Statuses, wait_until_settled, with_changes
+from comity.ops.settled import (
+    NotSettledError,
+    Status,
+    Statuses,
+    cancellations,
+    wait_until_settled,
+    with_changes,
+)
 from comity.server import pki_dir, tls
 
 ENTRY_POINT = "comity.console.main"
 """The module that starts a node. Upgrade tests run earlier releases, which have only this entry point."""
 
 STATUS_TIMEOUT_S = 5.0
+_CANCELLABLE = ("KEYSPACE CREATE", "KEYSPACE ALTER", "KEYSPACE DROP")
 
 
 class NotConverged(RuntimeError):
@@ -137,11 +145,14 @@ def settle(nodes: Sequence[Node], timeout_s: float) -> Statuses:
 
 def change(nodes: Sequence[Node], words: Sequence[str | bytes | int], timeout_s: float) -> Any:
     """Send an administrative command to the first of these nodes, wait until they are settled, and return the
-    reply. Raise `redis.ResponseError` for an error reply, and otherwise as `settle` does.
+    reply. Raise `redis.ResponseError` for an error reply or a cancelled change, or else as `settle` does.
     """
     with nodes[0].client(timeout_s) as client:
         reply = client.execute_command(*words)
-    settle(nodes, timeout_s)
+    cancelled = cancellations(settle(nodes, timeout_s))
+    match [word.decode(errors="replace") if isinstance(word, bytes) else str(word) for word in words[:3]]:
+        case [command, verb, name] if f"{command} {verb}".upper() in _CANCELLABLE and name in cancelled:
+            raise redis.ResponseError(cancelled[name])
     return reply
 
 
@@ -249,6 +260,10 @@ class Cluster(Servers):
     def change(self, *words: str | bytes | int, timeout_s: float = 60.0) -> Any:
         """Send an administrative command, wait until the cluster is settled, and return the reply."""
         return change(self._active_nodes(), words, timeout_s)
+
+    def wait_recovered(self, timeout_s: float) -> None:
+        """Wait until all nodes run and are settled."""
+        self.settle(timeout_s, self.nodes)
 
     def _active_nodes(self) -> list[Node]:
         return [node for node in self.nodes if node.should_run]

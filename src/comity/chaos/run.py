@@ -65,7 +65,7 @@ class Run(abc.ABC):
     def wait_for_recovery(self) -> list[str]:
         """Wait for the cluster to recover from the last fault, and return any problems."""
         try:
-            self.cluster.wait_ready(60)
+            self.cluster.wait_recovered(60)
         except (NotConverged, ProcessFailed) as late:
             return [f"the cluster did not recover after the last fault: {late}"]
         return []

@@ -46,6 +46,10 @@ class Servers(abc.ABC):
         one exits.
         """
 
+    def wait_recovered(self, timeout_s: float) -> None:
+        """Like `wait_ready`, but also wait for the repairs after a fault, if the servers report them."""
+        self.wait_ready(timeout_s)
+
     def restore(self) -> None:
         """Undo all faults: heal the network, resume paused nodes and restart stopped ones."""
         self.network.heal()

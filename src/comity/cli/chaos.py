@@ -264,6 +264,7 @@ class _Run(Run):
                 keyspaces.create()
             if transactions is not None:
                 transactions.create()
+            cluster.settle()
             given = (cluster, self.families, self.seed, self._fault_recorder(trial))
             upgrade = UpgradeNemesis(*given) if cluster.nodes[0].package else None
             nemesis = upgrade or Nemesis(*given)

@@ -23,7 +23,13 @@ from comity.cli.progress import pluralize
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.observe.tables import format_table
 from comity.ops.errors import CommandError
-from comity.ops.keyspace_status import format_progress, is_interactive, keyspace_statuses, poll_change
+from comity.ops.keyspace_status import (
+    format_progress,
+    is_interactive,
+    keyspace_statuses,
+    poll_change,
+    query_cancellations,
+)
 from comity.ops.redis_connection import execute, parse_options, url_argument
 
 PROGRESS_INTERVAL_S = 10.0
@@ -51,7 +57,8 @@ Wait = Annotated[
     bool | None,
     typer.Option(
         "--wait/--no-wait",
-        help="Wait until the migration has finished. This is the default on a terminal.",
+        help="Wait until the keyspace has settled, and fail if the change is cancelled. This is the default "
+        "on a terminal.",
         show_default=False,
     ),
 ]
@@ -95,6 +102,7 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
     """
     with exit_on_error("keyspace"):
         known = keyspace_statuses(url)
+        cancelled = query_cancellations(url)
     names = ["name", "replication", "level", "shards", "state"]
     rows = [[each.name, each.replication, each.level, each.shard_count, each.state] for each in known]
     if any(is_database_keyspace(each.name) for each in known):
@@ -103,9 +111,11 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
             row.append(each.info.get("database", 0))
     if as_json:
         typer.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows], indent=1))
-        return
-    for line in format_table([["consistency" if name == "level" else name for name in names], *rows]):
-        typer.echo(line)
+    else:
+        for line in format_table([["consistency" if name == "level" else name for name in names], *rows]):
+            typer.echo(line)
+    for cancellation in cancelled.values():
+        typer.echo(f"warning: {cancellation}", err=True)
 
 
 @app.command()
@@ -247,10 +257,13 @@ def _finish_change(name: str, url: str, wanted: bool | None, *, gone: bool = Fal
         return True
     with exit_on_error("keyspace"):
         known = keyspace_statuses(url, name)[0]
+        if "trouble" in known.info and (cancellation := query_cancellations(url).get(name)):
+            fail("keyspace", cancellation, 1)
     if known.state in ("", "active"):
         return True
     typer.echo(
-        f"started: {name} is {known.state}; run `comity shards{url_argument(url)}` to see the progress"
+        f"started: {name} is {known.state}; run `comity shards{url_argument(url)}` to see the progress, or "
+        f"`comity status --wait{url_argument(url)}` to wait for the outcome"
     )
     return False
 
@@ -288,13 +301,15 @@ def _wait_for(url: str, name: str, *, gone: bool = False) -> None:
     console, status = Console(stderr=True), TextColumn("{task.fields[status]}")
     columns = TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn(), status
     progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    reasons: list[str] = []
     with exit_on_error("keyspace"), progress:
         task = progress.add_task(name, total=None, status="")
         printed_s = time.monotonic()
-        for found in poll_change(url, name, gone=gone):
-            progress.update(
-                task, description=f"{name}: {found.state}", status=format_progress(found.migration)
-            )
+        for found, reasons in poll_change(url, name, gone=gone):
+            detail = format_progress(found.migration) or "; ".join(reasons[:1])
+            progress.update(task, description=f"{name}: {found.state}", status=detail)
             if not console.is_terminal and time.monotonic() - printed_s > PROGRESS_INTERVAL_S:
                 printed_s = time.monotonic()
-                console.print(f"{name}: {found.state}: {format_progress(found.migration)}", highlight=False)
+                console.print(f"{name}: {found.state}: {detail}", highlight=False)
+    if reasons:
+        typer.echo(f"note: the change is made, but {'; '.join(reasons)}", err=True)

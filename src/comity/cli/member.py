@@ -11,10 +11,13 @@ import typer
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.cli.value_options import duration_option
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.observe.tables import format_table
 from comity.ops.admin_http import ask, post_json
+from comity.ops.keyspace_status import PATIENCE_S
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
+from comity.ops.settled import NotSettledError, narrowed_to, statuses_of, wait_until_settled
 
 ELECTION_WAIT_S = 3.0
 PROMOTE_RETRY_S = 0.25
@@ -194,7 +197,10 @@ def promote(
     url: Url = "",
     keyspace: Keyspace = "default",
     wait: Annotated[
-        float, duration_option("Wait this long for the learner to start and catch up.", least=0)
+        float,
+        duration_option(
+            "Wait this long for the learner to start, catch up and be known as a voter.", least=0
+        ),
     ] = 0,
 ) -> None:
     """Promote a learner that has caught up to a voter.
@@ -225,10 +231,23 @@ def promote(
     if error:
         fail("member", error + ("; it is already a voter" if node in voters else ""), _exit_code(status))
     typer.echo(f"node {node} was promoted to a voter")
+    if wait:
+        _await_agreement(url, keyspace, min(PATIENCE_S, deadline - time.monotonic()))
     if len(voters) + 1 < 3:
         typer.echo("next, add a third node with `comity member add`: two voters survive no failure", err=True)
     else:
         typer.echo("next, check the cluster with `comity status`", err=True)
+
+
+def _await_agreement(url: str, keyspace: str, timeout_s: float) -> None:
+    """Wait until the reachable nodes have settled on a new membership. It stands even if they do not."""
+    owner = keyspace_of_group(keyspace)
+    try:
+        wait_until_settled(lambda: narrowed_to(owner, statuses_of(query_members(url), owner)), timeout_s)
+    except NotSettledError as error:
+        typer.echo(f"note: the change is made, but {'; '.join(error.reasons)}", err=True)
+    except (ValueError, NoNodeReachableError) as error:
+        typer.echo(f"note: the change is made, but {error}", err=True)
 
 
 @app.command()

@@ -17,6 +17,7 @@ from comity.cli.value_options import duration_option
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.observe.availability import describe_faults, list_keyspaces, parse_availability
 from comity.observe.tables import format_table
+from comity.ops.keyspace_status import POLL_S
 from comity.ops.node_status import (
     NodeStatus,
     NoNodeReachableError,
@@ -24,11 +25,23 @@ from comity.ops.node_status import (
     query_members,
     quorum_loss,
 )
-from comity.ops.redis_connection import database_in
+from comity.ops.redis_connection import database_in, url_argument
 from comity.ops.scrub import ClusterIntegrity, describe
+from comity.ops.settled import (
+    Statuses,
+    cancellations,
+    dismissal,
+    refused_keyspaces,
+    statuses_of,
+    unsettled_reasons,
+)
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
 MAX_FINDINGS = 5
+MAX_REASONS = 10
+WAIT_TIMEOUT_S = 300.0
+PROGRESS_INTERVAL_S = 2.0
+"""The minimum interval between the progress lines of --wait."""
 
 
 def status(
@@ -46,27 +59,42 @@ def status(
         int | None,
         typer.Option(min=0, help="Show this database instead of a keyspace. Defaults to the one in --url."),
     ] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="First wait until the whole cluster has settled.")
+    ] = False,
+    timeout: Annotated[
+        float, duration_option("With --wait, give up after this long. 0 checks once.", least=0)
+    ] = WAIT_TIMEOUT_S,
 ) -> None:
     """Show each node's health, and its role and replication lag in one keyspace or database.
 
     Exits with code 1 if a node is unreachable or not ready.
+
+    With --wait, it also exits with code 1 if the cluster does not settle in time, or if a keyspace change was
+    cancelled. A cluster has settled when all members are ready and agree, and no keys or replicas are moving.
 
     \b
     Example:
       comity status
       comity status --url redis://10.0.0.1:6379 --keyspace orders
       comity status --database 1
+      comity status --wait --timeout 10m
     """
     if database is not None and keyspace != "default":
         fail("status", "pass either --keyspace or --database", 2)
+    if wait and watch:
+        fail("status", "pass either --wait or --watch", 2)
+    if timeout != WAIT_TIMEOUT_S and not wait:
+        fail("status", "--timeout needs --wait", 2)
     if data is not None:
         from comity.ops.local.data_dir import url_of
 
         if not (url := url_of(data)):
             fail("status", f"found no `comity up` cluster in {data}; check --data, or pass --url", 1)
+    reasons: list[str] = []
     while True:
         try:
-            seen = query_members(url)
+            seen, reasons = _wait(url, timeout) if wait else (query_members(url), [])
         except ValueError as error:
             fail("status", str(error), 2)
         except NoNodeReachableError as error:
@@ -86,7 +114,54 @@ def status(
         time.sleep(watch)
         typer.echo()
     bad = any(each.status is None or not each.status["ready"] for each in seen)
+    if wait:
+        _report_outcome(seen, reasons, timeout, url)
     raise typer.Exit(1 if bad else 0)
+
+
+def _wait(url: str, timeout_s: float) -> tuple[list[NodeStatus], list[str]]:
+    """Wait until the cluster has settled. Return the last statuses, and the reasons why it has not.
+
+    Raise as `query_members` does, but `NoNodeReachableError` only after the timeout.
+    """
+    began_s = printed_s = time.monotonic()
+    printed = ""
+    while True:
+        is_last = time.monotonic() - began_s >= timeout_s
+        try:
+            seen = query_members(url)
+        except NoNodeReachableError as error:
+            if is_last:
+                raise
+            reasons = [str(error)]
+        else:
+            reasons = unsettled_reasons(statuses_of(seen))
+            if is_last or not reasons:
+                return seen, reasons
+        if reasons[0] != printed and time.monotonic() - printed_s >= PROGRESS_INTERVAL_S:
+            printed, printed_s = reasons[0], time.monotonic()
+            typer.echo(f"waiting: {printed}", err=True)
+        time.sleep(POLL_S)
+
+
+def _report_outcome(seen: Sequence[NodeStatus], reasons: list[str], timeout_s: float, url: str) -> None:
+    """Exit with an error unless the cluster has settled as it was asked to."""
+    statuses = _statuses(seen)
+    if reasons:
+        rest = [f"and {len(reasons) - MAX_REASONS:,} more"] if reasons[MAX_REASONS:] else []
+        fail("status", "\n  ".join([f"not settled after {timeout_s:g} s:", *reasons[:MAX_REASONS], *rest]), 1)
+    failures = [
+        f"keyspace {name!r} cannot be created: {why}" for name, why in refused_keyspaces(statuses).items()
+    ]
+    for name, cancellation in cancellations(statuses).items():
+        command = dismissal(name, statuses) + url_argument(url)
+        failures += [cancellation, f"  remove the cause and repeat it, or give it up with `{command}`"]
+    if failures:
+        fail("status", "\n  ".join(["settled, but not as requested:", *failures]), 1)
+
+
+def _statuses(seen: Sequence[NodeStatus]) -> Statuses:
+    return {each.node: each.status for each in seen}
 
 
 def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None) -> None:
@@ -106,6 +181,8 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
     )
     keyspaces = sorted({keyspace_of_group(name) for name in known})
     if not shown:
+        if cancellation := cancellations(_statuses(seen)).get(keyspace):
+            fail("status", cancellation, 2)
         fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(keyspaces)}", 2)
     groups = [each.keyspaces.get(shown, {}) for each in seen]
     furthest = max((group.get("commit", 0) for group in groups), default=0)
@@ -176,6 +253,7 @@ def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
         for name, group in each.keyspaces.items()
         if group.get("space") and group.get("trouble")
     ]
+    notes += cancellations(_statuses(seen)).values()
     notes += _write_notes([each.status for each in seen if each.status is not None])
     if any(each.status.get("insecure") for each in seen if each.status is not None):
         notes.append("insecure: a node runs with --insecure; see docs/operating/security.md")

@@ -142,6 +142,11 @@ def is_unfinished(catalogue: Catalogue, name: str) -> bool:
     return not catalogue.has_keyspace(name)
 
 
+def was_cancelled(catalogue: Catalogue, name: str) -> bool:
+    """Return whether the cluster has given up creating a keyspace, and still records why."""
+    return name in catalogue.errors and name != DEFAULT and not catalogue.has_keyspace(name)
+
+
 def describe_unfinished(catalogue: Catalogue, name: str) -> str:
     """Say what an unfinished creation waits for, and how to cancel it."""
     moves = catalogue.migrations

@@ -92,8 +92,7 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
     if not wanted.drop and name not in known and len(known) >= MAX_KEYSPACES:
         raise KeyspaceError(f"the cluster has reached the limit of {MAX_KEYSPACES} keyspaces; drop one first")
     catalogue = with_all_voters(catalogue, name, wanted=False)
-    desired_states = {**catalogue.desired, name: wanted}
-    return replace(catalogue, desired=desired_states, errors=_without(catalogue.errors, name))
+    return replace(without_error(catalogue, name), desired={**catalogue.desired, name: wanted})
 
 
 def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
@@ -114,6 +113,11 @@ def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
         migrations=_without(catalogue.migrations, name),
         errors=dict(list(errors.items())[-MAX_KEYSPACES:]),
     )
+
+
+def without_error(catalogue: Catalogue, name: str) -> Catalogue:
+    """Return the catalogue without the record that a keyspace's last change was cancelled."""
+    return replace(catalogue, errors=_without(catalogue.errors, name))
 
 
 def withdraw(catalogue: Catalogue, name: str) -> Catalogue:
@@ -394,7 +398,7 @@ def finish(catalogue: Catalogue, name: str) -> Catalogue:
 def drop_keeping_keys(catalogue: Catalogue, name: str) -> Catalogue:
     """Drop a log-replicated keyspace but leave its keys in place, as keys of `default`."""
     return replace(
-        _with_drop(catalogue, name),
+        _with_drop(without_error(catalogue, name), name),
         dropped_with_keys=(*catalogue.dropped_with_keys, name),
         desired=_without(catalogue.desired, name),
         settings=without_settings(catalogue, name),

@@ -1,11 +1,11 @@
-"""Lists the keyspace changes that the catalogue records as unfinished, for a node's status."""
+"""Lists the keyspace changes that the catalogue records as unfinished or cancelled, for a node's status."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
-from comity.keyspaces.catalogue import Catalogue, GroupSpec
+from comity.keyspaces.catalogue import DEFAULT, Catalogue, GroupSpec, find
 from comity.keyspaces.migrations import state_of
 
 MISSING = "missing"
@@ -22,13 +22,17 @@ def unfinished_changes(catalogue: Catalogue, declared: Iterable[str] = ()) -> di
     """Describe each keyspace that is still changing, as JSON-compatible data.
 
     An entry has the keyspace's `state`, the `stage` of its migration or "", and under `replicas` the nodes
-    that each reconfiguring group moves `from` and `to`. `declared` names the keyspaces that the node's
-    configuration still waits for.
+    that each reconfiguring group moves `from` and `to`, and whether that has `begun`. `declared` names the
+    keyspaces that the node's configuration still waits for.
     """
     replicas: dict[str, dict[str, Any]] = {}
     for group in filter(is_reconfiguring, catalogue.keyspaces.values()):
-        move = {"from": sorted(group.view.outgoing or group.view.nodes), "to": sorted(group.nodes)}
-        replicas.setdefault(group.keyspace, {})[group.name] = move
+        view = group.view
+        replicas.setdefault(group.keyspace, {})[group.name] = {
+            "from": sorted(view.outgoing or view.nodes),
+            "to": sorted(group.nodes),
+            "begun": bool(view.joining or view.outgoing),
+        }
     changes = {name: {"state": MISSING, "stage": "", "replicas": {}} for name in declared}
     for name in (*catalogue.desired, *catalogue.migrations, *replicas):
         migration = catalogue.migrations.get(name)
@@ -38,3 +42,24 @@ def unfinished_changes(catalogue: Catalogue, declared: Iterable[str] = ()) -> di
             "replicas": replicas.get(name, {}),
         }
     return changes
+
+
+def cancelled_changes(catalogue: Catalogue) -> dict[str, dict[str, str]]:
+    """Give for each keyspace whose last change was cancelled the `reason`, and the `replication` mode that it
+    still has. That is "" if the change was its creation.
+    """
+    return {
+        name: {"reason": reason, "replication": _replication_of(catalogue, name)}
+        for name, reason in catalogue.errors.items()
+    }
+
+
+def describe_cancellation(catalogue: Catalogue, name: str) -> str:
+    """Say that the last change of an existing keyspace was cancelled and why, or return ""."""
+    return f"the last change was cancelled: {catalogue.errors[name]}" if name in catalogue.errors else ""
+
+
+def _replication_of(catalogue: Catalogue, name: str) -> str:
+    if name == DEFAULT:
+        return "raft"
+    return find(catalogue, name).replication if catalogue.has_keyspace(name) else ""

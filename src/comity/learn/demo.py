@@ -143,11 +143,11 @@ class Demo:
         self._narrate(f"the leader is now {leader.name}; writes resumed after {silence_ns / 1e6:,.0f} ms")
 
     def _wait_caught_up(self, node: Node, how: str) -> None:
-        """Wait until all nodes are healthy after `node` has returned, and print the result. `how` follows the
-        node's name, as in "restarted".
+        """Wait until the cluster is settled after `node` has returned, and print the result. `how` follows
+        the node's name, as in "restarted".
         """
         try:
-            self.cluster.wait_ready(CATCH_UP_TIMEOUT_S)
+            self.cluster.wait_recovered(CATCH_UP_TIMEOUT_S)
         except NotConverged as error:
             self.timeouts.append(str(error))
             self._narrate(f"{node.name} {how} but is not ready: {error}", FAULT_STYLE)

@@ -27,6 +27,7 @@ WARNINGS = frozenset(
         "insecure: whoever reaches a port of this node may do everything, unless there are users",
         "keyspace has no leader",
         "member dead",
+        "move given up",
         "nothing heard of the control group: nobody's rights are honoured",
         "peer cannot be reached",
         "peer link refused",

@@ -87,7 +87,7 @@ MESSAGES = {
     ),
     "move begins anew": "Migration restarted",
     "siblings dropped": "Migration dropped the oldest siblings of some keys",
-    "move given up": "Migration aborted",
+    "move given up": "Keyspace change cancelled",
     "move is over": "Migration finished",
     "move opened again": "Migration resumed client commands",
     "move sealed": "Migration paused client commands for the cutover",

@@ -12,13 +12,22 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from comity.keyspaces.catalogue import ACTIVE
 from comity.ops.errors import CommandError
-from comity.ops.node_status import NoNodeReachableError, query_members
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
+from comity.ops.settled import (
+    Statuses,
+    cancellations,
+    is_moving_data,
+    narrowed_to,
+    statuses_of,
+    unsettled_reasons,
+)
 
 POLL_S = 0.2
-STATUS_TIMEOUT_S = 10.0
-"""How long `poll_change` tolerates unreachable nodes, or a keyspace that the cluster does not list."""
+PATIENCE_S = 10.0
+"""How long a wait for one change continues while no data moves, as for an election or a lagging node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +107,11 @@ def addresses(url: str) -> dict[int, str]:
 
     Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if no node responds.
     """
-    seen = [each for each in query_members(url) if each.status is not None]
+    return _leader_first(query_members(url))
+
+
+def _leader_first(members: Sequence[NodeStatus]) -> dict[int, str]:
+    seen = [each for each in members if each.status is not None]
     leaders = {each.keyspaces["default"].get("leader") for each in seen}
     return {each.node: each.redis for each in sorted(seen, key=lambda each: each.node not in leaders)}
 
@@ -130,6 +143,14 @@ def keyspace_statuses(url: str, name: str = "") -> list[KeyspaceStatus]:
     return [replace(each, info=merge_shard_info(each, others)) for each in known]
 
 
+def query_cancellations(url: str) -> dict[str, str]:
+    """Return the `cancellations` that a cluster records. Raise `CommandError` if no node responds."""
+    try:
+        return cancellations({each.node: each.status for each in query_members(url)})
+    except (ValueError, NoNodeReachableError) as error:
+        raise CommandError(str(error), 1) from None
+
+
 def merge_shard_info(known: KeyspaceStatus, others: Sequence[KeyspaceStatus]) -> dict[str, Any]:
     """Return the info of `known`, with each shard entry that lacks a key count replaced by an entry from
     `others` that has one.
@@ -139,38 +160,44 @@ def merge_shard_info(known: KeyspaceStatus, others: Sequence[KeyspaceStatus]) ->
     return known.info | {"shards": shards} if shards else known.info
 
 
-def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[KeyspaceStatus]:
-    """Yield a keyspace's status until it is active. With `gone`, also stop once it has been dropped.
+def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[tuple[KeyspaceStatus, list[str]]]:
+    """Yield a keyspace's status and the reasons why it is not settled, until it is. `gone` means that the
+    change drops it.
 
-    Raise `CommandError` if the status is unavailable for too long or if the change failed.
+    The wait has no limit while data moves. What remains after that gets `PATIENCE_S`, so the last reasons
+    need not be empty. Raise `CommandError` if the change was cancelled, or its outcome stays unknown.
     """
-    last_seen_s = time.monotonic()
+    moved_s = time.monotonic()
     while True:
-        found, error = _query_status(url, name)
-        if found is not None and found.state:
-            last_seen_s = time.monotonic()
-        if found is not None and (found.state == "active" or (gone and not found.state)):
-            break
-        if time.monotonic() - last_seen_s > STATUS_TIMEOUT_S:
+        found, statuses, error = _query_status(url, name)
+        if cancellation := cancellations(statuses).get(name):
+            raise CommandError(cancellation, 1)
+        if is_moving_data(statuses) or (found is not None and found.state not in ("", ACTIVE)):
+            moved_s = time.monotonic()
+        is_late = time.monotonic() - moved_s > PATIENCE_S
+        if found is not None:
+            yield found, (reasons := unsettled_reasons(statuses))
+            if (found.state == ACTIVE or (gone and not found.state)) and (is_late or not reasons):
+                break
+        if is_late:
             raise CommandError(
                 f"{error}; the change may still be in progress, check `comity keyspace list`", 1
             )
-        if found is not None:
-            yield found
         time.sleep(POLL_S)
-    if found.info.get("trouble") and (found.state or not gone):
+    if found.state and "trouble" in found.info:  # The status of an earlier release has no cancellations.
         raise CommandError(f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
 
 
-def _query_status(url: str, name: str) -> tuple[KeyspaceStatus | None, str]:
-    """Return the keyspace's current status, or None if the query failed, and any error message."""
+def _query_status(url: str, name: str) -> tuple[KeyspaceStatus | None, Statuses, str]:
+    """Return the keyspace's status or None, what the nodes report about it, and any error message."""
     import redis
 
     try:
-        found = query_keyspaces(next(iter(addresses(url).values())), name)[0]
+        seen = query_members(url)
+        found = query_keyspaces(next(iter(_leader_first(seen).values())), name)[0]
     except (NoNodeReachableError, redis.RedisError, OSError) as error:
-        return None, str(error)
-    return found, found.info.get("trouble", "")
+        return None, {}, str(error)
+    return found, narrowed_to(name, statuses_of(seen, name)), found.info.get("trouble", "")
 
 
 def format_progress(move: Mapping[str, Any]) -> str:

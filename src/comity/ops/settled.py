@@ -15,12 +15,15 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT
 from comity.keyspaces.progress import MISSING
+from comity.observe.availability import parse_availability
+from comity.ops.node_status import STATUS_TIMEOUT_S, NodeStatus
+from comity.ops.redis_connection import connect
 
 Status = Mapping[str, Any]
 """A node's reply to /status or COMITY.STATUS."""
@@ -70,6 +73,70 @@ def wait_until_settled(fetch: Callable[[], Statuses], timeout_s: float) -> Statu
     return statuses
 
 
+def narrowed_to(keyspace: str, statuses: Statuses) -> Statuses:
+    """Return statuses that are settled once one keyspace is, whatever else the cluster is doing.
+
+    They leave out the nodes that are unreachable, cut off from the leader or unable to write, and the cleanup
+    after a migration, which may have to wait for another keyspace.
+    """
+    known = {node: status for node, status in statuses.items() if status is not None}
+    leaders = [status for node, status in known.items() if _metadata(status).get("leader") == node]
+    leader = max(leaders, key=lambda status: _metadata(status).get("term", 0), default={})
+    cut_off = {int(peer) for peer, is_up in leader.get("links", {}).items() if not is_up}
+    return {
+        node: _narrowed(keyspace, status)
+        for node, status in known.items()
+        if status is leader or (node not in cut_off and status.get("disk", "ok") == "ok")
+    }
+
+
+def _narrowed(keyspace: str, status: Status) -> Status:
+    here = parse_availability(status).get(keyspace)
+    changes = {name: each | {"stage": ""} for name, each in _changes(status).items() if name == keyspace}
+    return {
+        "ready": here is None or not here.is_faulty,
+        "health": f"it cannot serve {keyspace!r}: {here.reason}" if here else "",
+        "groups": {
+            name: replica
+            for name, replica in status.get("groups", {}).items()
+            if name == DEFAULT or keyspace_of_group(name) == keyspace
+        },
+        "elsewhere": status.get("elsewhere", {}),
+        "catalogue": {**_catalogue(status), "changes": changes},
+    }
+
+
+def is_moving_data(statuses: Statuses) -> bool:
+    """Return whether keys or replicas are being moved. Only that can take long in a healthy cluster."""
+    newest = _newest(statuses)
+    return any(
+        change["state"] not in (ACTIVE, MISSING)
+        or any(move["begun"] and _can_finish(move, newest, statuses) for move in change["replicas"].values())
+        for change in _changes(newest).values()
+    )
+
+
+def cancellations(statuses: Statuses) -> dict[str, str]:
+    """Describe the cancellation of each keyspace whose last change was cancelled. Such a cluster is settled,
+    but not as requested.
+    """
+    return {
+        name: f"the {'last change' if each['replication'] else 'creation'} of keyspace {name!r} was "
+        f"cancelled: {each['reason']}"
+        for name, each in _catalogue(_newest(statuses)).get("cancelled", {}).items()
+    }
+
+
+def dismissal(name: str, statuses: Statuses) -> str:
+    """Return the command that clears one of the `cancellations`, and leaves the keyspace as it is."""
+    mode = _catalogue(_newest(statuses))["cancelled"][name]["replication"]
+    return (
+        f"comity keyspace alter {name} --replication {mode}"
+        if mode
+        else f"comity keyspace drop {name} --keep"
+    )
+
+
 def _node_reasons(known: Mapping[int, Status]) -> Iterator[str]:
     for node, status in known.items():
         if not status.get("ready"):
@@ -84,6 +151,8 @@ def _catalogue_reasons(known: Mapping[int, Status]) -> Iterator[str]:
     for node, version in versions.items():
         if version < (newest := max(versions.values())):
             yield f"node {node} has catalogue version {version} of {newest}"
+    if any(_catalogue(status).get("placing") for status in known.values()):
+        yield "the leader is checking where replicas belong"
 
 
 def _group_reasons(known: Mapping[int, Status], nodes: Collection[int]) -> Iterator[str]:
@@ -115,7 +184,7 @@ def _disagreement(replicas: list[Status], nodes: Collection[int]) -> str:
 
 def _change_reasons(known: Mapping[int, Status], nodes: Collection[int]) -> Iterator[str]:
     newest = _newest(known)
-    down = _members(newest).difference(nodes)
+    are_all_up = _members(newest).issubset(nodes)
     # A configured keyspace is missing from the point of view of each node that declares it.
     changes = {
         name: change
@@ -131,20 +200,25 @@ def _change_reasons(known: Mapping[int, Status], nodes: Collection[int]) -> Iter
                 yield f"keyspace {name!r} is not created yet"
         elif state != ACTIVE:
             yield f"keyspace {name!r} is {state}"
-        elif stage and not down:
+        elif stage and are_all_up:
             yield f"keyspace {name!r} is clearing its earlier shards"
         for group, move in change["replicas"].items():
-            if down.isdisjoint(move["from"]) and all(node in nodes for node in move["to"]):
+            if _can_finish(move, newest, nodes):
                 yield f"replicas of {group!r} are moving from {_list(move['from'])} to {_list(move['to'])}"
 
 
+def _can_finish(move: Mapping[str, Any], status: Status, nodes: Collection[int]) -> bool:
+    """Return whether a move of replicas needs no member other than `nodes`."""
+    return all(node in nodes for node in (*move["to"], *_members(status).intersection(move["from"])))
+
+
 def refused_keyspaces(statuses: Statuses) -> dict[str, str]:
-    """Return why each configured keyspace cannot be created as declared. Only the leader may know."""
+    """Return why each missing keyspace of a node's configuration cannot be created. Only the leader knows."""
     return {
         name: each["error"]
         for status in statuses.values()
-        for name, each in (status or {}).get("catalogue", {}).get("settings", {}).items()
-        if each["error"] and not each["error"].startswith(PASSING_ERRORS)
+        for name, each in _catalogue(status).get("settings", {}).items()
+        if each["state"] == MISSING and each["error"] and not each["error"].startswith(PASSING_ERRORS)
     }
 
 
@@ -153,37 +227,65 @@ def _newest(statuses: Statuses) -> Status:
     return max(filter(None, statuses.values()), key=_version, default={})
 
 
+def _catalogue(status: Status | None) -> Status:
+    found: Status = (status or {}).get("catalogue", {})
+    return found
+
+
 def _version(status: Status) -> int:
-    return int(status.get("catalogue", {}).get("version", 0))
+    return int(_catalogue(status).get("version", 0))
 
 
 def _changes(status: Status) -> dict[str, Any]:
-    return dict(status.get("catalogue", {}).get("changes", {}))
+    return dict(_catalogue(status).get("changes", {}))
+
+
+def _metadata(status: Status) -> Status:
+    """Return the status of the node's replica of the metadata group."""
+    found: Status = status.get("groups", {}).get(DEFAULT, {})
+    return found
 
 
 def _members(status: Status) -> set[int]:
-    members = status.get("groups", {}).get(DEFAULT, {}).get("members", {})
-    return {node for nodes in members.values() for node in nodes}
+    return {node for nodes in _metadata(status).get("members", {}).values() for node in nodes}
 
 
 def _list(nodes: list[int]) -> str:
     return f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
 
 
-def with_changes(status: Status, execute: Callable[..., Any]) -> Status:
+def statuses_of(seen: Iterable[NodeStatus], keyspace: str = "") -> Statuses:
+    """Convert the result of `query_members`, with the help of `with_changes`."""
+
+    def completed(each: NodeStatus) -> Status | None:
+        if each.status is None or _lists_changes(each.status):
+            return each.status
+        with connect(each.redis, STATUS_TIMEOUT_S) as client:
+            return with_changes(each.status, client.execute_command, keyspace)
+
+    return {each.node: completed(each) for each in seen}
+
+
+def _lists_changes(status: Status) -> bool:
+    return "catalogue" not in status or "changes" in status["catalogue"]
+
+
+def with_changes(status: Status, execute: Callable[..., Any], keyspace: str = "") -> Status:
     """Return a status that lists the unfinished changes, which nodes before release 0.4.0 leave out.
 
     `execute` sends a command to the same node, and is called only for such a node. If that fails, the node
-    counts as not ready.
+    counts as not ready. With a `keyspace`, no other one is queried.
     """
     import redis
 
-    if "catalogue" not in status or "changes" in status["catalogue"]:
+    if _lists_changes(status):
         return status
     changes = {}
     try:
         for row in execute("KEYSPACE", "LIST"):
             name, _, _, state = (word.decode() if isinstance(word, bytes) else word for word in row)
+            if keyspace not in ("", name):
+                continue
             if state in (ACTIVE, "signed"):
                 change = _change_in(json.loads(execute("KEYSPACE", "INFO", name)))
             else:
@@ -197,11 +299,15 @@ def with_changes(status: Status, execute: Callable[..., Any]) -> Status:
 def _change_in(info: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the KEYSPACE INFO of an active keyspace to an entry of `unfinished_changes`."""
     replicas = {
-        shard["name"]: {"from": shard["nodes"], "to": sorted({*shard["nodes"], *shard["to"]})}
+        shard["name"]: {"from": shard["nodes"], "to": sorted({*shard["nodes"], *shard["to"]}), "begun": False}
         for shard in info.get("shards", ())
         if shard.get("to")
     }
     view = info.get("view")
     if view and (view["joining"] or view["outgoing"] or set(view["nodes"]) != set(info["nodes"])):
-        replicas[info["name"]] = {"from": view["outgoing"] or view["nodes"], "to": info["nodes"]}
+        replicas[info["name"]] = {
+            "from": view["outgoing"] or view["nodes"],
+            "to": info["nodes"],
+            "begun": bool(view["joining"] or view["outgoing"]),
+        }
     return {"state": ACTIVE, "stage": info.get("move", {}).get("stage", ""), "replicas": replicas}

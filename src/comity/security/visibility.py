@@ -16,6 +16,10 @@ from comity.security.rights import Permissions
 HIDDEN = "(hidden)"
 _QUOTED_BYTES = re.compile(r"""\bb(['"])(?:\\.|(?!\1).)*\1?""")
 """The `repr` of bytes, which is how errors and events quote a key. Truncation may have cut off its end."""
+_QUOTED_TEXT = re.compile(r"'.*'", re.DOTALL)
+"""How an error reply quotes a key. Quotes in the key are not escaped, so this extends to the last one."""
+_REASON_FIELDS, _CANCELLATION_EVENT = ("trouble", "cancelled"), "move given up"
+"""Where diagnostics repeat the error reply for which a migration was cancelled."""
 _NOTIFICATION_CHANNEL = re.compile(rb"__keyspace@([0-9]{1,10})__:(.*)", re.DOTALL)
 
 
@@ -55,12 +59,25 @@ def visible_diagnostics(rights: Permissions | None, document: Any) -> Any:
     return document if reads_all_keys(rights) else _without_quoted_keys(document)
 
 
-def _without_quoted_keys(value: Any) -> Any:
+def visible_reason(rights: Permissions | None, reason: str) -> str:
+    """Return why a migration was cancelled, without the key that it names unless the user may read all."""
+    return reason if reads_all_keys(rights) else str(_without_quoted_keys(reason, is_reason=True))
+
+
+def _without_quoted_keys(value: Any, is_reason: bool = False) -> Any:
     if isinstance(value, str):
-        return _QUOTED_BYTES.sub(HIDDEN, value)
+        text = _QUOTED_BYTES.sub(HIDDEN, value)
+        return _QUOTED_TEXT.sub(HIDDEN, text) if is_reason else text
     if isinstance(value, dict):
-        return {name: _without_quoted_keys(each) for name, each in value.items()}
-    return [_without_quoted_keys(each) for each in value] if isinstance(value, list | tuple) else value
+        is_reason = is_reason or _CANCELLATION_EVENT in value.values()
+        return {
+            name: _without_quoted_keys(each, is_reason or name in _REASON_FIELDS)
+            for name, each in value.items()
+        }
+    if isinstance(value, list | tuple):
+        is_reason = is_reason or _CANCELLATION_EVENT in value
+        return [_without_quoted_keys(each, is_reason) for each in value]
+    return value
 
 
 def visible_shards(rights: Permissions | None, shards: Shards, database: int) -> Shards | None:

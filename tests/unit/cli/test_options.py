@@ -224,7 +224,7 @@ def test_suggested_command_repeats_url_unless_it_is_the_default(monkeypatch: pyt
         ("comity explain --replication p", ["paxos", "primary-backup"]),
         ("comity keyspace create carts --consistency s", ["sequential", "session"]),
         ("comity simulate --replication quorum-e", ["quorum-eventual"]),
-        ("comity status --w", ["--watch"]),
+        ("comity status --w", ["--watch", "--wait"]),
         ("comity explain c", []),
     ],
 )

@@ -1,4 +1,4 @@
-"""The output of `comity shards`, and `comity keyspace` waiting for a migration."""
+"""The output of `comity shards`, and the prompt of `comity keyspace drop`."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ from typing import Any
 
 import pytest
 
-from comity.cli import keyspace
 from comity.cli.main import main
 from comity.ops import keyspace_status
 from comity.ops.keyspace_status import KeyspaceStatus, format_progress
-from comity.ops.node_status import NoNodeReachableError
 
 NODES = {2: "b:2", 1: "a:1", 3: "c:3"}
 MOVE = {"stage": "copying", "to": "paxos", "shards": 3, "brought": 12_000, "trouble": " ", "reason": "asked"}
@@ -112,27 +110,3 @@ def test_dropping_nonempty_keyspace_requires_flag(
         "comity keyspace: 'carts' has 4,005 keys; pass --delete to delete them, "
         "or --keep to move them to 'default'\n"
     )
-
-
-def test_wait_reports_why_change_failed(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    responses: list[KeyspaceStatus | Exception] = [
-        carts(4, state="moving", move=MOVE),
-        NoNodeReachableError("nobody"),
-        carts(4, trouble="a list"),
-    ]
-
-    def known_at(address: str, name: str) -> list[KeyspaceStatus]:
-        found = responses.pop(0)
-        if isinstance(found, Exception):
-            raise found
-        return [found]
-
-    monkeypatch.setattr(keyspace_status, "POLL_S", 0)
-    monkeypatch.setattr(keyspace_status, "addresses", lambda url: NODES)
-    monkeypatch.setattr(keyspace_status, "query_keyspaces", known_at)
-    with pytest.raises(BaseException) as ended:  # noqa: PT011 - typer has no public name for it
-        keyspace._wait_for("", "carts")
-    assert getattr(ended.value, "exit_code", None) == 1
-    assert capsys.readouterr().err == "comity keyspace: keyspace 'carts' was not changed: a list\n"

@@ -55,7 +55,9 @@ def test_address_is_updated_despite_an_election(monkeypatch, cluster, capsys):
 @pytest.mark.parametrize("fault", [{"ready": False}, {"links": {"2": False}}])
 def test_nodes_must_be_ready_and_linked_at_the_same_time(monkeypatch, cluster, fault):
     settled = {"ready": True, "links": {"2": True, "3": False}}  # Node 3 is not running.
-    remaining = answer_in_turn(monkeypatch, settled | fault, settled, settled | fault, *[settled] * 3)
+    remaining = answer_in_turn(
+        monkeypatch, settled | fault, settled, settled, settled | fault, *[settled] * 3
+    )
     cluster._wait_settled()
     assert not remaining
 
@@ -64,6 +66,16 @@ def test_nodes_must_be_ready_and_linked_at_the_same_time(monkeypatch, cluster, f
 def test_keyspace_is_awaited_after_an_error_that_passes(monkeypatch, cluster, code):
     active = {"state": "active", "replication": "chain", "level": "linearizable", "error": ""}
     missing = active | {"state": "missing", "error": f"{code} for now"}
-    statuses = [{"catalogue": {"settings": {"chat": each}}} for each in (missing, missing, active)]
-    answer_in_turn(monkeypatch, *statuses)
-    assert cluster._wait_keyspaces() == {"chat": "chain:linearizable"}
+    changes = {"chat": {"state": "missing", "stage": "", "replicas": {}}}
+    before = {"ready": True, "catalogue": {"settings": {"chat": missing}, "changes": changes}}
+    monkeypatch.setattr(local, "SETTLE_TIMEOUT_S", 0)  # A missing keyspace has its own, longer limit.
+    answer_in_turn(monkeypatch, *[before] * 4, {"ready": True, "catalogue": {"settings": {"chat": active}}})
+    assert local._report_keyspaces(cluster._wait_settled()) == {"chat": "chain:linearizable"}
+
+
+def test_long_migration_delays_the_ready_line_only_briefly(monkeypatch, cluster, capsys):
+    changes = {"chat": {"state": "moving", "stage": "copying", "replicas": {}}}
+    monkeypatch.setattr(local, "SETTLE_TIMEOUT_S", 0)
+    answer_in_turn(monkeypatch, {"ready": True, "catalogue": {"changes": changes}})
+    cluster._wait_settled()
+    assert "not settled yet: keyspace 'chat' is moving" in capsys.readouterr().err

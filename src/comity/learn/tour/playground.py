@@ -18,6 +18,7 @@ from comity.formats import resp
 from comity.learn.tour.tcp_proxy import CHUNK_BYTES, PartitionProxy
 from comity.ops.admin_http import ask
 from comity.ops.processes import ProcessFailed, wait_until
+from comity.ops.settled import wait_until_settled
 
 NODES = (1, 2, 3)
 READY_TIMEOUT_S = 60.0
@@ -57,7 +58,7 @@ class Playground:
         return [node for node in NODES if self.cluster.node(node).running]
 
     def reset(self) -> None:
-        """Heal partitions, restart killed nodes, close client connections and wait for a leader.
+        """Heal partitions, restart killed nodes, close client connections and wait until settled.
 
         Raise `ProcessFailed` or `TimeoutError` if the cluster does not recover.
         """
@@ -65,7 +66,6 @@ class Playground:
             self._disconnect(node)
         self.proxy.partitioned_nodes.clear()
         self._start()
-        wait_until(self._leader, READY_TIMEOUT_S, "a leader", 0.1)
 
     def close(self) -> None:
         """Kill the nodes and close the proxy."""
@@ -125,13 +125,14 @@ class Playground:
         return f"node {node} was killed with SIGKILL"
 
     def _start(self) -> str:
-        """Start the nodes that are down and, unless there is a partition, wait until all are ready."""
+        """Start the nodes that are down and, unless there is a partition, wait until all are settled."""
         dead = [node for node in NODES if node not in self.running]
         for node in dead:
             self._disconnect(node)
             self.cluster.node(node).start()
         if not self.proxy.partitioned_nodes:
             wait_until(lambda: all(map(_is_ready, self.cluster.nodes)), READY_TIMEOUT_S, "the nodes")
+            wait_until_settled(lambda: {n.number: n.report() for n in self.cluster.nodes}, READY_TIMEOUT_S)
         return "\n".join(f"node {node} restarted" for node in dead) or "all nodes are running"
 
     def _run_comity_command(self, words: list[str], captured: bool) -> str:

@@ -14,7 +14,7 @@ from comity.formats import resp
 from comity.formats.escaping import escape
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import creation, databases, migrations
+from comity.keyspaces import creation, databases, migrations, progress
 from comity.keyspaces import explain as spelled
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
 from comity.keyspaces.options import AnyProtocol, find_protocol, is_external
@@ -33,7 +33,7 @@ from comity.node.status.cluster import shard_start
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.node.status.redaction import may_list
 from comity.placement import RANGE, Shards
-from comity.security.visibility import HIDDEN, visible_diagnostics
+from comity.security.visibility import HIDDEN, visible_diagnostics, visible_reason
 
 KEY_COUNT_SAMPLE_SIZE = 500
 """The number of keys that KEYSPACE INFO samples to estimate a keyspace's key count, divided among its shards
@@ -95,9 +95,8 @@ class KeyspaceInfo:
         handle = self.router.by_name.get(name.encode() if found is None else found.name.encode())
         if handle is None:
             if name in catalogue.errors:
-                raise KeyspaceError(
-                    f"keyspace {name!r} could not be created as requested: {catalogue.errors[name]}"
-                )
+                reason = visible_reason(rights, catalogue.errors[name])
+                raise KeyspaceError(f"the creation of keyspace {name!r} was cancelled: {reason}")
             if creation.is_unfinished(catalogue, name):
                 raise KeyspaceError(creation.describe_unfinished(catalogue, name))
             if name not in catalogue.desired:
@@ -118,7 +117,7 @@ class KeyspaceInfo:
         if name in catalogue.migrations:
             fields["move"] = self._migration_progress(name)
         if name in catalogue.errors:
-            fields["trouble"] = catalogue.errors[name]
+            fields["trouble"] = progress.describe_cancellation(catalogue, name)
         shards = catalogue.shard_maps().get(name)
         groups = list(shards.groups if shards is not None else (handle.number,))
         if name == definition.DEFAULT:  # `default` also owns the keys of keyspaces dropped with KEEP.

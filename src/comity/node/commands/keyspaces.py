@@ -402,11 +402,12 @@ class KeyspaceCommands(Commands):
             for group, nodes in chosen.items():
                 catalogue = definition.alter(catalogue, group, after.level, nodes, after.replicas)
             catalogue = definition.with_all_voters(catalogue, name, wanted=False)
+            catalogue = migrations.without_error(catalogue, name)
             return definition.with_allowed_nodes(catalogue, name, after.allowed_nodes)
 
         def holds(catalogue: Catalogue) -> bool:
             """Return whether the catalogue has the new level, replicas and allowed nodes."""
-            if name in catalogue.on_all_voters:
+            if name in catalogue.on_all_voters or name in catalogue.errors:
                 return False
             now = [catalogue.keyspaces.get(group) for group in chosen]
             return catalogue.allowed_nodes.get(name, ()) == after.allowed_nodes and all(
@@ -475,8 +476,10 @@ class KeyspaceCommands(Commands):
                 "the keyspace 'default' cannot be dropped: it stores all keys that belong to no other "
                 "keyspace"
             )
-        before = self._desired_state(name)
         word = decode_text(args[3]).upper() if len(args) > 3 else ""
+        if len(args) == 4 and word == "KEEP" and creation.was_cancelled(self.metadata.catalogue, name):
+            return self._forget_creation(connection, name)
+        before = self._desired_state(name)
         if len(args) != 4 or word not in ("DELETE", "KEEP"):
             raise KeyspaceError(
                 "specify DELETE (remove the keys) or KEEP (move them to 'default'), for example "
@@ -527,6 +530,17 @@ class KeyspaceCommands(Commands):
         return self._begin_change(
             connection, name, edit, what, wait_ns=COMPLETION_WAIT_NS, deletes_keys=not is_kept
         )
+
+    def _forget_creation(self, connection: Connection, name: str) -> bytes | None:
+        """Remove the record of a cancelled creation. Its keys have never left `default`."""
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            if not creation.was_cancelled(catalogue, name):
+                raise KeyspaceError(f"keyspace {name!r} has just changed; try again")
+            return migrations.without_error(catalogue, name)
+
+        what = f"the removal of keyspace '{name}'"
+        return self.updates.change(connection, edit, what, lambda catalogue: name not in catalogue.errors)
 
     def _help(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.array([resp.simple(line) for line in HELP])

@@ -140,6 +140,13 @@ class Controller:
             lambda targets: self.feeds.confirm(targets, self._run_now),
         )
 
+    @property
+    def is_placing(self) -> bool:
+        """Whether this node is the controller, and has yet to check all groups against the membership."""
+        metadata = self.metadata
+        has_groups = bool(metadata.catalogue.keyspaces)
+        return has_groups and metadata.is_leader and self._checked_members != metadata.members
+
     def on_catalogue_changed(self) -> None:
         """Schedule the controller to run at once, because the new catalogue may require further changes."""
         self._proposal_deadline_ns = 0

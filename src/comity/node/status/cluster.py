@@ -17,7 +17,7 @@ import msgspec
 
 from comity.formats.escaping import escape, escape_truncated
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import databases, migrations
+from comity.keyspaces import databases, migrations, progress
 from comity.keyspaces.catalogue import Alert, Catalogue
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
@@ -316,7 +316,7 @@ class ClusterStatus:
                 "level": first.level if first is not None else default.level,
                 "state": migrations.state_of(catalogue, name),
                 "stage": migration.stage if migration is not None else "",
-                "trouble": catalogue.errors.get(name, ""),
+                "trouble": progress.describe_cancellation(catalogue, name),
                 "partition": shards.partition,
                 "shards": [
                     {

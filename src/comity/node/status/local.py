@@ -140,6 +140,8 @@ class LocalStatus:
                 "confirmed": self.reconciler.confirmed_version,
                 "settings": self.reconciler.static_keyspaces.status(),
                 "changes": progress.unfinished_changes(catalogue, declared),
+                "cancelled": progress.cancelled_changes(catalogue),
+                "placing": self.reconciler.controller.is_placing,
             },
             "connections": len(self.clients.connections),
             "commands": self.clients.command_index.total_calls(),

@@ -11,13 +11,15 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from comity.keyspaces.progress import MISSING
 from comity.ops.admin_http import ask, post_json
 from comity.ops.local.child import Child, Parent, interruptible_sleep
 from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, register_supervisor
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
-from comity.ops.processes import ServerProcess, wait_until
+from comity.ops.processes import ServerProcess
 from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES
+from comity.ops.settled import POLL_S, Statuses, cancellations, refused_keyspaces, unsettled_reasons
 from comity.parsing.addresses import host_in, join_address
 
 READY_TIMEOUT_S = 60.0
@@ -28,8 +30,6 @@ PROBE_IDLE_RATE = 0.5
 KEYSPACES_TIMEOUT_S = 15.0
 ADDRESSES_TIMEOUT_S = 5.0
 SETTLE_TIMEOUT_S = 5.0
-PASSING_ERRORS = ("TRYAGAIN", "CLUSTERDOWN", "INDETERMINATE")
-"""The errors after which the leader's next attempt to create a keyspace may succeed."""
 SLOW_START_S = 3.0
 """The time after which to warn about members without a data directory, even if the nodes are not
 ready yet.
@@ -143,9 +143,7 @@ class LocalCluster:
             if not self._wait_ready():
                 return 0 if self.stopping else 1
             self._update_addresses()
-            keyspaces = self._wait_keyspaces()
-            self._wait_settled()
-            self._print_ready(keyspaces)
+            self._print_ready(_report_keyspaces(self._wait_settled()))
             if self.probe_enabled:
                 self._start_probe()
             return self._supervise(stack.enter_context(interruptible_sleep()))
@@ -303,53 +301,37 @@ class LocalCluster:
             self._stop_children([self.children.pop(node)])
         return bool(members)
 
-    def _wait_keyspaces(self) -> dict[str, str]:
-        """Wait up to `KEYSPACES_TIMEOUT_S` for the configured keyspaces to be active on every ready node, and
-        report those that are not.
+    def _wait_settled(self) -> Statuses:
+        """Wait until the running nodes are settled, and return their last statuses. A node's own `ready` line
+        may be older than an election or a new keyspace.
 
-        Return "replication:level" for each active keyspace, by name.
+        A restarted cluster may resume a long migration, during which it serves. The wait therefore ends after
+        `SETTLE_TIMEOUT_S`, which begins once the configured keyspaces exist or `KEYSPACES_TIMEOUT_S` is over.
         """
-        deadline = time.monotonic() + KEYSPACES_TIMEOUT_S
-        while True:
-            found = [each for node in self.children for each in self._configured_keyspaces(node).items()]
-            statuses = dict(found)
-            # Only the leader knows why a keyspace cannot be created.
-            errors = {name: each["error"] for name, each in found if each["error"]}
-            late = {name: "not created yet, see /status" for name, each in found if each["state"] != "active"}
-            failed = {name for name, error in errors.items() if not error.startswith(PASSING_ERRORS)}
-            if late.keys() <= failed or self.stopping or time.monotonic() > deadline:
+        began_s = time.monotonic()
+        deadline_s = began_s + SETTLE_TIMEOUT_S
+        while (reasons := unsettled_reasons(statuses := self._statuses())) and not self.stopping:
+            now_s = time.monotonic()
+            if _missing_keyspaces(statuses) - refused_keyspaces(statuses).keys():
+                deadline_s = min(now_s, began_s + KEYSPACES_TIMEOUT_S) + SETTLE_TIMEOUT_S
+            if now_s > deadline_s:
+                print_status(f"not settled yet: {reasons[0]}; see `comity status --wait`")
                 break
-            time.sleep(0.05)
-        for name, reason in {**late, **errors}.items():
-            print_status(f"keyspace {name!r}: {reason}")
-        return {
-            name: f"{each['replication']}:{each['level']}"
-            for name, each in statuses.items()
-            if each["state"] == "active"
-        }
+            time.sleep(POLL_S)
+        return statuses
 
-    def _configured_keyspaces(self, node: int) -> dict[str, dict[str, str]]:
-        """Return a node's status for each configured keyspace, or an empty dictionary if it is not ready."""
-        status = ask(self.address(node, 200), "/status", 5.0) if self.children[node].ready else None
-        settings: dict[str, dict[str, str]] = status["catalogue"]["settings"] if status else {}
-        return settings
-
-    def _wait_settled(self) -> None:
-        """Wait up to `SETTLE_TIMEOUT_S` until the nodes are connected to each other, and all ready at once.
-
-        A node's own `ready` line may be older than an election or a new keyspace.
-        """
-        places = [place for place, child in self.children.items() if child.ready]
-        peers = [str(self.node_ids[place]) for place in places]
-
-        def is_settled(place: int) -> bool:
-            status = ask(self.address(place, 200), "/status")
-            if status is None:  # The node may require a login that this process lacks.
-                return True
-            return status["ready"] and all(status["links"].get(peer, True) for peer in peers)
-
-        with suppress(TimeoutError):
-            wait_until(lambda: self.stopping or all(map(is_settled, places)), SETTLE_TIMEOUT_S, "the nodes")
+    def _statuses(self) -> Statuses:
+        """Return the status of each child that is ready, and of each other node that responds."""
+        statuses = {}
+        for place in [
+            *(place for place, child in self.children.items() if child.ready),
+            *self.external_nodes,
+        ]:
+            if status := ask(self.address(place, 200), "/status"):
+                statuses[self.node_ids[place]] = status
+            elif place in self.children:  # The node may require a login that this process lacks.
+                statuses[self.node_ids[place]] = {"ready": True}
+        return statuses
 
     def _print_ready(self, keyspaces: dict[str, str]) -> None:
         nodes = [node for node, child in self.children.items() if child.ready]
@@ -489,6 +471,29 @@ class LocalCluster:
 
 def _has_other_addresses(status: dict[str, Any], node: int, addresses: dict[str, str]) -> bool:
     return not addresses.items() <= status.get("addresses", {}).get(str(node), addresses).items()
+
+
+def _configured_keyspaces(statuses: Statuses) -> list[tuple[str, dict[str, str]]]:
+    """Return what each node reports about each keyspace in its configuration."""
+    catalogues = [status.get("catalogue", {}) for status in statuses.values() if status]
+    return [pair for catalogue in catalogues for pair in catalogue.get("settings", {}).items()]
+
+
+def _missing_keyspaces(statuses: Statuses) -> set[str]:
+    return {name for name, each in _configured_keyspaces(statuses) if each["state"] == MISSING}
+
+
+def _report_keyspaces(statuses: Statuses) -> dict[str, str]:
+    """Print the cancelled changes, and the configured keyspaces that are not as declared. Return
+    "replication:level" for each configured keyspace that exists, by name.
+    """
+    found, missing = _configured_keyspaces(statuses), _missing_keyspaces(statuses)
+    errors = {name: each["error"] for name, each in found if each["error"]}  # Only the leader may know.
+    for name, reason in (dict.fromkeys(sorted(missing), "not created yet, see /status") | errors).items():
+        print_status(f"keyspace {name!r}: {reason}")
+    for cancellation in cancellations(statuses).values():
+        print_status(cancellation)
+    return {name: f"{each['replication']}:{each['level']}" for name, each in found if name not in missing}
 
 
 def _members_in(status: dict[str, Any]) -> set[int]:
