@@ -32,7 +32,7 @@ def expect(node: NodeProcess, wanted: Any, *words: str | bytes) -> None:
 
 
 def create(nodes: Nodes, kind: str) -> None:
-    assert nodes.all[0].call("KEYSPACE", "CREATE", "k", "REPLICATION", kind) == b"OK"
+    assert nodes.change("KEYSPACE", "CREATE", "k", "REPLICATION", kind) == b"OK"
     for node in nodes.all:
         expect(node, b"OK", "SET", "k:first", "1")
 

@@ -92,7 +92,7 @@ def test_forged_fence_does_not_stop_primary(nodes: Nodes) -> None:
     from comity.keyspaces.catalogue import FIRST_GROUP_ID
     from comity.protocols.primary_backup.messages import Fenced
 
-    assert nodes.all[0].call("KEYSPACE", "CREATE", "p", "REPLICATION", "primary-backup") == b"OK"
+    assert nodes.change("KEYSPACE", "CREATE", "p", "REPLICATION", "primary-backup") == b"OK"
     until("the keyspace", lambda: nodes.all[0].call("SET", "p:k", "1") == b"OK")
     forge(nodes, FIRST_GROUP_ID, Fenced(FAR), "primary-backup")
     connection = nodes.all[0].connect()

@@ -151,8 +151,8 @@ def call(cluster: Cluster, words: str, node: int = 1) -> Any:
 def backed_up(spool: Path, *options: str) -> Iterator[Cluster]:
     with Cluster(3) as cluster:
         cluster.start()
-        call(cluster, "KEYSPACE CREATE a PARTITION hash SHARDS 3")
-        call(cluster, "KEYSPACE CREATE b REPLICATION chain")
+        cluster.change("KEYSPACE", "CREATE", "a", "PARTITION", "hash", "SHARDS", "3")
+        cluster.change("KEYSPACE", "CREATE", "b", "REPLICATION", "chain")
         url = ("--url", ",".join(endpoint.redis_address for endpoint in cluster.endpoints))
         run_command("backup", "start", TARGET_URL, *url, "--spool", spool, *options)
         try:
@@ -261,8 +261,8 @@ def test_ten_minute_target_outage_alerts_and_loses_nothing(
 def test_recover_predicts_exactly_which_writes_are_lost() -> None:
     with Cluster(3) as cluster:
         cluster.start()
-        call(cluster, "KEYSPACE CREATE a")
-        call(cluster, "KEYSPACE CREATE b REPLICAS 2 NODES 2,3")
+        cluster.change("KEYSPACE", "CREATE", "a")
+        cluster.change("KEYSPACE", "CREATE", "b", "REPLICAS", "2", "NODES", "2,3")
         survivor = cluster.node(1)
         with writing(cluster, 0.0, transactions=0.0) as history:
             time.sleep(10)

@@ -17,6 +17,7 @@ from comity.chaos.ports import free_ports
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(server_program() is None, reason="redis-server 7 is not installed"),
+    pytest.mark.stable_leader,
 ]
 
 

@@ -18,7 +18,7 @@ import redis
 from tests.support.faulty_nodes import PatchedNodes
 from tests.support.waiting import until
 
-from comity.chaos.cluster import Cluster, Node
+from comity.chaos.cluster import Cluster
 from comity.simulator.mutants import mutant_named
 
 DETECTION_TIMEOUT_S = 120.0
@@ -46,13 +46,6 @@ if NODE == 1:
 """Code for every node: node 1 runs the mutant, and its traffic is delayed, or dropped while the cut file
 exists.
 """
-
-
-def is_active(node: Node, keyspace: str) -> bool:
-    with node.client(10.0) as client:
-        return [keyspace.encode(), b"active"] in [
-            row[::3] for row in client.execute_command("KEYSPACE", "LIST")
-        ]
 
 
 def lead(cluster: Cluster, keyspace: str, node: int) -> None:
@@ -104,10 +97,7 @@ def test_probe_detects_mutant_on_one_node(
     patch = BUGGY.format(name=name, cut=str(cut), late_s=late_s)
     with Cluster(3, network=PatchedNodes(range(1, 4), tmp_path, patch, where=(1, 2, 3))) as cluster:
         cluster.start()
-        with cluster.node(2).client(10.0) as client:
-            client.execute_command("KEYSPACE", "CREATE", keyspace, "REPLICATION", keyspace)
-        # Over slow links, the creation outlasts the reply. The probe ignores an unfinished keyspace.
-        until("the keyspace is active", lambda: all(is_active(node, keyspace) for node in cluster.nodes))
+        cluster.change("KEYSPACE", "CREATE", keyspace, "REPLICATION", keyspace)
         lead(cluster, keyspace, 1)
         urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
         words = ("--url", f"redis://{urls}", "--rate", "30", "--keep", str(kept), "--keyspace", keyspace)

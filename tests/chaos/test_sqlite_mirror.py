@@ -76,7 +76,7 @@ def test_table_equals_the_keyspace_after_kills_and_a_split(tmp_path: Path) -> No
     with running_cluster(tmp_path, 3) as nodes, ExitStack() as stack:
         url = "redis://" + ",".join(f"127.0.0.1:{node.port}" for node in nodes.all)
         client = stack.enter_context(comity.Client.from_url(url, call_s=20))
-        client.execute_command("KEYSPACE", "CREATE", "orders", "SHARDS", 2)
+        nodes.change("KEYSPACE", "CREATE", "orders", "SHARDS", 2)
         client.mset({f"orders:old{number}": number for number in range(1500)})
         client.set("orders:long", bytes(70_000))
         client.set("outside", "the keyspace")
@@ -97,8 +97,8 @@ def test_table_equals_the_keyspace_after_kills_and_a_split(tmp_path: Path) -> No
         assert mirror.poll() is None, log.read_text()
         mirror.kill()
         await_writes()
-        client.execute_command("KEYSPACE", "ALTER", "orders", "SHARDS", 3)
-        until("the split", lambda: len(info()["shards"]) == 3 and info()["state"] == "active")
+        nodes.change("KEYSPACE", "ALTER", "orders", "SHARDS", 3)
+        assert len(info()["shards"]) == 3
         await_writes()
         start_mirror()
         await_progress()

@@ -96,7 +96,7 @@ class Bank:
         self.standby_url = f"redis://{standby.endpoints[0].redis_address}"
         self.standby: Any = stack.enter_context(standby.node(1).client(10.0))
         client: Any = stack.enter_context(self.primary.node(1).client(10.0))
-        client.execute_command("KEYSPACE", "CREATE", "bank", "PARTITION", "hash", "SHARDS", 3)
+        self.primary.change("KEYSPACE", "CREATE", "bank", "PARTITION", "hash", "SHARDS", 3)
         client.mset(dict.fromkeys(ACCOUNTS, OPENING_BALANCE))
         self.backup = stack.enter_context(
             running("backup", "run", target, "--url", self.primary_url, "--for-standby")

@@ -31,11 +31,7 @@ def test_backup_and_survivor_recovery_restore_every_mode_and_type(
             RespConnection(survivor.endpoint.redis_port),
         )
         for name, (words, count) in KEYSPACES.items():
-            assert connection("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
-            until(
-                "the keyspace is active",
-                lambda: all(row[3] == b"active" for row in connection("KEYSPACE", "LIST")),
-            )
+            assert cluster.change("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
             run_each(connection, VALUES, name, count)
         wanted = read_all(connection)
         assert "recovery points start at" in output_of("backup", "start", *target, *url, "--spool", tmp_path)

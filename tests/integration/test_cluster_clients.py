@@ -9,7 +9,6 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,8 @@ from tests.support.real_nodes import NodeProcess, Nodes, RespConnection
 from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
+
+pytestmark = pytest.mark.stable_leader
 
 IOREDIS = """
 import { Cluster } from "ioredis";
@@ -47,8 +48,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
         node.flags["cluster_port"] = port
         node.start()
     try:
-        for node in found.all:
-            node.ready()
+        found.settle()
         until("every node knows all cluster ports", lambda: all(_owners(node) == 3 for node in found.all))
         with redis.Redis(port=found.all[0].port) as client:
             for start in range(0, 20_000, 1000):  # Enough keys that a migration takes measurable time.
@@ -80,8 +80,7 @@ def test_redis_py_cluster_client_keeps_working_during_slot_migration(nodes: Node
         working = pool.submit(work)
         try:
             until("some keys written", lambda: len(written) > 100 or working.done())
-            assert first.call("KEYSPACE", "ALTER", "default", "SHARDS", "4") == b"OK"
-            until("4 shards", partial(_has_shards, first, 4))
+            _reshard(nodes, 4)
             before = len(written)
             until("more keys written", lambda: len(written) > min(before + 50, 400) or working.done())
         finally:
@@ -107,7 +106,7 @@ def test_ioredis_keeps_working_during_slot_migration(nodes: Nodes, tmp_path: Pat
     with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
         assert client.stdout is not None
         assert client.stdout.readline() == b"begun\n"
-        with migrating_slots(nodes.all[0]):
+        with migrating_slots(nodes):
             pass
         out, _ = client.communicate(timeout=60)
     assert client.returncode == 0
@@ -120,8 +119,7 @@ def test_redis_benchmark_keeps_running_during_slot_migration(nodes: Nodes, tmp_p
     # redis-benchmark knows only the nodes that owned slots when it started, and exits when another node gains
     # one. Two shards leave a node without slots, so it starts once, while the slots are divided evenly.
     first = nodes.all[0]
-    assert first.call("KEYSPACE", "ALTER", "default", "SHARDS", "1") == b"OK"
-    until("the move has ended", lambda: "move" not in json.loads(first.call("KEYSPACE", "INFO", "default")))
+    assert nodes.change("KEYSPACE", "ALTER", "default", "SHARDS", "1") == b"OK"
     until("every node owns slots", lambda: all(_owners(node) == 3 for node in nodes.all))
     port = str(first.flags["cluster_port"])
     command = ["redis-benchmark", "--cluster", "-p", port, "-t", "set,get", "-r", "5000", "-c", "9", "-q"]
@@ -137,7 +135,7 @@ def test_redis_benchmark_keeps_running_during_slot_migration(nodes: Nodes, tmp_p
         benchmark = subprocess.Popen([*command, "-n", "500", "-l"], stdout=file, stderr=subprocess.STDOUT)
     try:
         until("a run before the moves", finished_runs)
-        with migrating_slots(first):
+        with migrating_slots(nodes):
             pass
         before = finished_runs()
         until("a SET run and a GET run after the moves", lambda: finished_runs() >= before + 3)
@@ -148,7 +146,7 @@ def test_redis_benchmark_keeps_running_during_slot_migration(nodes: Nodes, tmp_p
 
 
 @contextlib.contextmanager
-def migrating_slots(node: NodeProcess) -> Iterator[threading.Event]:
+def migrating_slots(nodes: Nodes) -> Iterator[threading.Event]:
     """Reshard twice in the background. Yield an event that is set when both finish, and wait for them on
     exit.
     """
@@ -157,8 +155,7 @@ def migrating_slots(node: NodeProcess) -> Iterator[threading.Event]:
     def move() -> None:
         try:
             for shards in (2, 5):
-                assert node.call("KEYSPACE", "ALTER", "default", "SHARDS", str(shards)) == b"OK"
-                until(f"{shards} shards", partial(_has_shards, node, shards))
+                _reshard(nodes, shards)
         finally:
             moved.set()
 
@@ -168,10 +165,9 @@ def migrating_slots(node: NodeProcess) -> Iterator[threading.Event]:
         moving.result()
 
 
-def _has_shards(node: NodeProcess, count: int) -> bool:
-    """Return whether the default keyspace has `count` shards and no migration in progress."""
-    info = json.loads(node.call("KEYSPACE", "INFO", "default"))
-    return "move" not in info and len(info.get("shards", [])) == count
+def _reshard(nodes: Nodes, count: int) -> None:
+    assert nodes.change("KEYSPACE", "ALTER", "default", "SHARDS", count) == b"OK"
+    assert len(json.loads(nodes.all[0].call("KEYSPACE", "INFO", "default"))["shards"]) == count
 
 
 def _owners(node: NodeProcess) -> int:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.support.real_nodes import NodeProcess, running_cluster
+from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 from tests.support.waiting import until
 
 from comity.cli.main import main
@@ -25,10 +25,11 @@ def _settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_BOUNDS_SEGMENT_BYTES", "64kb")
 
 
-def write(node: NodeProcess, value: str) -> None:
-    """Write to both keyspaces. A node is ready before it has created them."""
-    wanted = {(name.encode(), b"active") for name in NAMES}
-    until("the keyspaces exist", lambda: wanted <= {tuple(row[::3]) for row in node.call("KEYSPACE", "LIST")})
+def write(nodes: Nodes, value: str) -> None:
+    """Write to both keyspaces at node 1. A node is ready before it has created them."""
+    nodes.settle()
+    node = nodes.all[0]
+    assert {name.encode() for name in NAMES} <= {row[0] for row in node.call("KEYSPACE", "LIST")}
     until("written", lambda: all(node.call("SET", f"{name}:key", value) == b"OK" for name in NAMES))
 
 
@@ -40,7 +41,7 @@ def values(node: NodeProcess) -> set[object]:
 @pytest.mark.slow
 def test_custom_protocols_stay_available_when_primary_restarts_without_them(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
-        write(nodes.all[0], "one")
+        write(nodes, "one")
         assert [values(node) for node in nodes.all] == [{b"one"}] * 3
         leader = until(
             "a primary",
@@ -65,8 +66,8 @@ def test_custom_protocols_stay_available_when_primary_restarts_without_them(tmp_
 def test_node_with_broken_protocol_files_serves_other_keyspaces_and_keeps_data(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as nodes:
         (node,) = nodes.all
-        write(node, "kept")
-        assert node.call("KEYSPACE", "CREATE", "spare", "REPLICATION", "abd") == b"OK"
+        write(nodes, "kept")
+        assert nodes.change("KEYSPACE", "CREATE", "spare", "REPLICATION", "abd") == b"OK"
         node.stop()
         for name in NAMES:
             (tmp_path / f"{name}.py").write_text("def (")
@@ -88,7 +89,7 @@ def test_node_with_broken_protocol_files_serves_other_keyspaces_and_keeps_data(t
 def test_recover_requires_custom_protocol_files(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 2) as nodes:
         node = nodes.all[0]
-        write(node, "kept")
+        write(nodes, "kept")
         for each in nodes.all:
             each.kill()
         for code, options in ((2, []), (0, [f"--protocol={EXAMPLES / name}.py" for name in NAMES])):

@@ -21,7 +21,7 @@ from comity.node.clients.own_traffic import _TOOL_COMMANDS
 from comity.server.dashboard.pages import PREFIX
 from comity.store.command_table import INTERNAL, TABLE
 
-pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
+pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow, pytest.mark.stable_leader]
 
 TIMEOUT_S = 45.0
 """After a slow response, the page pauses for up to 10 s. An alert stays on it for 30 s."""
@@ -179,7 +179,7 @@ def test_operator_transfers_keyspace_leadership(browser: webdriver.Chrome) -> No
     with Cluster(3, secure=True) as cluster, separate_visit(browser):
         cluster.start()
         with cluster.node(1).client(5.0) as client:
-            client.execute_command("KEYSPACE", "CREATE", "orders")
+            cluster.change("KEYSPACE", "CREATE", "orders")
             credentials = f"{cluster.login.user}:{quote(cluster.login.password, safe='')}"
             visit(browser, f"https://{credentials}@{cluster.node(1).endpoint.admin_address}/#keyspaces")
             wait_for_text(browser, "3 of 3 nodes healthy")  # A list of problems would move the button.

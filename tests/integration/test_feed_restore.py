@@ -8,7 +8,6 @@ import pytest
 from tests.support.backup_commands import run_command
 from tests.support.cli_output import output_of
 from tests.support.real_nodes import RespConnection
-from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster
@@ -22,13 +21,16 @@ def test_cursor_survives_a_split_but_not_a_restore(tmp_path: Path) -> None:
         cluster.start()
         endpoint = cluster.node(1).endpoint
         url, call = ("--url", endpoint.redis_address), RespConnection(endpoint.redis_port)
-        assert call("KEYSPACE", "CREATE", "o") == call("CONFIG", "SET", "o:comity-changes", "yes") == b"OK"
+        assert (
+            cluster.change("KEYSPACE", "CREATE", "o")
+            == call("CONFIG", "SET", "o:comity-changes", "yes")
+            == b"OK"
+        )
         cursor, _ = call("COMITY.CHANGES", "o", "$")
         call("SET", "o:a", "1")
         output_of("backup", "start", target, *url, "--spool", tmp_path)
         try:
-            call("KEYSPACE", "ALTER", "o", "SHARDS", "2")
-            until("the split", lambda: all(row[3] == b"active" for row in call("KEYSPACE", "LIST")))
+            cluster.change("KEYSPACE", "ALTER", "o", "SHARDS", "2")
             call("SET", "o:b", "2")
         finally:
             output_of("backup", "stop", *url)

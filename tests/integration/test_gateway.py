@@ -17,8 +17,7 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
     network = Loopback(range(1, 5))
     with Cluster(3, network=network) as cluster:
         cluster.start()
-        with cluster.node(1).client() as client:
-            client.execute_command("KEYSPACE", "CREATE", "orders", "SHARDS", "4")
+        cluster.change("KEYSPACE", "CREATE", "orders", "SHARDS", "4")
         endpoint, data = network.endpoint(4), cluster.directory / "node-4"
         command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
         gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)

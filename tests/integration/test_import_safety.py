@@ -28,7 +28,11 @@ from comity.security.names import ALL_ACL_NAMES, DROPPED_FROM_RULES
 from comity.store.introspection.categories import CATEGORIES
 
 REDIS = server_program()
-pytestmark = [pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"),
+    pytest.mark.slow,
+    pytest.mark.stable_leader,
+]
 SETTING = "notify-keyspace-events"
 
 

@@ -18,7 +18,7 @@ from comity.ops.redis_connection import connect
 from comity.server.key_browser import queries
 from comity.store.types.registry import TYPE_BY_NAME
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.stable_leader]
 
 BROWSER = {"X-Requested-With": "test"}
 
@@ -127,7 +127,7 @@ def test_binary_keys_are_escaped_and_huge_elements_truncated(cluster: Cluster, c
 
 
 def test_keys_are_readable_from_nodes_without_a_replica(cluster: Cluster, client: Any) -> None:
-    client.execute_command("KEYSPACE", "CREATE", "lone", "REPLICAS", "1")
+    cluster.change("KEYSPACE", "CREATE", "lone", "REPLICAS", "1")
     client.set("lone:k", "value", ex=1000)
     for node in (1, 2, 3):
         (row,) = listed(cluster, node=node, match="lone:*").values()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import redis
+from tests.shared_clusters import STABLE_LEADER_OPTIONS
 from tests.support.cli_output import run_in_process
 from tests.support.real_nodes import Nodes, running_cluster
 from tests.support.waiting import until
@@ -15,6 +16,8 @@ from tests.support.waiting import until
 from comity.keyspaces import explain
 from comity.keyspaces import options as choices
 from comity.protocols import load
+
+pytestmark = pytest.mark.stable_leader
 
 KINDS: dict[str, tuple[str, dict[str, str]]] = {
     "raft": ("raft", {}),
@@ -30,17 +33,11 @@ KINDS: dict[str, tuple[str, dict[str, str]]] = {
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with running_cluster(tmp_path_factory.mktemp("keyspaces"), 3) as cluster:
-        cluster.leader()
-        client = connect(cluster, 0)
         for name, (replication, options) in KINDS.items():
             words = [word for option in options.items() for word in ("OPTION", *option)]
-            created = until(
-                f"keyspace {name}",
-                lambda name=name, replication=replication, words=words: (  # type: ignore[misc]
-                    client.execute_command("KEYSPACE", "CREATE", name, "REPLICATION", replication, *words)
-                ),
-            )
-            assert created == "OK"
+            if replication == "raft":
+                words += STABLE_LEADER_OPTIONS
+            assert cluster.change("KEYSPACE", "CREATE", name, "REPLICATION", replication, *words) == b"OK"
         yield cluster
 
 

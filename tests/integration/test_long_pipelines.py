@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 import redis
+from tests.shared_clusters import STABLE_LEADER_OPTIONS
 from tests.support.memory_cluster import encode
 from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, running_cluster, running_node
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.stable_leader]
 
 PAIRS = 300
 VALUES = [b"%05d" % number * 20_000 for number in range(PAIRS)]
@@ -93,7 +94,7 @@ def test_slow_reader_over_the_output_limit_stays_connected(tmp_path: Path) -> No
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with running_cluster(tmp_path_factory.mktemp("nodes"), 3) as nodes:
         for words in ("one REPLICAS 1", "many SHARDS 4 REPLICAS 2"):
-            assert nodes.all[0].call("KEYSPACE", "CREATE", *words.split()) == b"OK"
+            assert nodes.change("KEYSPACE", "CREATE", *words.split(), *STABLE_LEADER_OPTIONS) == b"OK"
         yield nodes
 
 

@@ -23,7 +23,7 @@ from tests.support.webhook_server import webhook_server
 from comity.chaos.cluster import Cluster
 from comity.checkers import Status, analyse, open_history
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.stable_leader]
 
 STALE_READS = """
 from comity.node.groups.log.replica import LogReplica
@@ -148,7 +148,7 @@ def test_proxied_cross_shard_transaction_exports_one_span_tree() -> None:
         with cluster.node(1).client(10.0) as client:
             client.config_set("comity-traces-to", address)
             for name in ("one", "two"):
-                client.execute_command("KEYSPACE", "CREATE", name, "REPLICAS", "1")
+                cluster.change("KEYSPACE", "CREATE", name, "REPLICAS", "1")
         for node in cluster.nodes:
             with node.client(10.0) as client, client.pipeline(transaction=False) as commands:
                 commands.execute_command("COMITY.TRACE", f"00-{trace}-{parent}-01")

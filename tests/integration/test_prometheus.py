@@ -122,9 +122,7 @@ def test_healthy_cluster_raises_no_alert_and_fills_every_panel(
     interval_s = request.config.getoption("--scrape-interval") or DEFAULT_INTERVAL_S
     with Cluster(3) as cluster:
         cluster.start()
-        with cluster.node(1).client(30.0) as client:
-            client.execute_command("KEYSPACE", "CREATE", "orders", "SHARDS", "2")
-        cluster.wait_ready()
+        cluster.change("KEYSPACE", "CREATE", "orders", "SHARDS", "2")
         targets = [endpoint.admin_address for endpoint in cluster.endpoints]
         with running_prometheus(tmp_path, targets, interval_s) as prometheus:
             until("Prometheus knows its targets", lambda: prometheus.get("targets")["activeTargets"])

@@ -7,6 +7,7 @@ import shutil
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import redis
 from tests.support.cli_output import output_of
 from tests.support.local_cluster import free_base
 from tests.support.real_nodes import running_cluster
+from tests.support.settling import is_settled
 from tests.support.waiting import until
 
 from comity.ops.local.data_dir import node_directories, supervisor_pid
@@ -75,6 +77,7 @@ def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path)
     with detached(tmp_path, "--no-restart", "--keyspaces", "fixed") as base:
         for name, words in KINDS.items():
             execute(base, "KEYSPACE", "CREATE", name, *words.split())
+            until("the keyspace", lambda: is_settled(*(partial(execute, base + at) for at in range(3))))
         for key in keys:
             execute(base, "SET", key, key)
         until("nodes 2 and 3 have every keyspace", lambda: serves_every_kind(base, 2, 3))
@@ -132,11 +135,7 @@ def test_interrupted_rebuild_resumes_and_node_keeps_its_settings(tmp_path: Path)
 def test_rebuild_changes_nothing_when_node_is_indispensable(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         first, second, third = nodes.all
-        execute(first.port, "KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
-        until(
-            "the keyspace is created",
-            lambda: "move" not in json.loads(execute(first.port, "KEYSPACE", "INFO", "alone")),
-        )
+        nodes.change("KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
         third.stop()
         before = sorted(third.data.rglob("*"))
         assert "keyspace 'alone" in output_of("rebuild", 3, "--data", third.data, "--force", code=1)

@@ -30,7 +30,7 @@ def fill(nodes: Nodes, keyspaces: dict[str, str] = KEYSPACES) -> dict[str, bytes
     """Write enough to compact the logs, and restart all nodes so that the data is in SST files."""
     stream, client = random.Random(1), redis.Redis(port=nodes.leader().port)
     for name, mode in keyspaces.items():
-        client.execute_command("KEYSPACE", "CREATE", name, "REPLICATION", mode)
+        nodes.change("KEYSPACE", "CREATE", name, "REPLICATION", mode)
     names = ("plain", *keyspaces)
     values = {f"{name}:{number}": stream.randbytes(100_000) for name in names for number in range(20)}
     values |= {f"{name}:marked": name.encode() + MARK for name in names}
@@ -202,7 +202,7 @@ def scrub_again(node: NodeProcess, victim: NodeProcess) -> bool:
 def test_damage_found_by_a_read_is_repaired_and_readable_leaderless_data_is_kept(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         values, victim = fill(nodes, {}), nodes.all[1]
-        nodes.all[0].call("KEYSPACE", "CREATE", "locks", "REPLICATION", "paxos")
+        nodes.change("KEYSPACE", "CREATE", "locks", "REPLICATION", "paxos")
         until("the keyspace", lambda: victim.call("SET", "locks:a", "1") in (b"OK", "OK"))
         flip_byte(victim)
         for key, value in values.items():

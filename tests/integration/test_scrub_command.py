@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from tests.support.cli_output import run_in_process
 from tests.support.real_nodes import NodeProcess, running_cluster
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.stable_leader
 
 
 def comity(node: NodeProcess, *words: str) -> tuple[int, str]:

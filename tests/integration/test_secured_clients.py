@@ -14,6 +14,8 @@ import redis
 from comity.chaos.cluster import Cluster
 from comity.server.pki_dir import PkiDirectory
 
+pytestmark = pytest.mark.stable_leader
+
 IOREDIS = """
 import { readFileSync } from "fs";
 import { Redis } from "ioredis";

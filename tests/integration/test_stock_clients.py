@@ -20,6 +20,8 @@ from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
 
+pytestmark = pytest.mark.stable_leader
+
 OK = {b"OK", "OK"}
 
 
@@ -30,11 +32,12 @@ def shared_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 
 @pytest.fixture
-def nodes(shared_nodes: Nodes) -> Nodes:
+def nodes(shared_nodes: Nodes) -> Iterator[Nodes]:
+    """Three settled nodes that a test may stop."""
+    yield shared_nodes
     for node in shared_nodes.all:
-        if not node.process.running:
-            node.start().ready()
-    return shared_nodes
+        if not node.process.should_run:
+            node.start()
 
 
 @pytest.fixture(params=["leader", "follower"])

@@ -32,13 +32,13 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
     monkeypatch.chdir(tmp_path)
     with running_cluster(tmp_path, 3) as nodes:
         call = nodes.all[0].connect()
-        until("the keyspace", lambda: call("KEYSPACE", "CREATE", "staff", "PARTITION", "range") == b"OK")
+        assert nodes.change("KEYSPACE", "CREATE", "staff", "PARTITION", "range") == b"OK"
         call("CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "10000")
         call("COMITY.TRACE", f"00-{TRACE}-b7ad6b7169203331-01")
         for key in KEYS:
             until("the write", lambda key=key: call("SET", key, f"{PLANTED} value") == b"OK")
         assert call("KEYSPACE", "ALTER", "staff", "SHARDS", "3") == b"OK"
-        until("the split", lambda: json.loads(call("KEYSPACE", "INFO", "staff"))["state"] == "active")
+        nodes.settle()
         for words in (
             "ACL SETUSER ops on >pw ~* &* +@all",
             "ACL SETUSER shop on >pw ~staff:a* ~staff:z* &* +@all",

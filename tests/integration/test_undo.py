@@ -24,6 +24,8 @@ from comity.ops.errors import CommandError
 from comity.ops.restore.differences import Comparison
 from comity.ops.restore.undo import plan_undo
 
+pytestmark = pytest.mark.stable_leader
+
 
 def documented(heading: str, directory: Path) -> list[list[str]]:
     """Return the arguments of the comity commands in a section of the page, with its files in `directory`."""
@@ -33,15 +35,15 @@ def documented(heading: str, directory: Path) -> list[list[str]]:
 
 
 @contextmanager
-def backed_up(nodes: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
-    """Start a cluster and its backup, and yield a node's port."""
+def backed_up(nodes: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Cluster, int]]:
+    """Start a cluster and its backup, and yield the cluster and a node's port."""
     (directory / "backup.key").write_text("ab" * 32)
     with Cluster(nodes) as cluster:
         cluster.start()
         monkeypatch.setenv("COMITY_URL", url := cluster.node(1).endpoint.redis_address)
         output_of(*documented("Starting a backup", directory)[0], "--spool", directory)
         try:
-            yield cluster.node(1).endpoint.redis_port
+            yield cluster, cluster.node(1).endpoint.redis_port
         finally:
             if backup_progress(url) is not None:
                 output_of("backup", "stop")
@@ -58,7 +60,7 @@ def contents(clients: list[redis.Redis]) -> list[dict]:
 
 @pytest.mark.slow
 def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
-    with backed_up(3, tmp_path, monkeypatch) as port:
+    with backed_up(3, tmp_path, monkeypatch) as (_, port):
         clients = [redis.Redis(port=port, db=number) for number in range(3)]
         for number, client in enumerate(clients):
             client.mset({f"key:{each}": f"{number}.{each}" for each in range(100)})
@@ -121,7 +123,7 @@ def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
 
 @pytest.mark.soak
 def test_restore_brings_a_search_index_back_with_its_documents(tmp_path, monkeypatch):
-    with backed_up(1, tmp_path, monkeypatch) as port:
+    with backed_up(1, tmp_path, monkeypatch) as (_, port):
         call = RespConnection(port)
         restore = documented("Undoing a flush, swap or drop", tmp_path)[1][:-1]
         assert call("FT.CREATE", "i", "SCHEMA", "n", "NUMERIC") == b"OK"
@@ -134,12 +136,11 @@ def test_restore_brings_a_search_index_back_with_its_documents(tmp_path, monkeyp
 
 @pytest.mark.soak
 def test_restore_covers_every_mode_and_type_and_a_drop(tmp_path, monkeypatch):
-    with backed_up(3, tmp_path, monkeypatch) as port:
+    with backed_up(3, tmp_path, monkeypatch) as (cluster, port):
         call = RespConnection(port)
         restore = documented("Undoing a flush, swap or drop", tmp_path)[1][:-1]
         for name, (words, count) in KEYSPACES.items():
-            assert call("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
-            until("it is active", lambda: all(row[3] == b"active" for row in call("KEYSPACE", "LIST")))
+            assert cluster.change("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
             run_each(call, VALUES, name, count)
         wanted = read_all(call)
         assert call("CONFIG", "SET", "flushall-keyspaces", "yes") == b"OK"

@@ -13,6 +13,8 @@ from comity.simulator.commands.shrinking import show
 from comity.simulator.commands.steps import Pipeline, Transaction, command
 from comity.store.types.hashes import commands as hashes
 
+pytestmark = pytest.mark.stable_leader
+
 
 @pytest.fixture(scope="module")
 def reference() -> Iterator[Server]:

@@ -132,9 +132,9 @@ class Site:
                 raise Unavailable(reply)
         return replies[1:]
 
-    def call(self, *words, database: int = 0, done: str = ""):
+    def call(self, *words, database: int = 0, done: str = "", node: Node | None = None):
         """Repeat a command until it has an outcome. An error that contains `done` counts as success."""
-        (reply,) = patiently(f"{words[:3]} succeeds", lambda: self.send(database, [words]))
+        (reply,) = patiently(f"{words[:3]} succeeds", lambda: self.send(database, [words], node))
         if isinstance(reply, str) and not (done and done in reply.lower()):
             raise Refused(reply)
         return reply

@@ -7,11 +7,13 @@ import shutil
 import subprocess
 import traceback
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from tests.power_cuts.machines import KEY, Machines
 from tests.releases.old_sources import LAST
 from tests.releases.stored_data import assert_contents
+from tests.support.settling import is_settled
 from tools.fixtures.archive import FIXTURES, unpack
 from tools.fixtures.connections import SocketConnection
 
@@ -193,7 +195,7 @@ def snapshot(machines):
 def split(machines):
     def is_split():
         shards = json.loads(machines.call(1, "KEYSPACE", "INFO", "default"))
-        return len(shards.get("shards", ())) == 2 and not shards.get("move")
+        return len(shards.get("shards", ())) == 2 and is_settled(partial(machines.call, 1))
 
     start_all(machines)
     machines.write(8)

@@ -72,13 +72,6 @@ def format_in_force(connection):
     return json.loads(connection.require("COMITY.STATUS"))["format"]
 
 
-def wait_for_keyspaces(connection):
-    """Wait for every KEYSPACE CREATE to finish. Earlier releases reply after 0.9 s at the latest."""
-    until(
-        "active keyspaces", lambda: {row[3] for row in connection.require("KEYSPACE", "LIST")} == {"active"}
-    )
-
-
 def assert_scrub_is_clean(nodes):
     """Scrub a finalized cluster, and check that all replicas agree and no file is damaged."""
 

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
-from tests.releases.stored_data import format_in_force, wait_for_keyspaces
+from tests.releases.stored_data import format_in_force
 from tests.support.real_nodes import Nodes
 from tests.support.waiting import until
 from tools.fixtures import workload
@@ -85,7 +85,8 @@ class Window:
 @pytest.mark.slow
 def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(tmp_path):
     released = environment_of(LAST, tmp_path)
-    nodes = one, two, three = Nodes(tmp_path, 3).all
+    cluster = Nodes(tmp_path, 3)
+    nodes = one, two, three = cluster.all
     window = Window()
 
     def has_all_data(node):
@@ -121,9 +122,9 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
             until("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
             for keyspace in REGISTERS:
                 workload.create_keyspaces(connection, [keyspace])
-                wait_for_keyspaces(connection)
+                cluster.settle()
             connection.require("KEYSPACE", "CREATE", "gossip", "REPLICATION", "gossip", *SHORT_LOG)
-            wait_for_keyspaces(connection)
+            cluster.settle()
             connection.require("SADD", "gossip:idle", *map(str, range(500)))
             for _ in range(SIZE):
                 window.step(connection)

@@ -125,7 +125,7 @@ def test_abd_serves_on_real_nodes_and_takes_over_existing_keys(tmp_path):
         first, second, third = nodes.all
         nodes.leader()
         assert first.call("SET", "mine:before", "old") == b"OK"
-        assert first.call("KEYSPACE", "CREATE", "mine", "REPLICATION", "abd") == b"OK"
+        assert nodes.change("KEYSPACE", "CREATE", "mine", "REPLICATION", "abd") == b"OK"
         assert second.call("SET", "mine:after", "new") == b"OK"
         assert [third.call("GET", key) for key in ("mine:before", "mine:after", "mine:")] == [
             b"old",
@@ -141,7 +141,7 @@ def test_abd_serves_on_real_nodes_and_takes_over_existing_keys(tmp_path):
 def test_log_protocol_that_uses_removed_names_serves_and_is_backed_up(tmp_path):
     with running_cluster(tmp_path, protocol=written(tmp_path, older_log())) as nodes:
         node = nodes.all[0]
-        assert node.call("KEYSPACE", "CREATE", "mine", "REPLICATION", "write-to-all") == b"OK"
+        assert nodes.change("KEYSPACE", "CREATE", "mine", "REPLICATION", "write-to-all") == b"OK"
         assert (node.call("INCR", "mine:n"), node.call("GET", "mine:n")) == (1, b"1")
         place, url = (tmp_path / "backup").as_uri(), f"redis://127.0.0.1:{node.port}"
         try:

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
-from tests.releases.stored_data import assert_scrub_is_clean, format_in_force, wait_for_keyspaces
+from tests.releases.stored_data import assert_scrub_is_clean, format_in_force
 from tests.support.real_nodes import Nodes
 from tools.fixtures import workload
 from tools.fixtures.connections import SocketConnection, wait_for
@@ -19,7 +19,8 @@ pytestmark = pytest.mark.processes
 @pytest.mark.slow
 def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_path):
     released, keyspaces = environment_of(LAST, tmp_path), ["raft", "chain", "ranged"]
-    nodes = Nodes(tmp_path, 3).all
+    cluster = Nodes(tmp_path, 3)
+    nodes = cluster.all
 
     def write(generation, node):
         with closing(SocketConnection(node.port)) as connection:
@@ -40,7 +41,7 @@ def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_pat
             wait_for("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
             for keyspace in keyspaces:
                 assert workload.create_keyspaces(connection, [keyspace])
-                wait_for_keyspaces(connection)
+                cluster.settle()
         write(1, nodes[0])
         assert nodes[1].stop() == 0  # This replica keeps the records that the last release has flushed.
         nodes[1].start().ready()

@@ -19,6 +19,7 @@ from typing import Any
 
 import redis
 from tests.soak.records import CHANGING, SHARDED
+from tests.support.settling import has_finished
 
 from comity.chaos.cluster import Cluster, Node
 from comity.chaos.faults import FAULT_FAMILIES, Fault, FaultFamilies
@@ -191,10 +192,12 @@ class SoakCluster(Cluster):
 
     def _is_drained(self, node: int) -> bool:
         keyspaces = self.keyspaces()
-        return bool(keyspaces) and all(
-            each.state == "active" and all(node not in shard["nodes"] for shard in each.shards)
-            for each in keyspaces
-        )
+        if not keyspaces or any(node in shard["nodes"] for each in keyspaces for shard in each.shards):
+            return False
+        try:
+            return has_finished(self.call, *(each.name for each in keyspaces))
+        except redis.RedisError:
+            return False
 
 
 def _kill(victims: Sequence[Node]) -> str:

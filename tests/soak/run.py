@@ -190,12 +190,6 @@ class Soak:
             assert not node.crashed(), f"{node.name} exited unexpectedly\n{node.tail()}"
             node.kill()
         cluster.start(SETTLE_TIMEOUT_S)
-
-        def settled() -> bool:
-            time.sleep(0.1)
-            return {each.state for each in cluster.keyspaces()} == {"active"}
-
-        until("the end of all migrations", settled, SETTLE_TIMEOUT_S)
         time.sleep(SHORT_TTL_MS / 1000)  # No key may expire between the two copies that are compared.
         self._plant_in_cluster(cluster, records)
         live = self._check_data(cluster.node(1), records)

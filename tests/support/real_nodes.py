@@ -198,6 +198,18 @@ class Nodes:
         return next(node for node in self.all if node is not leader and node.process.running)
 
 
+def processes_of(value: object) -> list[Node]:
+    """Return the node processes of a cluster or of a single node, and none for any other value."""
+    match value:
+        case Cluster():
+            return value.nodes
+        case Nodes():
+            return [node.process for node in value.all]
+        case NodeProcess():
+            return [value.process]
+    return [value] if isinstance(value, Node) else []
+
+
 @contextmanager
 def running_cluster(directory: Path, count: int = 1, **flags: Any) -> Iterator[Nodes]:
     """Start a cluster, wait until it is ready, and kill its nodes on exit."""

@@ -18,6 +18,13 @@ COPIES = {
         "while not done():\n    time.sleep(1)",
         set(),
     ),
+    "settle() or change() of a cluster, or tests.support.settling": (
+        # Outside an assertion, a comparison with this state is a wait.
+        r"""(?m)^(?! *assert\b).*(([!=]=|\bin\b|<=|\breturn\b).*"active"|"active".*([!=]=|\bin\b|<=))""",
+        'until("the split", lambda: info()["state"] == "active")',
+        # The first checks a promise at one moment, and the second has a stub that lists keyspaces.
+        {"operations/actions/copies.py", "unit/ops/test_probe_rate.py"},
+    ),
     "comity.chaos.ports": (r"def _?(free|unused)_\w*ports?\(", "def free_port():", set()),
     "comity.chaos.cluster or tests.support.real_nodes": (
         r'(COMITY|"comity[\w.]*"|ENTRY_POINT),\s+"serve"(?!, "--gateway")',

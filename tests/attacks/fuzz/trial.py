@@ -32,7 +32,7 @@ class FuzzRun:
         self.nodes = nodes
         self.keyspaces = [("default", 0, "raft")]
         for number, (name, protocol) in enumerate(keyspaces.items()):
-            assert nodes.all[0].call("KEYSPACE", "CREATE", name, "REPLICATION", protocol) == b"OK"
+            assert nodes.change("KEYSPACE", "CREATE", name, "REPLICATION", protocol) == b"OK"
             self.keyspaces.append((name, FIRST_GROUP_ID + number, protocol))
         self.wait_until_writable(nodes.all)
 

@@ -29,22 +29,19 @@ def node() -> Iterator[Node]:
 @pytest.fixture(scope="package")
 def shared_cluster() -> Iterator[Cluster]:
     with Cluster(3) as cluster:
+        cluster.start()
         yield cluster
 
 
 @pytest.fixture
-def cluster(shared_cluster: Cluster) -> Cluster:
-    """Three healthy nodes that a test may kill or pause. Keyspaces remain, so they need unique names."""
-    shared_cluster.restore_paused()
-    shared_cluster.start()
-    for node in shared_cluster.nodes:  # A resumed node looks healthy before it knows the new leader.
-        with node.client(10.0) as client:
-            until(
-                "the keys are gone",
-                lambda client=client: client.delete(*KEYS) == 0,
-                retry_on=redis.RedisError,
-            )
-    return shared_cluster
+def cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
+    """Three settled nodes that a test may kill or pause. Keyspaces remain, so they need unique names."""
+    with shared_cluster.node(1).client(10.0) as client:
+        until("the keys are gone", lambda: client.delete(*KEYS) == 0, retry_on=redis.RedisError)
+    yield shared_cluster
+    crashes = [node.tail() for node in shared_cluster.nodes if node.crashed()]
+    shared_cluster.restore()
+    assert not crashes
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ def node_with_keyspaces() -> Iterator[Node]:
     keyspaces = ("carts REPLICATION gossip", "many SHARDS 4", "weak CONSISTENCY session")
     with Cluster(1) as cluster:
         cluster.start()
-        with cluster.node(1).client() as client:
-            for words in keyspaces:
-                client.execute_command(f"KEYSPACE CREATE {words}")
+        for words in keyspaces:
+            cluster.change("KEYSPACE", "CREATE", *words.split())
         yield cluster.node(1)

@@ -69,8 +69,7 @@ def test_exhausted_pool_raises_after_wait_timeout(cluster: Cluster) -> None:
 
 
 def test_session_reads_its_own_writes_on_every_node(cluster: Cluster) -> None:
-    with cluster.node(1).client(10.0) as plain_client:
-        plain_client.execute_command("KEYSPACE", "CREATE", "baskets", "REPLICATION", "gossip")
+    cluster.change("KEYSPACE", "CREATE", "baskets", "REPLICATION", "gossip")
 
     async def run() -> None:
         client = comity.AsyncClient(nodes=nodes_of(cluster), balancer="round-robin")

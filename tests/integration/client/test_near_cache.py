@@ -135,7 +135,7 @@ def test_invalid_session_token_fails_one_call_without_applying_it(connect: Conne
 def test_cache_is_never_older_than_state_the_session_has_seen(cluster: Cluster, connect: Connect) -> None:
     port = cluster.node(1).endpoint.redis_port
     client, other = connect(port=port, **NEAR), connect(port=port)
-    other.execute_command("KEYSPACE CREATE halves SHARDS 2")
+    cluster.change("KEYSPACE", "CREATE", "halves", "SHARDS", 2)
     keys = [f"halves:{at}" for at in range(4)] + ["a", "b"]
     warm_cache(client, "a")
 

@@ -121,8 +121,7 @@ def test_fencing_token_increases_and_rejects_earlier_lease_holder(cluster: Clust
 
 
 def test_session_token_gives_read_your_writes_across_nodes_and_clients(cluster: Cluster) -> None:
-    with cluster.node(1).client(10.0) as plain_client:
-        plain_client.execute_command("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
+    cluster.change("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
     with client_of(cluster, balancer="round-robin") as client:
         for number in range(100):
             client.set("carts:1", number)
@@ -154,20 +153,18 @@ def test_near_cache_reads_own_writes_and_is_invalidated(cluster: Cluster) -> Non
 
 def test_client_with_stale_routes_follows_keyspace_changes(cluster: Cluster) -> None:
     with client_of(cluster) as client, cluster.node(1).client(10.0) as plain_client:
-        plain_client.execute_command("KEYSPACE", "CREATE", "orders", "REPLICATION", "raft")
+        cluster.change("KEYSPACE", "CREATE", "orders", "REPLICATION", "raft")
         client.ping()
         client.set("orders:1", "a")
-        plain_client.execute_command("KEYSPACE", "ALTER", "orders", "REPLICATION", "gossip")
-
-        def has_migrated() -> bool:
-            client.set("orders:1", "b")
-            info = json.loads(plain_client.execute_command("KEYSPACE", "INFO", "orders"))
-            return (info["replication"], info["state"]) == ("gossip", "active") and "move" not in info
-
-        until("the migration is over", has_migrated)
+        with ThreadPoolExecutor(1) as thread:
+            migration = thread.submit(cluster.change, "KEYSPACE", "ALTER", "orders", "REPLICATION", "gossip")
+            until("the migration is over", lambda: client.set("orders:1", "b") and migration.done())
+            migration.result()
+        info = json.loads(plain_client.execute_command("KEYSPACE", "INFO", "orders"))
+        assert info["replication"] == "gossip"
         client.set("orders:1", "c")
         assert client.get("orders:1") == b"c"
-        plain_client.execute_command("KEYSPACE", "CREATE", "many", "SHARDS", "4")
+        cluster.change("KEYSPACE", "CREATE", "many", "SHARDS", "4")
         assert client.mset({f"many:{number}": number for number in range(20)})
         assert client.delete(*[f"many:{number}" for number in range(20)]) == 20
 

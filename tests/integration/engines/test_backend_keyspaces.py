@@ -22,7 +22,7 @@ from comity.chaos.targets.etcd import Etcd
 from comity.chaos.targets.postgresql import PostgreSQL
 from comity.checkers import Recorder, Status, check_history
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.stable_leader]
 Connection: Any = redis.Connection
 
 SCRIPTS = {
@@ -74,20 +74,15 @@ def info(node: Node, name: str) -> dict[str, Any]:
     return {"state": reply} if reply.startswith("error") else json.loads(reply)
 
 
-def wait_until_active(cluster: Cluster, name: str) -> None:
-    def over() -> bool:
-        return all(
-            each["state"] == "active" and "move" not in each
-            for each in (info(node, name) for node in cluster.nodes)
-        )
-
-    until(f"the keys of {name} to be where they belong", over, 120)
+def wait_for_keyspace(cluster: Cluster, name: str) -> None:
+    cluster.settle(120)
+    assert [info(node, name).get("name") for node in cluster.nodes] == [name] * len(cluster.nodes)
 
 
 @pytest.fixture(scope="module", params=["etcd", "postgresql"])
 def name(request: pytest.FixtureRequest, cluster: Cluster, urls: dict[str, str]) -> str:
     execute(cluster.node(1), f"KEYSPACE CREATE {request.param} REPLICATION engine URL {urls[request.param]}")
-    wait_until_active(cluster, request.param)
+    wait_for_keyspace(cluster, request.param)
     return str(request.param)
 
 
@@ -185,10 +180,10 @@ def test_full_etcd_rejects_writes_but_allows_migration_away(cluster: Cluster) ->
         member.start()
         etcd.wait_ready()
         execute(node, f"KEYSPACE CREATE full REPLICATION engine URL {etcd.url}", "SETRANGE full:a 900000 x")
-        wait_until_active(cluster, "full")
+        wait_for_keyspace(cluster, "full")
         until("the quota", lambda: "error" in execute(node, "APPEND full:a x")[0], 20)
         execute(node, "KEYSPACE ALTER full REPLICATION raft")
-        wait_until_active(cluster, "full")
+        wait_for_keyspace(cluster, "full")
     assert int(execute(node, "STRLEN full:a")[0]) > 900_000
 
 
@@ -237,7 +232,7 @@ def test_migration_through_both_backends_with_paused_nodes_stays_linearizable(
 ) -> None:
     first, recorder, ended = cluster.node(1), Recorder(), threading.Event()
     execute(first, "KEYSPACE CREATE carts")
-    wait_until_active(cluster, "carts")
+    wait_for_keyspace(cluster, "carts")
     kinds = ["SET @ # EXAT 9000000000", "HSET @ f #", "SADD @ #", "RPUSH @ # x", "ZADD @ # m", "XADD @ 1 f #"]
     fill = [kinds[at % 6].replace("@", f"carts:{at}").replace("#", str(at)) for at in range(keys)]
     fill += [f"SETRANGE carts:large{at} 900000 x" for at in range(3)]
@@ -258,7 +253,7 @@ def test_migration_through_both_backends_with_paused_nodes_stays_linearizable(
         try:
             for at, url in enumerate([urls["postgresql"], urls["etcd"], ""]):
                 switch(cluster.nodes[at], cluster.nodes[at - 1], url)
-                wait_until_active(cluster, "carts")
+                wait_for_keyspace(cluster, "carts")
         finally:
             ended.set()
             cluster.restore_paused()

@@ -2,11 +2,13 @@
 
 import json
 from contextlib import nullcontext
+from functools import partial
 
 from tests.operations.areas import LARGE, changing, words
 from tests.operations.history import Entry
 from tests.operations.reading import INDEX, LIBRARIES, SETTINGS, USERS
 from tests.operations.sites import PATIENCE_S, Refused
+from tests.support.settling import has_finished
 from tests.support.waiting import until
 
 LOG_MODES = ("raft", "raft", "raft", "chain", "primary-backup")
@@ -23,11 +25,13 @@ def is_in_default(world, area) -> bool:
 
 
 def await_keyspace(site, name: str, mode: str = "") -> None:
-    def is_settled() -> bool:
-        info = json.loads(site.call("KEYSPACE", "INFO", name))
-        return info["state"] == "active" and not info.get("move") and mode in ("", info["replication"])
+    def is_finished(call) -> bool:
+        info = json.loads(call("KEYSPACE", "INFO", name))
+        return mode in ("", info["replication"]) and has_finished(call, name)
 
-    until(f"keyspace {name} settles", is_settled, PATIENCE_S, retry_on=Refused, pause_s=0.2)
+    for node in site.founders:
+        probe = partial(is_finished, partial(site.call, node=node))
+        until(f"keyspace {name} settles at {node.name}", probe, PATIENCE_S, retry_on=Refused, pause_s=0.2)
 
 
 def _define_keyspace(world, random, verb: str, area) -> None:

@@ -6,6 +6,7 @@ import json
 
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.settling import run_until_settled
 
 from comity.keyspaces.creation import KeyspaceSpec
 
@@ -18,11 +19,8 @@ def info(client, name=":db1"):
 
 def alter(client, change):
     assert client(f"KEYSPACE ALTER :db1 {change}") == OK
-    for _ in range(200):
-        if info(client)["state"] == "active" and "move" not in info(client):
-            return
-        client.cluster.run(50)
-    pytest.fail(f"the change did not finish: {info(client)}")
+    run_until_settled(client.cluster, within_ms=10_000)
+    assert info(client)["state"] == "active"
 
 
 @pytest.mark.slow_after_first

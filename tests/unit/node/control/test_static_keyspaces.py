@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.settling import run_until_settled
 
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
 from comity.keyspaces.creation import KeyspaceSpec, check, describe_mismatch
@@ -28,15 +29,10 @@ def static_status(cluster: Cluster, node: int) -> dict[str, Any]:
 
 
 def run_until_active(cluster: Cluster, *names: str) -> None:
-    for _ in range(100):
-        cluster.run(50)
-        if all(
-            static_status(cluster, node)[name]["state"] == "active"
-            for node in cluster.hosts
-            for name in names
-        ):
-            return
-    raise AssertionError({node: static_status(cluster, node) for node in cluster.hosts})
+    cluster.run(50)
+    run_until_settled(cluster, within_ms=5000)
+    for node in cluster.hosts:
+        assert {static_status(cluster, node)[name]["state"] for name in names} == {"active"}
 
 
 def failures(cluster: Cluster) -> list[tuple[int, str]]:

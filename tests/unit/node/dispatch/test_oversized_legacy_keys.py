@@ -6,6 +6,7 @@ import pytest
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
+from tests.support.settling import run_until_settled
 
 from comity.store.leaderless import semantics
 from comity.store.leaderless.keyed_store import CLIENT
@@ -35,12 +36,8 @@ def with_long_key(mode: str, replicas: int = 3, cut: frozenset = frozenset()) ->
 
 def migrate(cluster: Cluster, mode: str) -> None:
     assert call(cluster, 1, "KEYSPACE", "ALTER", "k", "REPLICATION", mode) == b"OK"
-    for _ in range(100):
-        name, replication, _, state = call(cluster, 1, "KEYSPACE", "LIST")[1]
-        if (name, replication, state) == (b"k", mode.encode(), b"active"):
-            return
-        cluster.run(100)
-    raise AssertionError("the migration did not end")
+    run_until_settled(cluster, within_ms=10_000)
+    assert call(cluster, 1, "KEYSPACE", "LIST")[1][:2] == [b"k", mode.encode()]
 
 
 @pytest.mark.parametrize("mode", MODES)

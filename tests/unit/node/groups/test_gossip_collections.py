@@ -8,6 +8,7 @@ import pytest
 from tests.support.backup_cluster import image_contents
 from tests.support.backup_setup import start_backup
 from tests.support.leaderless_nodes import Nodes
+from tests.support.settling import run_until_settled
 
 from comity.protocols.gossip.states import States
 from comity.store.commands import migration
@@ -116,7 +117,7 @@ def test_collections_survive_moves_resharding_and_changes_of_mode():
     ):
         assert nodes.ask(1, "KEYSPACE", "ALTER", "k", *change.split()) == b"OK"
         nodes.wait(1000)
-        nodes.until(lambda: all(row[3] == b"active" for row in nodes.ask(1, "KEYSPACE", "LIST")))
+        run_until_settled(nodes, within_ms=20_000)
         assert contents() == before, change
     assert sorted(nodes.scan(1)) == [b"k:hash", b"k:set", b"k:zset"]
 
@@ -149,7 +150,7 @@ def test_set_that_concurrent_adds_made_too_large_can_be_resharded(monkeypatch):
     def alter(change):
         nodes.ask(1, "KEYSPACE", "ALTER", "k", *change.split())
         nodes.wait(1000)
-        nodes.until(lambda: all(row[3] == b"active" for row in nodes.ask(1, "KEYSPACE", "LIST")))
+        run_until_settled(nodes, within_ms=20_000)
         assert members(nodes, 1) == list(range(100, 300))
         assert nodes.ask(1, "TTL", "k:set") > 0
         return json.loads(nodes.ask(1, "KEYSPACE", "INFO", "k"))

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 from tests.support.backup_setup import start_backup
 from tests.support.paged_strings import shrink_pages
+from tests.support.settling import run_until_settled
 
 from comity.backup.restore_online import restore_commands
 from comity.ops.export.rdb_file import RdbFile as ExportedFile
@@ -157,12 +158,8 @@ def test_live_import_keeps_every_type_that_has_a_reader(samples):
 
 def test_migration_keeps_every_type(samples):
     samples.do("KEYSPACE", "ALTER", "k", "REPLICATION", "chain", "SHARDS", 2)
-    for _ in range(100):
-        samples.backup.sleep(0.1)
-        if [b"k", b"chain", b"linearizable", b"active"] in samples.do("KEYSPACE", "LIST"):
-            break
-    else:
-        pytest.fail(f"the migration has not ended: {samples.do('KEYSPACE', 'LIST')}")
+    run_until_settled(samples.backup.cluster, within_ms=10_000)
+    assert [b"k", b"chain", b"linearizable", b"active"] in samples.do("KEYSPACE", "LIST")
     assert samples.contents("k") == samples.wanted
 
 

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 from tests.support.feed_consumer import finish_migrations, run_until
 from tests.support.memory_client import OK, Client, started
+from tests.support.settling import is_settled
 
 from comity.blocks.cluster import CommandError, SimulatedCluster
 from comity.keyspaces import migrations
@@ -89,7 +90,9 @@ def test_unfinished_creation_can_be_cancelled(cancelled, other):
     keyspace("INFO", "default")
     if other == "a":
         cluster.restart(3)
-    cluster.run_until(lambda: [row[::3] for row in keyspace("LIST")[1:]] == [[other.encode(), b"active"]], 5)
+    running = [partial(cluster.execute, node) for node in ((1, 2, 3) if other == "a" else (1, 2))]
+    cluster.run_until(lambda: is_settled(*running), 5)
+    assert [row[::3] for row in keyspace("LIST")[1:]] == [[other.encode(), b"active"]]
     assert cluster.execute(1, "MGET", "a:1", "b:1") == [b"1", b"2"]
 
 
