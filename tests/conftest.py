@@ -14,7 +14,7 @@ ROOT = str(Path(__file__).parent.parent)
 if ROOT not in sys.path:
     sys.path.insert(0, ROOT)  # so that test modules can share code as `tests.support.<module>`
 
-pytest_plugins = ["pytester", "tests.shared_clusters", "tests.skip_policy", "tests.stalls"]
+pytest_plugins = ["pytester", "tests.isolation", "tests.shared_clusters", "tests.skip_policy", "tests.stalls"]
 
 # Tests in these folders are marked `processes`, unless they are marked `no_processes`.
 PROCESS_FOLDERS = tuple(

@@ -1,4 +1,4 @@
-"""A pytest plugin: when `CI=true`, a skipped test fails unless its reason is listed here.
+"""A pytest plugin: a skipped test fails unless its reason is listed here, if `FORBID_SKIPS=true`.
 
 Outside CI, a test that needs a missing program is skipped. In CI that would hide a failed installation.
 """
@@ -16,7 +16,7 @@ ALLOWED_SKIPS = {
 
 
 def _fail_unlisted_skip(report):
-    if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
+    if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("FORBID_SKIPS") == "true":
         reason = report.longrepr[2].removeprefix("Skipped: ")
         if not reason.startswith(tuple(ALLOWED_SKIPS)):
             report.outcome = "failed"

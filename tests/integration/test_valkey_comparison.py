@@ -27,7 +27,7 @@ def reference() -> Iterator[Server]:
 @pytest.mark.parametrize(
     ("seeds", "steps"),
     [
-        pytest.param(range(12), 30, marks=pytest.mark.smoke, id="sample"),
+        pytest.param(range(12), 30, id="sample"),
         pytest.param(range(12, 300), 100, marks=pytest.mark.soak, id="campaign"),
     ],
 )

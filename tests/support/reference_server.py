@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import socket
 import subprocess
@@ -24,7 +23,7 @@ def server_program() -> str | None:
     if path is None:
         return None
     version = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
-    return path if re.search(r"v=7\.", version) else None
+    return path if version.startswith("Redis server v=7.") else None
 
 
 def encoded(args: list[bytes]) -> bytes:

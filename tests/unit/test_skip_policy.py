@@ -19,7 +19,7 @@ SKIPS = {
 def test_unlisted_skip_fails_only_in_ci(pytester, monkeypatch, skip, ci, reason, accepted):
     pytester.makepyfile("import pytest\n" + SKIPS[skip].format(reason=reason))
     with monkeypatch.context() as patch:
-        patch.setenv("CI", ci)
+        patch.setenv("FORBID_SKIPS", ci)
         patch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
         outcomes = pytester.runpytest("-p", "tests.skip_policy").parseoutcomes()
     assert set(outcomes) == {"skipped"} if accepted else set(outcomes) in ({"failed"}, {"errors"})

@@ -1,4 +1,4 @@
-"""The contract of an external backend driver. To test a new one: `COMITY_ENGINE=URL pytest THIS_FILE -k
+"""The contract of an external backend driver. To test a new one: `ENGINE_UNDER_TEST=URL pytest THIS_FILE -k
 given`.
 """
 
@@ -28,7 +28,7 @@ from comity.server.external import connect
 from comity.server.external.postgresql import PostgreSQL, durability_findings
 from comity.simulator.runtime.external_backend import SimulatedEngine
 
-GIVEN = os.environ.get("COMITY_ENGINE", "")
+GIVEN = os.environ.get("ENGINE_UNDER_TEST", "")
 
 
 @pytest.fixture(params=["simulated", "etcd", "postgresql", *["given"] * bool(GIVEN)])

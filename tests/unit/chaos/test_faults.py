@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -184,11 +183,10 @@ STUBBORN = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {SLEE
 
 
 def state_of(pid: int | None) -> str:
-    return subprocess.run(
-        ["ps", "-o", "state=", "-p", str(pid)], capture_output=True, text=True, check=False
-    ).stdout.strip()
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_process_is_paused_resumed_killed_and_started_again(tmp_path: Path) -> None:
     process = sleeper(tmp_path, SLEEP)
     process.start()

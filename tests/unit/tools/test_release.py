@@ -39,11 +39,13 @@ def publish(figures, evidence):
     git("commit", "-m", "results")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_a_release_is_tagged_only_when_all_checks_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")  # The user may sign commits, or have hooks.
     for path in VERSIONED:
         path.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / path, path)

@@ -1,8 +1,7 @@
-"""The expected errors for malformed requests match a real redis-server, if one is installed."""
+"""The expected errors for malformed requests match those of Redis 7. Other versions word some differently."""
 
 from __future__ import annotations
 
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -10,9 +9,10 @@ from pathlib import Path
 
 import pytest
 from tests.support.malformed_requests import REFUSED, array
+from tests.support.reference_server import server_program
 
-REDIS = shutil.which("redis-server")
-pytestmark = pytest.mark.skipif(REDIS is None, reason="redis-server is not installed")
+REDIS = server_program()
+pytestmark = pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed")
 
 
 @pytest.fixture(scope="module")
