@@ -33,7 +33,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
-          image: localhost/comity:0.3.0
+          image: localhost/comity:0.4.0
           args: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key"]
           env:
             - name: COMITY_URL

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import LAST, LAST_FORMAT
+from tests.releases.old_sources import FORMATS, LAST, LAST_FORMAT
 from tests.support.chaos_command import comity as run
 from tests.support.cli_output import run_cli, run_in_process
 from tests.support.waiting import until
@@ -107,7 +107,7 @@ def test_rolling_upgrade_from_last_release_loses_no_write(faults: str, tmp_path:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
-@pytest.mark.parametrize(("source", "written"), [("bb57eea3", 6), ("0da88543", 7), ("4cec186f", 9)])
+@pytest.mark.parametrize(("source", "written"), [("bb57eea3", 6), *list(FORMATS.items())[1:-1]])
 def test_rolling_upgrade_across_formats_loses_no_write(source, written, faults, tmp_path) -> None:
     rolling_upgrade(source, written, faults, tmp_path)
 

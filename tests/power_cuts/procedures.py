@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.power_cuts.machines import KEY, Machines
-from tests.releases.old_sources import LAST
+from tests.releases.old_sources import LAST_WITH_OLDER_FORMAT
 from tests.releases.stored_data import assert_contents
 from tests.support.settling import is_settled
 from tools.fixtures.archive import FIXTURES, unpack
@@ -272,7 +272,7 @@ def rebuild(machines):
 
 @procedure
 def upgrade(machines):
-    expected = unpack(FIXTURES / LAST / "embedded-killed", Path("old"))["contents"]
+    expected = unpack(FIXTURES / LAST_WITH_OLDER_FORMAT / "embedded-killed", Path("old"))["contents"]
     shutil.copytree(next(Path("old").rglob("identity.json")).parent, machines.data(1))
     machines.sync(1)
     with machines.recording(1):

@@ -10,9 +10,15 @@ import tarfile
 import textwrap
 from pathlib import Path
 
+from comity.formats.versions import SUPPORTED
+
 ROOT = Path(__file__).parents[2]
-RELEASES = FIRST, SECOND, THIRD, FOURTH = "8432aa1", "0da88543", "4cec186f", "b195f65a"
-LAST, LAST_FORMAT = FOURTH, 10
+FORMATS = {"8432aa1": 1, "0da88543": 7, "4cec186f": 9, "b195f65a": 10, "109c340b": 11}
+RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH = tuple(FORMATS)
+LAST = RELEASES[-1]
+LAST_FORMAT = FORMATS[LAST]
+LAST_WITH_OLDER_FORMAT = [release for release in RELEASES if FORMATS[release] < SUPPORTED.newest][-1]
+"""An upgrade from this release changes the format, even while that of `LAST` is still the newest."""
 
 _FENCED = re.compile(r"^ *```python\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _INDENTED = re.compile(r"(?<=\n\n)    (?:from comity\S* import|import comity).*\n(?:    .*\n)*")

@@ -1,4 +1,4 @@
-"""Gossip and quorum data of the last release opens whole, and converges through an upgrade under writes."""
+"""Gossip and quorum data of release 0.2.0 opens whole, and converges through an upgrade under writes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 
 import pytest
-from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
+from tests.releases.old_sources import FORMATS, FOURTH, environment_of
 from tests.releases.stored_data import format_in_force
 from tests.support.real_nodes import Nodes
 from tests.support.waiting import until
@@ -19,6 +19,8 @@ from comity.formats.versions import SUPPORTED
 from comity.version import TOOL_LIBRARY
 
 pytestmark = pytest.mark.processes
+
+OLD_FORMAT = FORMATS[FOURTH]
 
 SIZE = 60
 REGISTERS = ("quorum", "siblings")
@@ -84,7 +86,7 @@ class Window:
 
 @pytest.mark.slow
 def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(tmp_path):
-    released = environment_of(LAST, tmp_path)
+    released = environment_of(FOURTH, tmp_path)
     cluster = Nodes(tmp_path, 3)
     nodes = one, two, three = cluster.all
     window = Window()
@@ -119,7 +121,7 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
         for node in nodes:
             node.ready()
         with connect(one) as connection:
-            until("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
+            until("the old release's format", lambda: format_in_force(connection) == OLD_FORMAT)
             for keyspace in REGISTERS:
                 workload.create_keyspaces(connection, [keyspace])
                 cluster.settle()

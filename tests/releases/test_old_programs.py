@@ -20,6 +20,7 @@ from threading import Event, Thread
 import pytest
 import redis
 from tests.releases.old_sources import (
+    FIFTH,
     FIRST,
     FOURTH,
     RELEASES,
@@ -49,6 +50,7 @@ SELF_CONTAINED = {
 """The blocks of the third release that are whole programs."""
 ETCD_RECIPES = [f"migrating-from-etcd#{number}" for number in range(5)]
 RUN = {
+    FIFTH: {f"building-blocks#{number}" for number in range(10)},
     FOURTH: {"change-feed#0", "leases#1", *ETCD_RECIPES},
     THIRD: SELF_CONTAINED,
     FIRST: {
@@ -83,6 +85,7 @@ NOT_RUN = {
         "cluster-clients#1": "needs Valkey GLIDE",
         "deployment#0": "needs a deployed cluster with TLS",
     },
+    FIFTH: {},
 }
 both_releases = pytest.mark.parametrize("release", [FIRST, SECOND])
 all_releases = pytest.mark.parametrize("release", RELEASES)
@@ -348,7 +351,7 @@ def test_protocol_example_of_the_second_release_passes_a_seed(name):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("release", [SECOND, FOURTH])
+@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH])
 def test_client_examples_run(release, node, store):
     write_examples(release, Path())
     address = f"127.0.0.1:{node.port}"
@@ -435,3 +438,11 @@ def test_etcd_recipes_lock_update_elect_and_register(node, store):
         stopped.set()
         service.join()
     assert not store.exists("services:web")
+
+
+# -- the fifth release
+
+
+@pytest.mark.parametrize("name", sorted(RUN[FIFTH]))
+def test_building_block_passes_its_own_assertions(name):
+    run_block(FIFTH, name)

@@ -1,4 +1,4 @@
-"""A rolling upgrade from the last release to this version, back, and forward again, under load."""
+"""A rolling upgrade from a recent release to this version, back, and forward again, under load."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import FIRST, LAST
+from tests.releases.old_sources import FIRST, LAST, LAST_WITH_OLDER_FORMAT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -25,8 +25,9 @@ def chaos(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(tmp_path: Path) -> None:
-    options = ("--earlier", LAST, "--faults", "none", "--minutes", "0.05", "--seed", "1")
+@pytest.mark.parametrize("release", sorted({LAST, LAST_WITH_OLDER_FORMAT}))
+def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(release: str, tmp_path: Path) -> None:
+    options = ("--earlier", release, "--faults", "none", "--minutes", "0.05", "--seed", "1")
     done = chaos(tmp_path, *options, "--all-keyspaces", "--json")
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)

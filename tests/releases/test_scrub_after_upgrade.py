@@ -1,11 +1,11 @@
-"""Replicas that the last release and this version have built from the same log compare as equal."""
+"""Replicas that the old release and this version have built from the same log compare as equal."""
 
 from __future__ import annotations
 
 from contextlib import closing
 
 import pytest
-from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
+from tests.releases.old_sources import FORMATS, LAST_WITH_OLDER_FORMAT, environment_of
 from tests.releases.stored_data import assert_scrub_is_clean, format_in_force
 from tests.support.real_nodes import Nodes
 from tools.fixtures import workload
@@ -15,10 +15,12 @@ from comity.formats.versions import SUPPORTED
 
 pytestmark = pytest.mark.processes
 
+OLD_FORMAT = FORMATS[LAST_WITH_OLDER_FORMAT]
+
 
 @pytest.mark.slow
 def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_path):
-    released, keyspaces = environment_of(LAST, tmp_path), ["raft", "chain", "ranged"]
+    released, keyspaces = environment_of(LAST_WITH_OLDER_FORMAT, tmp_path), ["raft", "chain", "ranged"]
     cluster = Nodes(tmp_path, 3)
     nodes = cluster.all
 
@@ -27,7 +29,7 @@ def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_pat
             workload.write([connection], keyspaces, generation)
 
     def upgrade(node):
-        node.kill()  # This version then replays what the last release has logged.
+        node.kill()  # This version then replays what the old release has logged.
         node.environment = {}
         node.start().ready()
 
@@ -38,12 +40,12 @@ def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_pat
         for node in nodes:
             node.ready()
         with closing(SocketConnection(nodes[0].port)) as connection:
-            wait_for("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
+            wait_for("the old release's format", lambda: format_in_force(connection) == OLD_FORMAT)
             for keyspace in keyspaces:
                 assert workload.create_keyspaces(connection, [keyspace])
                 cluster.settle()
         write(1, nodes[0])
-        assert nodes[1].stop() == 0  # This replica keeps the records that the last release has flushed.
+        assert nodes[1].stop() == 0  # This replica keeps the records that the old release has flushed.
         nodes[1].start().ready()
         upgrade(nodes[0])
         write(2, nodes[2])
@@ -55,9 +57,7 @@ def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_pat
             closing(SocketConnection(nodes[2].port)) as three,
         ):
             wait_for("the upgrade is finalized", lambda: one.call("COMITY.FINALIZE") == SUPPORTED.newest)
-            wait_for(
-                "the newest format", lambda: format_in_force(two) == format_in_force(three) > LAST_FORMAT
-            )
+            wait_for("the newest format", lambda: format_in_force(two) == format_in_force(three) > OLD_FORMAT)
             workload.write([one, two, three], keyspaces, 3, large=False)
             assert_scrub_is_clean([one, two, three])
     finally:

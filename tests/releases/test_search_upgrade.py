@@ -8,13 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from tests.releases.old_sources import LAST, LAST_FORMAT, environment_of
+from tests.releases.old_sources import FORMATS, FOURTH, environment_of
 from tests.support.real_nodes import Nodes
 from tests.support.waiting import until
 
 from comity.formats.versions import SUPPORTED
 
 pytestmark = pytest.mark.processes
+OLD_FORMAT = FORMATS[FOURTH]
 
 FRESH = 20
 DEFINITION = ("PREFIX", "1", "doc:", "SCHEMA", "text", "TEXT", "state", "TAG", "number", "NUMERIC")
@@ -72,7 +73,7 @@ class Documents:
 
 @pytest.mark.slow
 def test_indexes_of_a_mixed_cluster_find_every_write_through_upgrade_rollback_and_finalize(tmp_path):
-    released = environment_of(LAST, tmp_path)
+    released = environment_of(FOURTH, tmp_path)
     nodes = one, two, three = Nodes(tmp_path, 3).all
     documents, indexes = Documents(nodes), []
 
@@ -105,7 +106,7 @@ def test_indexes_of_a_mixed_cluster_find_every_write_through_upgrade_rollback_an
                 assert node.stop() == 0
             node.environment = environment
             node.start().ready()
-            assert status_of(node)["newest_format"] == (LAST_FORMAT if environment else SUPPORTED.newest)
+            assert status_of(node)["newest_format"] == (OLD_FORMAT if environment else SUPPORTED.newest)
             check()
 
     with ThreadPoolExecutor(1) as pool:
@@ -115,7 +116,7 @@ def test_indexes_of_a_mixed_cluster_find_every_write_through_upgrade_rollback_an
                 node.start()
             for node in nodes:
                 node.ready()
-            until("the last release's format", partial(has_format, LAST_FORMAT))
+            until("the old release's format", partial(has_format, OLD_FORMAT))
             writer = pool.submit(documents.write)
             switch({}, one)
             create_index(one)

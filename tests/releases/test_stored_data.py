@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.releases.old_sources import LAST, THIRD
+from tests.releases.old_sources import RELEASES
 from tests.releases.stored_data import (
     MANIFESTS,
     TODAY,
@@ -53,6 +53,7 @@ def test_every_archive_has_a_manifest():
         ("0da88543", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
         ("4cec186f", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
         ("b195f65a", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES | {"MBbloom--", "ReJSON-RL"}),
+        ("109c340b", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES | {"MBbloom--", "ReJSON-RL"}),
     ],
 )
 def test_release_has_a_full_set_with_its_modes_and_types(release, fixtures, modes, types):
@@ -85,7 +86,7 @@ def test_data_directories_keep_everything_through_writes_finalize_and_restart(fi
         wait_for("the upgrade is finalized", lambda: nodes[0].call("COMITY.FINALIZE") == SUPPORTED.newest)
         wait_for("the newest format", lambda: {format_in_force(node) for node in nodes} == {SUPPORTED.newest})
         write_hash(nodes[0], expected)
-        if fixture.parent.name in (THIRD, LAST):
+        if fixture.parent.name in RELEASES[2:]:
             assert_scrub_is_clean(nodes)
         if "byzantine" in expected["keyspaces"]:
             raise_byzantine_format(nodes, tmp_path / "charters", expected)
