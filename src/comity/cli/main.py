@@ -52,6 +52,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "charter": ("comity.cli.charter", "Manage Byzantine fault-tolerant keyspaces."),
     },
     "Data": {
+        "cli": ("comity.cli.shell", "Send a Redis command, or open a prompt."),
         "keyspace": ("comity.cli.keyspace", "Create, list, describe, alter or drop keyspaces."),
         "shards": ("comity.cli.shards", "List shards, their replicas and running migrations."),
         "explain": ("comity.cli.explain", "Describe the guarantees of a keyspace."),
@@ -195,7 +196,10 @@ def application(wanted: Collection[str]) -> typer.Typer:
         if name in COMMAND_GROUPS:
             root.add_typer(module.app, name=name, help=text, cls=_CommandGroup)
         else:
-            root.command(name, short_help=text)(getattr(module, FUNCTION_NAME_BY_COMMAND.get(name, name)))
+            function = getattr(module, FUNCTION_NAME_BY_COMMAND.get(name, name))
+            # The words of a Redis command, such as the -1 of LRANGE, are not options.
+            settings = {"allow_interspersed_args": name != "cli"}
+            root.command(name, short_help=text, context_settings=settings)(function)
     return root
 
 

@@ -91,5 +91,8 @@ def resolve_switch_values(root: Any, words: Sequence[str]) -> tuple[list[str], d
                     defaults[option.name] = False
                     continue
                 word = (option.opts if wanted else option.secondary_opts)[0]
+        elif command.context_settings.get("allow_interspersed_args") is False:
+            rest.insert(0, word)
+            break
         rewritten.append(word)
     return [*rewritten, *rest], default_map

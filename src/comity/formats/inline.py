@@ -12,6 +12,16 @@ _ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 _QUOTE_OR_RARE_BLANK = re.compile(rb"[\"'\v\f]")
 _HEXADECIMAL = re.compile(rb"\\x([0-9a-fA-F]{2})")
 _UNBALANCED_QUOTES_ERROR = "Protocol error: unbalanced quotes in request"
+_ESCAPE_BY_BYTE = {byte[0]: b"\\" + name for name, byte in (_ESCAPES | {b'"': b'"', b"\\": b"\\"}).items()}
+_PRINTABLE_FORM_BY_BYTE = [
+    _ESCAPE_BY_BYTE.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte)
+    for byte in range(256)
+]
+
+
+def quoted(word: bytes) -> bytes:
+    """Return an argument in double quotes and printable ASCII, as `split_inline` reads it."""
+    return b'"%b"' % b"".join([_PRINTABLE_FORM_BY_BYTE[byte] for byte in word])
 
 
 def split_inline(line: bytes) -> list[bytes]:

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from comity.formats.inline import quoted
 from comity.node.clients.command_info import without_once
 from comity.node.clients.connection import Connection
 from comity.node.clients.own_traffic import TOOL, sender_of
@@ -25,11 +26,6 @@ MONITOR_ARGUMENT_BYTES = 4096
 """The size to which MONITOR truncates each argument."""
 SECRET_COMMANDS = names_with_flag("secret")
 """The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
-_ESCAPE_BY_BYTE = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
-_PRINTABLE_FORM_BY_BYTE = [
-    _ESCAPE_BY_BYTE.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte)
-    for byte in range(256)
-]
 
 
 class SlowLogEntry(NamedTuple):
@@ -103,7 +99,9 @@ class Monitor:
         for connection in list(self.monitors.values()):
             if (is_whole := reads_all_keys(connection.login.permissions)) not in lines:
                 shown = visible_command(connection.login.permissions, _redacted(words))
-                lines[is_whole] = prefix + b" ".join(map(_quoted, shown)) + b"\r\n"
+                lines[is_whole] = (
+                    prefix + b" ".join([quoted(word[:MONITOR_ARGUMENT_BYTES]) for word in shown]) + b"\r\n"
+                )
             self.push(connection, lines[is_whole])
 
     def record_latency(self, requests: list[ClientRequest], took_ns: int) -> None:
@@ -154,10 +152,6 @@ def _redacted(words: list[bytes]) -> list[bytes]:
     hidden |= name == b"CONFIG" and any(map(may_hold_url_credentials, words))
     hidden |= name == b"KEYSPACE" and any(has_password(word.decode("latin-1")) for word in words[:100])
     return [words[0], *(b"(redacted)" for _ in words[1:])] if hidden else words
-
-
-def _quoted(word: bytes) -> bytes:
-    return b'"%b"' % b"".join([_PRINTABLE_FORM_BY_BYTE[byte] for byte in word[:MONITOR_ARGUMENT_BYTES]])
 
 
 def _shortened(word: bytes) -> bytes:

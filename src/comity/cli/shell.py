@@ -1,0 +1,109 @@
+"""`comity cli`: send one Redis command, or those from a prompt or from standard input."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from importlib import import_module
+from typing import Annotated
+
+import typer
+
+from comity.cli.errors import exit_on_error, fail
+from comity.cli.options import Url
+from comity.formats.errors import ProtocolError
+from comity.formats.inline import split_inline
+from comity.ops.reply_text import formatted_text, raw_text
+from comity.ops.shell import Shell, open_shell
+
+HELP = "Type a Redis command, such as SET greeting hello. COMMAND DOCS SET describes one, and QUIT exits."
+
+
+def cli(
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(help="The Redis command and its arguments. Options go before it.", show_default=False),
+    ] = None,
+    url: Url = "",
+    raw: Annotated[
+        bool | None,
+        typer.Option(
+            "--raw/--no-raw",
+            help="Print bare values, without quotes or types. The default unless the output is a terminal.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """Send a Redis command to the cluster, or open a prompt.
+
+    Without a command, it reads one from each line of input, with the quoting of redis-cli. All of them use
+    one connection, so MULTI and SELECT work. SUBSCRIBE and MONITOR print messages until Ctrl-C.
+
+    An error reply goes to standard error and, except at the prompt, gives exit code 1. A lost connection ends
+    the session, and no command is sent twice.
+
+    \b
+    Example:
+        comity cli SET greeting hello
+    """
+    is_raw = not sys.stdout.isatty() if raw is None else raw
+    with exit_on_error("cli"), closing(open_shell(url)) as shell:
+        if command:
+            try:
+                succeeded = _run(shell, [os.fsencode(word) for word in command], is_raw)
+            except ValueError as error:
+                fail("cli", str(error), 2)
+        else:
+            succeeded = _run_input(shell, is_raw)
+        if shell.is_in_transaction:
+            fail("cli", "MULTI had no EXEC, so the transaction was discarded; send both in one session", 1)
+    raise typer.Exit(0 if succeeded else 1)
+
+
+def _run(shell: Shell, words: Sequence[bytes], is_raw: bool) -> bool:
+    """Print a command's replies. Return whether neither it nor a command of its transaction failed."""
+    succeeded = True
+    for reply in shell.run(words):
+        typer.echo(raw_text(reply) if is_raw else formatted_text(reply), err=reply.is_error)
+        succeeded &= not any(each.is_error for each in (reply, *reply.items))
+    return succeeded
+
+
+def _run_input(shell: Shell, is_raw: bool) -> bool:
+    """Run the commands of the input. Return False if it is not a terminal and one of them failed."""
+    is_prompt, succeeded = sys.stdin.isatty(), True
+    for number, line in enumerate(_typed_lines(shell) if is_prompt else sys.stdin.buffer, 1):
+        try:
+            words = _words(line)
+            name = b" ".join(words).upper()
+            if name in (b"QUIT", b"EXIT"):
+                break
+            if name == b"HELP":
+                typer.echo(HELP)
+            elif words:
+                succeeded &= _run(shell, words, is_raw)
+        except ValueError as error:
+            if not is_prompt:  # Going on could commit a transaction without this line.
+                fail("cli", f"line {number}: {error}; no later line was sent", 2)
+            typer.echo(error, err=True)
+    return succeeded or is_prompt
+
+
+def _words(line: bytes) -> list[bytes]:
+    if b"\0" in line:
+        raise ValueError('write a NUL byte as "\\x00"')
+    try:
+        return split_inline(line.rstrip(b"\r\n"))
+    except ProtocolError:
+        raise ValueError("unbalanced quotes") from None
+
+
+def _typed_lines(shell: Shell) -> Iterator[bytes]:
+    with suppress(ImportError):
+        import_module("readline")  # It gives `input` line editing, and a history that is not saved.
+    with suppress(EOFError):
+        while True:
+            yield os.fsencode(input(shell.prompt))
+    typer.echo()

@@ -1,0 +1,131 @@
+"""The connection behind `comity cli`: it sends commands as typed, and yields their replies.
+
+It never reconnects or repeats a command. A new connection would lack the login, the database, the watched
+keys and the open transaction that later commands rely on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import redis
+
+from comity.client.adapter import get_connection, socket_of
+from comity.formats import resp
+from comity.formats.errors import ProtocolError
+from comity.ops.errors import CommandError
+from comity.ops.login import current
+from comity.ops.redis_connection import connect, database_in, explain_error, resolve_url, unreachable_message
+from comity.ops.reply_text import Reply, read_reply
+
+HANDSHAKE_TIMEOUT_S = 5.0
+_SUBSCRIBING = (b"SUBSCRIBE", b"PSUBSCRIBE", b"SSUBSCRIBE")
+_UNSUBSCRIBING = (b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"SUNSUBSCRIBE")
+_WITHOUT_REPLY = (b"SYNC", b"PSYNC", b"REPLCONF ACK", b"CLIENT REPLY OFF", b"CLIENT REPLY SKIP")
+_REPORTS = (
+    *(b"INFO", b"LOLWUT", b"CLIENT INFO", b"CLIENT LIST", b"CLUSTER INFO", b"CLUSTER NODES"),
+    *(b"LATENCY DOCTOR", b"LATENCY GRAPH", b"MEMORY DOCTOR"),
+)
+"""The commands whose string is a page of text, which is shown without quotes."""
+_OK, _QUEUED = Reply("+", b"OK"), Reply("+", b"QUEUED")
+
+
+def _is_one_of(words: Sequence[bytes], commands: Sequence[bytes]) -> bool:
+    start = [word.upper() for word in words[:3]]
+    return any(start[: len(names)] == names for names in map(bytes.split, commands))
+
+
+class Shell:
+    """One connection to a node, and the state that its prompt shows."""
+
+    def __init__(self, address: str) -> None:
+        """Connect and log in. Raise `redis.RedisError` or `OSError`."""
+        self.address = address
+        self.database = 0
+        self.is_in_transaction = False
+        self._queued: list[Sequence[bytes]] = []
+        self._client = connect(address, HANDSHAKE_TIMEOUT_S)
+        self._socket = socket_of(get_connection(self._client.connection_pool))
+        # A blocking command or a subscription may wait for any time, unless the URL sets a limit.
+        self._socket.settimeout(current().connection_options.get("socket_timeout"))
+        self._stream = self._socket.makefile("rb")
+
+    @property
+    def prompt(self) -> str:
+        """The address, the database unless it is 0, and whether a transaction is open."""
+        database = f"[{self.database}]" if self.database else ""
+        return f"{self.address}{database}{'(TX)' * self.is_in_transaction}> "
+
+    def run(self, words: Sequence[bytes]) -> Iterator[Reply]:
+        """Send a command and yield its replies, without end for a subscription or MONITOR.
+
+        Raise `ValueError` for a command that cannot be sent, and `CommandError` if the connection is lost.
+        """
+        if _is_one_of(words, _WITHOUT_REPLY):
+            raise ValueError("this command has no ordinary reply, so it was not sent")
+        try:
+            self._socket.sendall(resp.array([resp.bulk(word) for word in words]))
+            yield from self._replies(words)
+        except (EOFError, OSError, ProtocolError) as error:
+            cause = str(error) or "the server closed the connection"
+            raise CommandError(
+                f"{self.address}: {cause}; the command may or may not have taken effect", 1
+            ) from None
+
+    def close(self) -> None:
+        """Close the connection, which discards an open transaction."""
+        self._stream.close()
+        self._client.close()
+
+    def _replies(self, words: Sequence[bytes]) -> Iterator[Reply]:
+        reply = read_reply(self._stream)
+        # RESP3 can push a message, such as an invalidation, ahead of the reply.
+        while reply.kind == ">" and not _is_one_of(words, _SUBSCRIBING + _UNSUBSCRIBING):
+            yield reply
+            reply = read_reply(self._stream)
+        self._track(words, reply)
+        yield reply._replace(kind="=") if reply.kind == "$" and _is_one_of(words, _REPORTS) else reply
+        if reply.is_error or reply == _QUEUED:
+            return
+        if _is_one_of(words, _UNSUBSCRIBING):
+            yield from (read_reply(self._stream) for _ in words[2:])
+        while _is_one_of(words, (*_SUBSCRIBING, b"MONITOR")):
+            yield read_reply(self._stream)
+
+    def _track(self, words: Sequence[bytes], reply: Reply) -> None:
+        name = words[0].upper()
+        if reply == _QUEUED and self.is_in_transaction:
+            self._queued.append(words)
+        elif name == b"MULTI" and reply == _OK:
+            self.is_in_transaction, self._queued = True, []
+        elif name == b"SELECT" and reply == _OK:
+            self.database = int(words[1])
+        elif name == b"RESET" and not reply.is_error:
+            self.is_in_transaction, self.database = False, 0
+        elif name == b"DISCARD" and reply == _OK:
+            self.is_in_transaction = False
+        elif name == b"EXEC":
+            self.is_in_transaction = False
+            for queued, result in zip(self._queued, reply.items, strict=False):
+                self._track(queued, result)
+
+
+def open_shell(url: str) -> Shell:
+    """Connect to the first reachable node of a --url, and select its database. Raise `CommandError`."""
+    try:
+        addresses, database = resolve_url(url), database_in(url)
+    except ValueError as error:
+        raise CommandError(str(error), 2) from None
+    causes = []
+    for address in addresses:
+        try:
+            shell = Shell(address)
+        except (redis.RedisError, OSError) as error:
+            causes.append(f"{address}: {explain_error(error)}")
+            continue
+        for reply in shell.run([b"SELECT", b"%d" % database]) if database else ():
+            if reply.is_error:
+                shell.close()
+                raise CommandError(f"cannot select database {database}: {reply.text.decode()}", 1)
+        return shell
+    raise CommandError(unreachable_message(addresses, *causes), 1)
