@@ -65,6 +65,7 @@ PRELUDE = f"""
 python() {{ {shlex.quote(sys.executable)} "$@"; }}
 comity() {{
     if [ "$1" = up ]; then set -- "$@" --base-port 7001; fi
+    if [ "$1" = cli ]; then shift; set -- cli --no-raw "$@"; fi
     python -m comity "$@"
 }}
 redis-cli() {{ command redis-cli --no-raw "$@"; }}

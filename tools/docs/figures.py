@@ -24,6 +24,12 @@ from tools.docs.figure_tables import TABLES, Cell
 from tools.provenance import FIGURES, is_current, stamp
 
 PAGES = (Path("README.md"), Path("docs/reference/benchmarks.md"))
+HEADLINE_SYSTEMS = {
+    "comity": "comity, three nodes",
+    "etcd": "etcd, three nodes",
+    "valkey": "Valkey, one node",
+    "kvrocks": "Kvrocks, one node",
+}
 BLOCK = re.compile(r"(<!-- make figures: (\w+) -->\n).*?(<!-- end of \2 -->)", re.DOTALL)
 
 
@@ -44,11 +50,11 @@ def _table(result: dict[str, Any]) -> str:
 
 def _headline(results: dict[str, Any]) -> str:
     result = results["throughput"]
-    own, etcd = ([text_of(row[2]) for row in result["rows"] if row[1] == name] for name in ("comity", "etcd"))
-    return (
-        f"| Operations per second on one machine ({result['processor']}) | comity | etcd |\n|---|--:|--:|\n"
-        f"| SET | {own[0]} | {etcd[0]} |\n| Linearizable GET | {own[1]} | {etcd[1]} |"
-    )
+    lines = [f"| Operations per second on one machine ({result['processor']}) | SET | GET |", "|---|--:|--:|"]
+    for name, label in HEADLINE_SYSTEMS.items():
+        sets, gets, *_ = (text_of(row[2]) for row in result["rows"] if row[1] == name)
+        lines.append(f"| {label} | {sets} | {gets} |")
+    return "\n".join(lines)
 
 
 def filled(page: str, results: dict[str, Any]) -> str:
