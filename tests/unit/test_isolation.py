@@ -23,6 +23,7 @@ def quick_lookups(source: str, is_in_slow_folder: bool = False) -> list[int]:
     return [line for line, text in statements.items() if LOOKUP.search(text) and not re.search(SLOW, text)]
 
 
+@pytest.mark.slow
 def test_only_slow_tests_look_for_other_programs():
     found = {
         str(path.relative_to(TESTS)): lines
