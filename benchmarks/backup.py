@@ -31,7 +31,7 @@ class Loaded:
         self.address = leader.endpoint.redis_address
         self.client: Any = stack.enter_context(leader.client())
         # A backup needs a barrier only if there are several logs.
-        self.client.execute_command("KEYSPACE", "CREATE", "second")
+        comity.cluster.change("KEYSPACE", "CREATE", "second")
         self.load = stack.enter_context(load_on(leader, "set"))
         self.rate()
 

@@ -149,7 +149,7 @@ def _kill(cluster: Cluster, way: ClientRunner) -> tuple[float, int, int]:
             ended.set()
         clients = counting.result()
     leader.start()
-    cluster.wait_ready()
+    cluster.settle()
     advised, plain = (
         [there - client.acknowledged for there, client in zip(counters(suffix), clients, strict=True)]
         for suffix in ("", "-plain")

@@ -126,7 +126,7 @@ def _orphans(kind: str, times: int, log: Callable[[str], None]) -> dict[str, Any
             for payer in payers:
                 payer.join()
             victim.start()
-            cluster.wait_ready()
+            cluster.settle()
     median, longest = statistics.median(waits), max(waits)
     log(f"  {kind}: locks released after {median:.2f} s (median of {times}), {longest:.2f} s at most")
     return {"median_s": median, "longest_s": longest, "waits_s": waits}
@@ -140,9 +140,8 @@ def _touch(node: Node, key: str) -> float:
 
 
 def _create(cluster: Cluster, kind: str) -> None:
+    for name in NAMES:
+        cluster.change("KEYSPACE", "CREATE", name, "REPLICATION", kind, "NODES", "1,2,3")
     with cluster.node(1).client(TIMEOUT_S) as client:
         for name in NAMES:
-            client.execute_command("KEYSPACE", "CREATE", name, "REPLICATION", kind, "NODES", "1,2,3")
-        for name in NAMES:
             client.set(f"{name}:0", 0)
-    cluster.wait_ready()

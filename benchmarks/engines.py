@@ -29,8 +29,8 @@ def run(rounds: int, seconds: float, log: Callable[[str], None]) -> dict[str, An
     found: dict[str, Any] = {}
     with Etcd(3) as etcd, Cluster(3) as cluster:
         cluster.start()
+        cluster.change("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", etcd.url)
         node = cluster.wait_leader()
-        node.client().execute_command("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", etcd.url)  # type: ignore[no-untyped-call]
         port = node.endpoint.host, node.endpoint.redis_port
         members = [f"http://{member.host}:{member.port}" for member in etcd.nodes]
         leader = [members[etcd.nodes.index(etcd.leader() or etcd.nodes[0])]]

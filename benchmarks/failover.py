@@ -32,13 +32,13 @@ def run(times: int, log: Callable[[str], None]) -> dict[str, Any]:
             killed.append(_one(leader.kill, survivor, f"killed {number}"))
             log(f"  kill -9 {number + 1:2}: {killed[-1]:.3f} s")
             leader.start()
-            comity.cluster.wait_ready()
+            comity.cluster.settle()
         for number in range(max(1, times // 2)):
             leader, survivor = _pair(comity)
             silent.append(_one(leader.pause, survivor, f"silent {number}"))
             log(f"  SIGSTOP {number + 1:2}: {silent[-1]:.3f} s")
             leader.resume()
-            comity.cluster.wait_ready()
+            comity.cluster.settle()
     return _summary(killed) | {"silent": _summary(silent)}
 
 

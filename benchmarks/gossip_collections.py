@@ -79,7 +79,7 @@ def main() -> int:
     if min(options.rounds, options.pipeline, options.requests) < 1:
         parser.error("--rounds, --pipeline and --requests must be positive")
     with comity(THIS_BUILD, options.base_port) as server:
-        server.admin("KEYSPACE", "CREATE", "k", "REPLICATION", "gossip")
+        server.change("KEYSPACE", "CREATE", "k", "REPLICATION", "gossip")
         for size in SIZES:
             fill(server, size)
         settle(server, 10)

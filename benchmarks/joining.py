@@ -80,9 +80,8 @@ def run(keys: int, log: Callable[[str], None]) -> dict[str, Any]:
     network = Loopback(range(1, NODES + 2))
     with Cluster(NODES, network=network) as cluster:
         cluster.start()
+        cluster.change("KEYSPACE", "CREATE", NAME, "REPLICAS", 3, "SHARDS", SHARDS)
         with cluster.node(1).client(30.0) as client:
-            words = ("KEYSPACE", "CREATE", NAME, "REPLICAS", "3", "SHARDS", str(SHARDS))
-            client.execute_command(*words)
             _fill(client, keys)
             log(f"  {keys:,} keys in {SHARDS} shards on {NODES} nodes")
             endpoint = network.endpoint(NODES + 1)
@@ -91,7 +90,7 @@ def run(keys: int, log: Callable[[str], None]) -> dict[str, Any]:
             added = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
             try:
                 added.start()  # Start it early: on a separate machine, its startup would not slow the others.
-                _settle(client)
+                _wait_for_balance(client)
                 return asyncio.run(_join(cluster, added, client, keys, log))
             finally:
                 added.kill()
@@ -203,8 +202,8 @@ def _work(client: redis.Redis, node: int) -> float:
     return new[node] / sum(new.values())
 
 
-def _settle(client: redis.Redis) -> None:
-    """Wait until the shard migrations caused by the initial data load have stopped."""
+def _wait_for_balance(client: redis.Redis) -> None:
+    """Wait until the rebalancer stops moving shards. The cluster is settled between two moves, too."""
     last, changed = "", time.perf_counter()
     while time.perf_counter() - changed < QUIET_S:
         status = json.loads(client.execute_command("KEYSPACE", "INFO", NAME))  # type: ignore[no-untyped-call]

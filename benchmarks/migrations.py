@@ -17,6 +17,7 @@ import redis
 from comity.chaos.cluster import Cluster, Node, connect
 from comity.checkers import check_history
 from comity.checkers.recorder import Recorder
+from comity.ops.settled import cancellations
 
 NAME = "orders"
 FROM_CHAIN = "chain to paxos"
@@ -90,10 +91,8 @@ def run(keys: int, kills: bool, log: Callable[[str], None]) -> dict[str, Any]:
     log(f"  the disk alone, nothing else running: longest wait {disk_ms:.0f} ms")
     with Cluster(NODES) as cluster:
         cluster.start()
+        cluster.change("KEYSPACE", "CREATE", NAME, "REPLICAS", "3", "NODES", "3,4,5")
         with cluster.node(1).client(CLIENT_TIMEOUT_S) as client:
-            client.execute_command("KEYSPACE", "CREATE", NAME, "REPLICAS", "3", "NODES", "3,4,5")
-            while not _settled(_info(client)):
-                time.sleep(0.05)
             _fill(client, keys)
             recorder = Recorder()
             clients = [
@@ -193,12 +192,9 @@ def _step(
         victim.kill()
         time.sleep(DOWNTIME_S)
         victim.start()
-    while not _settled(result := _info(client)):
-        if time.perf_counter() - began > TIMEOUT_S:
-            raise TimeoutError(f"{what} is not done after {TIMEOUT_S:.0f} s: {result}")
-        time.sleep(0.05)
+    if cancellation := cancellations(cluster.settle(TIMEOUT_S)).get(NAME):
+        raise RuntimeError(cancellation)
     ended = time.perf_counter()
-    cluster.wait_ready()
     time.sleep(1.0)
     waits = sorted(waited for each in clients for at, waited in each.waits if at + waited > began)
     longest, p99 = 1000 * waits[-1], 1000 * waits[99 * len(waits) // 100]
@@ -218,16 +214,6 @@ def _step(
 def _info(client: redis.Redis) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(client.execute_command("KEYSPACE", "INFO", NAME))  # type: ignore[no-untyped-call]
     return found
-
-
-def _settled(result: dict[str, Any]) -> bool:
-    """Return whether the keyspace has no migration running and every shard is on its target nodes."""
-    if result["state"] != "active" or "move" in result or "view" not in result:
-        return False
-    nodes = [shard["nodes"] for shard in result.get("shards", [])] or [result["view"]["nodes"]]
-    homes = set(result["homes"]) or set(range(1, NODES + 1))
-    busy = result["view"]["joining"] or result["view"]["outgoing"]
-    return not busy and all(set(each) <= homes for each in nodes)
 
 
 def _pick_victim(cluster: Cluster, client: redis.Redis) -> Node:

@@ -49,12 +49,9 @@ class _ModeBenchmark:
 
     def create(self, comity: Comity) -> None:
         """Create one keyspace per replication mode, and a Raft keyspace with session consistency."""
-        with comity.cluster.node(1).client(10.0) as client:
-            for trial in TRIALS.values():
-                client.execute_command(*trial.create_command(trial.name))
-            client.execute_command(
-                "KEYSPACE", "CREATE", SESSION, "REPLICATION", "raft", "CONSISTENCY", "session"
-            )
+        for trial in TRIALS.values():
+            comity.cluster.change(*trial.create_command(trial.name))
+        comity.cluster.change("KEYSPACE", "CREATE", SESSION, "REPLICATION", "raft", "CONSISTENCY", "session")
 
     def one(self, row: str, system: str, run: Callable[[int], Load], pids: list[int], measured: bool) -> None:
         """Run one workload on one system, and record the result unless it is a warm-up."""

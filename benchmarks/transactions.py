@@ -124,9 +124,8 @@ def run(rounds: int, operations: int, log: Callable[[str], None]) -> dict[str, A
     found: dict[str, list[dict[str, float]]] = {}
     with Comity() as comity, PostgreSQL() as postgresql:
         comity.start()
-        with comity.cluster.node(1).client(10.0) as client:
-            for name in ("current", "savings"):
-                client.execute_command("KEYSPACE", "CREATE", name)
+        for name in ("current", "savings"):
+            comity.cluster.change("KEYSPACE", "CREATE", name)
         endpoint = comity.cluster.node(1).endpoint
         address = (endpoint.host, endpoint.redis_port)
         postgresql.start()

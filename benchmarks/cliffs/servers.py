@@ -13,10 +13,12 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from benchmarks.cliffs.connection import Command, Connection, flat, wait_for
+from comity.ops.settled import cancellations, unsettled_reasons, with_changes
 
 KEYS = 10_000
 VALUE = random.Random(0).randbytes(256)
@@ -96,6 +98,22 @@ class Server(ExitStack):
             leader = wait_for(lambda: self.keyspace(keyspace)["here"]["leader"], "a leader")
             ports = sorted(self.ports)
             self.ports = ports[leader - 1 :] + ports[: leader - 1]
+
+    def change(self, *command: Any, seconds: float = 120) -> None:
+        """Send an administrative command, and wait until the cluster is settled."""
+
+        def is_settled() -> bool:
+            time.sleep(0.2)  # Frequent queries would add to the cost of the change.
+            statuses = {}
+            for at in range(len(self.ports)):
+                status = json.loads(self.admin("COMITY.STATUS", node=at))
+                statuses[status["node"]] = with_changes(status, partial(self.admin, node=at))
+            if cancelled := cancellations(statuses):
+                raise SystemExit("; ".join(cancelled.values()))
+            return not unsettled_reasons(statuses)
+
+        wait_for(lambda: self.admin(*command), "the change")
+        wait_for(is_settled, "the cluster to settle", seconds)
 
     def wait_for_even_leaders(self, keyspace: str = "default") -> None:
         """Wait until each shard is led by its first replica, which spreads the leaders over the nodes."""
@@ -177,7 +195,7 @@ def production(program: Program, port: int) -> Iterator[Server]:
 def sharded(program: Program, port: int) -> Iterator[Server]:
     """Run comity with a keyspace of 16 shards, which is used through one node as by an ordinary client."""
     with comity(program, port) as server:
-        wait_for(lambda: server.admin("KEYSPACE", "CREATE", "key", "SHARDS", 16), "the shards")
+        server.change("KEYSPACE", "CREATE", "key", "SHARDS", 16)
         server.wait_for_even_leaders("key")
         yield server
 

@@ -19,7 +19,7 @@ Setting = Callable[[Server], AbstractContextManager[Listeners | None]]
 def eviction(server: Server) -> Iterator[None]:
     """Use a keyspace that is at its memory limit."""
     if all(name != b"pages" for name, *_ in server.admin("KEYSPACE", "LIST")):
-        server.admin("KEYSPACE", "CREATE", "pages")
+        server.change("KEYSPACE", "CREATE", "pages")
         server.admin("CONFIG", "SET", "pages:maxmemory", "2mb", "pages:maxmemory-policy", "allkeys-lru")
     usual, server.prefix = server.prefix, "pages:"
     try:

@@ -7,7 +7,6 @@ batches grow under load as they do on separate machines. Clients send their next
 import argparse
 import asyncio
 import contextvars
-import json
 import random
 import tempfile
 from collections import Counter, defaultdict
@@ -20,6 +19,7 @@ from benchmarks.cost.counter import count_bytecodes
 from benchmarks.cost.workloads import VALUE, Client, settings_of
 from comity.node import Host, Turn
 from comity.node.control.reconciler import STABLE_PEER_NS
+from comity.ops.settled import unsettled_reasons
 from comity.server.node import Node
 
 BYTECODE_S, WRITE_S = 40e-9, 15e-6
@@ -90,15 +90,13 @@ async def _start(number: int, count: int, directory: Path) -> Node:
     return node
 
 
-async def _shard(client: Client, shards: int) -> None:
+async def _shard(nodes: list[Node], shards: int) -> None:
+    client = await _connect(nodes[0])
     command = b"KEYSPACE ALTER default SHARDS %d REPLICAS 3" % shards
     while (await client.send(*command.split()))[:1] == b"-":
         await asyncio.sleep(0.5)
-    while True:
+    while unsettled_reasons({number: node.driver.host.status() for number, node in enumerate(nodes, 1)}):
         await asyncio.sleep(0.5)
-        info = json.loads((await client.send(b"KEYSPACE", b"INFO", b"default")).split(b"\r\n")[1])
-        if info["state"] == "active" and not info.get("move"):
-            break
     await asyncio.sleep(STABLE_PEER_NS / 1e9 + 2)  # Only then do the leaders spread.
 
 
@@ -137,7 +135,7 @@ async def _measure(cpus: Processors, count: int, directory: Path, options: Any) 
     (directory / "key").write_text("0" * 64)
     nodes = await asyncio.gather(*[_start(number, count, directory) for number in range(1, count + 1)])
     try:
-        await _shard(await _connect(nodes[0]), options.shards or count)
+        await _shard(nodes, options.shards or count)
         shards = [node.driver.host.router.tables[0].groups() for node in nodes]
         roles = [[group.is_leader for group in groups if hasattr(group, "core")] for groups in shards]
         print(f"{count} nodes: leaders {list(map(sum, roles))}, replicas {list(map(len, roles))}")

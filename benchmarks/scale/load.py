@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 
 import hiredis
 
-from benchmarks.cliffs.connection import Command, Connection, wait_for
+from benchmarks.cliffs.connection import Command, Connection
 from benchmarks.cliffs.servers import Program, Server
 
 Figures = dict[str, float]
@@ -74,11 +74,4 @@ def cpu_us_of(server: Server, work: Callable[[], object]) -> float:
 
 def reshard(server: Server, shards: int, *options: object) -> None:
     """Give the default keyspace this many shards, and wait until its keys have moved."""
-
-    def is_done() -> bool:
-        time.sleep(0.2)  # KEYSPACE INFO samples keys, so frequent calls would add to the cost.
-        info = server.keyspace()
-        return info["state"] == "active" and not info.get("move") and len(info.get("shards", ())) == shards
-
-    wait_for(lambda: server.admin("KEYSPACE", "ALTER", "default", "SHARDS", shards, *options), "the change")
-    wait_for(is_done, "the shards", 600)
+    server.change("KEYSPACE", "ALTER", "default", "SHARDS", shards, *options, seconds=600)

@@ -22,8 +22,8 @@ from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Endpoint, Loopback
 from comity.node.groups.space_reclaimer import INTERVAL_NS
 from comity.ops.admin_http import post_json
-from comity.ops.keyspace_status import query_keyspaces
 from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
+from comity.ops.settled import cancellations, unsettled_reasons
 from comity.units import SECOND_NS
 
 SHARDS = 4
@@ -88,7 +88,7 @@ class Run:
         self._cluster.start()
         self._call("KEYSPACE", "CREATE", KEYSPACE, "REPLICAS", 3)
         self._call("CONFIG", "SET", "comity-scrub-period", 0)  # A scrub would count as work of a step.
-        self._wait("the keyspace", lambda: self._is_settled(shards=1))
+        self._wait("the keyspace", self._is_settled)
         self._watch_nodes()
 
     def measure(self, step: str, action: Callable[[], list[Path]]) -> Measurement:
@@ -134,7 +134,7 @@ class Run:
         return self._data_directories()
 
     def restart(self) -> list[Path]:
-        """Kill all nodes, start them, and wait until they are healthy and serve a read."""
+        """Kill all nodes, start them, and wait until they are settled and serve a read."""
         for node in self._cluster.nodes:
             node.kill()
         self._cluster.start(self._timeout_s)
@@ -145,7 +145,7 @@ class Run:
     def split(self) -> list[Path]:
         """Split the shard. Until the end, the nodes hold both the old shard and the new ones."""
         self._wait("the change", lambda: self._call("KEYSPACE", "ALTER", KEYSPACE, "SHARDS", SHARDS))
-        self._wait("the split", lambda: self._is_settled(SHARDS))
+        self._wait("the split", self._is_settled)
         return self._data_directories()
 
     def replace_node(self) -> list[Path]:
@@ -162,7 +162,7 @@ class Run:
         self._change_member("add", 4, peer=endpoint.peer_address, redis=endpoint.redis_address)
         self._change_member("promote", 4)
         self._reader = added
-        self._wait("the new replicas", lambda: self._is_settled(SHARDS) and self._local_keys() == self._keys)
+        self._wait("the new replicas", lambda: self._is_settled() and self._local_keys() == self._keys)
         return self._data_directories()
 
     def back_up(self) -> list[Path]:
@@ -260,14 +260,13 @@ class Run:
 
         self._wait(f"`member {action}`", accepted)
 
-    def _is_settled(self, shards: int) -> bool:
-        """Return whether the keyspace has this many shards on all nodes, and nothing is being copied."""
-        time.sleep(3 * POLL_S)  # KEYSPACE INFO samples keys, so frequent calls would slow the node down.
-        (status,) = query_keyspaces(self._reader.endpoint.redis_address, KEYSPACE)
-        if trouble := status.state == "active" and status.info.get("trouble"):
-            raise ProcessFailed(f"the keyspace was not changed: {trouble}")
-        shape, nodes = [set(each["nodes"]) for each in status.shards], {n.number for n in self._cluster.nodes}
-        return status.state == "active" and shape == [nodes] * shards and not status.info["view"]["joining"]
+    def _is_settled(self) -> bool:
+        """Return whether the cluster is settled. Unlike `Cluster.settle`, this lets `_wait` sample memory."""
+        time.sleep(3 * POLL_S)  # Frequent queries would slow the nodes down.
+        statuses = {node.number: node.report() for node in self._cluster.nodes}
+        if cancellation := cancellations(statuses).get(KEYSPACE):
+            raise ProcessFailed(cancellation)
+        return not unsettled_reasons(statuses)
 
     def _local_keys(self) -> int:
         """Return the number of keys in the replicas of the node that verifies."""

@@ -92,9 +92,8 @@ def main() -> None:
         for node, zone in zip(cluster.nodes, "abc", strict=True):
             node.command += ["--labels", f"zone={zone}"]
         cluster.start()
-        with cluster.node(1).client(10.0) as client:
-            for name, words in KEYSPACES.items():
-                client.execute_command("KEYSPACE", "CREATE", name, *words)
+        for name, words in KEYSPACES.items():
+            cluster.change("KEYSPACE", "CREATE", name, *words)
         urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
         watch = [sys.executable, "-m", "comity", "probe", "--url", f"redis://{urls}"]
         watcher = subprocess.Popen([*watch, "--rate", "40", "--keep", str(cluster.directory / "broken")])
