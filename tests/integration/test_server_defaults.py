@@ -5,9 +5,11 @@ import dataclasses
 
 import pytest
 from msgspec.structs import asdict
+from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster
 
 from comity.node import Host, HostConfig
+from comity.node.fast_path import FastPath
 from comity.protocols.raft import RaftOptions
 from comity.replica import Member
 from comity.server.config import ServerConfig
@@ -47,6 +49,7 @@ SIMULATED = {
     **because("the oracle watches each replica", "hooks.on_replica_created"),
 }
 SOME_SEEDS = {
+    **because("turns have to handle every event too", "fast_path"),
     **because("a rolling upgrade starts with the previous release", "formats"),
     **because("clock jumps have to reach the protocols", "checks_clock"),
     **because("a server scrubs once a day, so most runs of a few seconds have none", "hooks.stored_files"),
@@ -72,8 +75,10 @@ def flattened(config):
 
 
 def configuration_of(start):
-    """Return the settings of the first node that `start` builds, and which hooks its driver provides."""
-    built, build = [], Host.__init__
+    """Return the settings of the first node that `start` builds, which hooks its driver provides, and
+    whether it connects the fast path.
+    """
+    built, build, connect = [], Host.__init__, FastPath.connect
 
     def note_and_build(host, config, *arguments):
         hooks = arguments[-1]
@@ -83,10 +88,20 @@ def configuration_of(start):
         built.append(flattened(config) | {f"hooks.{name}": True for name in provided})
         build(host, config, *arguments)
 
+    def note_and_connect(fast_path, output):
+        built[-1]["fast_path"] = True
+        connect(fast_path, output)
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Host, "__init__", note_and_build)
+        patch.setattr(FastPath, "connect", note_and_connect)
         start()
     return built[0]
+
+
+def simulated_configuration(case):
+    found = configuration_of(SimulatedCluster(case).processes[1].boot)
+    return found | {"fast_path": found["fast_path"] and case.settings.fast_path == 1}
 
 
 def differences(first, second):
@@ -112,19 +127,29 @@ def server(tmp_path_factory):
 
 def test_host_config_has_the_defaults_of_a_server(server):
     found = differences(server, flattened(HostConfig(node=1, members=(Member(1, ""),))))
-    assert {name for name in found if not name.startswith("hooks.")} == DEFAULTS.keys()
+    assert {name for name in found if not name.startswith("hooks.")} == {*DEFAULTS, "fast_path"}
 
 
 def test_in_memory_cluster_differs_from_a_server_only_for_a_reason(server):
     assert differences(server, configuration_of(Cluster)) == IN_MEMORY.keys()
 
 
+@pytest.mark.parametrize("fast_path", [True, False])
+def test_in_memory_cluster_serves_lone_commands_without_a_turn(fast_path, monkeypatch):
+    cluster, turns, turn = started(fast_path=fast_path), [], Host.turn
+    leader = cluster.elect()
+    connection = cluster.connect(leader)
+    cluster.send(leader, connection, ("SET", "key", 1))
+    monkeypatch.setattr(Host, "turn", lambda host: turns.append(host) or turn(host))
+    cluster.send(leader, connection, ("SET", "key", 2))
+    cluster.send(leader, connection, ("GET", "key"))
+    assert cluster.received(leader, connection) == b"+OK\r\n+OK\r\n$1\r\n2\r\n"
+    assert bool(turns) != fast_path
+
+
 def test_simulated_nodes_differ_from_a_server_only_for_a_reason(server):
     plan = Plan(nodes=3, duration_ms=2000)
     cases = [make(seed) for seed in range(30) for make in (plan.case, plan.generated_case)]
-    found = [
-        differences(server, configuration_of(SimulatedCluster(case).processes[1].boot)) - SMALL_LIMITS.keys()
-        for case in cases
-    ]
+    found = [differences(server, simulated_configuration(case)) - SMALL_LIMITS.keys() for case in cases]
     assert set.union(*found) == SIMULATED.keys() | SOME_SEEDS.keys()
     assert set.intersection(*found) <= SIMULATED.keys()

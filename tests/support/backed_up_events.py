@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.support.backup_cluster import BackupHarness
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
 
 from comity.backup.before_event import replay_before
 from comity.store.engines.memory import MemoryEngine
@@ -13,7 +13,7 @@ KEYS = [f"k{number}" for number in range(6)]
 
 
 def backed_up(*setup, nodes=1):
-    backup = BackupHarness(started(nodes))
+    backup = BackupHarness(started(nodes, RecordingCluster))
     client = Client(backup.cluster, nodes)
     for each in setup:
         assert client(each) == OK

@@ -41,7 +41,4 @@ class DelayedCluster(Cluster):
             super().run(min(STEP_MS, milliseconds - done_ms))
             while self.in_transit and self.in_transit[0][0] <= self.now_ns:
                 _, node, peer, envelopes = self.in_transit.popleft()
-                if peer in self.hosts and (node, peer) not in self.cut:
-                    self.hosts[peer].set_time(self.now_ns, self.wall_ms)
-                    self.hosts[peer].peer_input.on_frame(node, envelopes)
-                    self.turn(peer)
+                self.deliver_frame(node, peer, envelopes)

@@ -1,14 +1,6 @@
 """Helpers that read decoded replies and INFO from the in-memory cluster."""
 
-from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
-
-
-def started_cluster(count=3):
-    cluster = Cluster(count)
-    cluster.elect()
-    cluster.run(200)
-    return cluster
 
 
 def replies(cluster, node, *commands, connection=None):

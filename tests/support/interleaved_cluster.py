@@ -1,13 +1,12 @@
-"""An in-memory cluster that can pass its events to the fast path, as the server does."""
+"""An in-memory cluster in which a test chooses the order of frames and WAL writes."""
 
 from collections import defaultdict, deque
 from functools import partial
 
 import msgspec
-from tests.support.memory_cluster import MILLISECOND_NS, Cluster
+from tests.support.memory_cluster import MILLISECOND_NS, Cluster, step_on_input, step_on_timer
 
 from comity.node import KeyspaceConfig, NodeLimits
-from comity.node.fast_path import CollectedOutput
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 
 
@@ -18,14 +17,12 @@ class Interleaved(Cluster):
     """Whether a node may receive several pending messages of a peer in one frame."""
 
     def __init__(self, count, keyspaces, options, is_fast, writes_at_once=False):
-        self.options, self.is_fast, self.writes_at_once = options, is_fast, writes_at_once
+        self.options, self.writes_at_once = options, writes_at_once
         self.pending = defaultdict(deque)
         """The events on their way to a node, by (node, source). Source 0 is the node's disk."""
         self.sent = defaultdict(list)
-        super().__init__(count, keyspaces, NodeLimits(segment_bytes=8 << 10, flush_bytes=8 << 10))
-        self.outputs = {node: CollectedOutput(partial(self.write_now, node)) for node in self.hosts}
-        for node, output in self.outputs.items():
-            self.hosts[node].fast_path.connect(output.functions)
+        bounds = NodeLimits(segment_bytes=8 << 10, flush_bytes=8 << 10)
+        super().__init__(count, keyspaces, bounds, fast_path=is_fast)
 
     def write_now(self, node, sequence, frame):
         if not self.writes_at_once:
@@ -40,9 +37,9 @@ class Interleaved(Cluster):
     def handle(self, node, general, fast, *arguments):
         """Pass an event to a node as an I/O driver does, and run the turns that it needs."""
         host = self.hosts[node]
-        host.set_time(self.now_ns, self.wall_ms, self.is_fast)
-        (fast if self.is_fast else general)(*arguments)
-        self.perform(node, self.outputs[node].take())
+        host.set_time(self.now_ns, self.wall_ms, self.fast_path)
+        (fast if self.fast_path else general)(*arguments)
+        self.perform(node, self.step_outputs[node].take())
         while (not host.context.on_fast_path and host.has_work()) or (
             host.deadline_ns <= self.now_ns and host.on_timer()
         ):
@@ -79,21 +76,11 @@ class Interleaved(Cluster):
 
     def submit(self, node, chunks):
         host = self.hosts[node]
-
-        def fast(chunks):
-            host.client_input.on_chunks(chunks)
-            host.fast_path.after_client_input()
-
-        self.handle(node, host.client_input.on_chunks, fast, chunks)
+        self.handle(node, host.client_input.on_chunks, partial(step_on_input, host), chunks)
 
     def tick(self):
         self.now_ns += MILLISECOND_NS
         self.wall_ms += 1
         for node, host in self.hosts.items():
-
-            def fire(host=host):
-                host.fast_path.on_timer()
-                host.on_timer()
-
             if host.deadline_ns <= self.now_ns:
-                self.handle(node, host.on_timer, fire)
+                self.handle(node, host.on_timer, partial(step_on_timer, host))

@@ -27,7 +27,7 @@ class Nodes(Cluster):
     def start(self, node):
         super().start(node)
         host, at = self.hosts[node], self.hosts[node].set_time
-        host.set_time = lambda now_ns, wall_ms: at(now_ns, wall_ms + self.ahead_ms.get(node, 0))
+        host.set_time = lambda ns, ms, *fast: at(ns, ms + self.ahead_ms.get(node, 0), *fast)
 
     def turned(self, node, turn):
         self.kinds.update(kind for _, envelopes in turn.frames for _, kind, _ in envelopes)

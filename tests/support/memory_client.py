@@ -1,9 +1,9 @@
-"""A client of the in-memory cluster that keeps its connection, and so its selected database."""
+"""Starts an in-memory cluster, and gives it clients that keep their connections."""
 
 from __future__ import annotations
 
 from tests.support.memory_cluster import Cluster
-from tests.support.replies import parse_replies
+from tests.support.replies import ReplyParser, parse_replies
 
 OK = b"OK"
 
@@ -11,9 +11,9 @@ OK = b"OK"
 class Client:
     """One connection. Error replies are returned as text."""
 
-    def __init__(self, cluster, node=1, database=0, clustered=False):
+    def __init__(self, cluster, node=1, database=0, clustered=False, **port):
         self.cluster, self.node = cluster, node
-        self.connection = cluster.connect(node, clustered)
+        self.connection = cluster.connect(node, clustered, **port)
         if database:
             assert self(f"SELECT {database}") == OK
 
@@ -40,8 +40,33 @@ class Client:
         return reply
 
 
-def started(nodes=3, **options):
-    cluster = Cluster(nodes, **options)
+class TextClient(Client):
+    """A client that decodes strings and lets no time pass. Errors are returned as `hiredis.ReplyError`."""
+
+    def __init__(self, cluster, node, **port):
+        super().__init__(cluster, node, **port)
+        self.state = cluster.hosts[node].clients.connections[self.connection]
+        """The node's `Connection` object."""
+        self._reader = ReplyParser(encoding="utf-8")
+
+    def replies(self):
+        """Return the replies and pushes that have arrived since the last call."""
+        return list(self._reader.feed(self.cluster.received(self.node, self.connection)))
+
+    def call(self, command):
+        """Send a command whose reply needs no time to pass, and return that reply."""
+        self.send(command)
+        (reply,) = self.replies()
+        return reply
+
+    def close(self):
+        self.cluster.hosts[self.node].client_input.on_disconnect(self.connection)
+        self.cluster.turn(self.node)
+
+
+def started(nodes=3, kind=Cluster, **options):
+    """Return a cluster of the class `kind` that has elected its leaders and run for 100 ms."""
+    cluster = kind(nodes, **options)
     cluster.elect()
     cluster.run(100)
     return cluster

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
 from comity.node import DriverHooks, Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
-from comity.node.runtime.turn import EngineCall
+from comity.node.clients.connection import MASTER
+from comity.node.fast_path import CollectedOutput
+from comity.node.runtime.turn import EngineCall, Envelope
 from comity.placement import UNLABELLED, Machine
 from comity.protocols import load
 from comity.replica import NEVER, Member
@@ -35,7 +39,10 @@ class Cluster:
         limits: StoreLimits | None = None,
         clustered: bool = False,
         zones: str = "",
+        fast_path: bool = True,
     ) -> None:
+        self.fast_path = fast_path
+        """Whether events are offered to the fast path, as on a server. Otherwise each takes a turn."""
         self.zones = zones
         """The zone of each node, one letter per node."""
         self.clustered = clustered
@@ -63,6 +70,10 @@ class Cluster:
         self.replies: dict[tuple[int, int], bytes] = {}
         self.disk_full: set[int] = set()
         self.work: deque[tuple[int, object]] = deque()
+        self.step_outputs: dict[int, CollectedOutput] = {}
+        self._undelivered: dict[int, deque[Turn]] = {}
+        """The output of each node's steps on the fast path. It leaves before the node's next turn."""
+        self._needs_turn: set[int] = set()
         self.connections = 0
         self.finished_connections: deque[tuple[int, int]] = deque()
         for node in range(1, count + 1):
@@ -101,6 +112,10 @@ class Cluster:
             self.hooks(node),
         )
         self.hosts[node] = host
+        self.step_outputs[node] = CollectedOutput(partial(self.write_now, node))
+        self._undelivered[node] = deque()
+        if self.fast_path:
+            host.fast_path.connect(self.step_outputs[node].functions)
         host.set_time(self.now_ns, self.wall_ms)
         host.start()
         for peer in self.hosts:
@@ -108,6 +123,7 @@ class Cluster:
                 host.peers.formats_by_node[peer] = self.hosts[peer].config.formats
                 self.hosts[peer].peers.formats_by_node[node] = self.formats
                 host.peers.link_up(peer)
+                self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                 self.hosts[peer].peers.link_up(node)
         self.turn(node)
 
@@ -130,61 +146,95 @@ class Cluster:
         del self.hosts[node]
         self.engines[node] = self.engines[node].crashed()
         for other in self.hosts.values():
+            other.set_time(self.now_ns, self.wall_ms)
             other.peers.link_down(node, refused=True)
 
     def turn(self, node: int) -> None:
-        """Run one turn of a host, and then every turn that its output triggers on any node."""
+        """Run one turn of a host, and then everything that its output triggers on any node."""
+        self._needs_turn.add(node)
+        self._propagate(node)
+
+    def deliver_frame(self, sender: int, receiver: int, envelopes: Sequence[Envelope]) -> None:
+        """Deliver a frame that `turned` has held back, unless its link is cut or its receiver is down."""
+        if self._offer_frame(sender, receiver, envelopes):
+            self._propagate(receiver)
+
+    def _offer_frame(self, sender: int, receiver: int, envelopes: Sequence[Envelope]) -> bool:
+        if receiver not in self.hosts or (sender, receiver) in self.cut:
+            return False
+        self._offer(receiver, self.hosts[receiver].fast_path.on_frame, sender, envelopes)
+        return True
+
+    def _offer(self, node: int, handler: Callable[..., object], *arguments: object) -> None:
+        """Pass an event to an entry point of the fast path. The caller must `_propagate` its effects."""
+        host = self.hosts[node]
+        host.set_time(self.now_ns, self.wall_ms, self.fast_path)
+        handler(*arguments)
+        output = self.step_outputs[node].take()
+        if output.frames or output.replies or output.wal_write:
+            self._undelivered[node].append(output)
+        if not host.context.on_fast_path:
+            self._needs_turn.add(node)
+        elif node not in self._needs_turn:
+            host.check()
+
+    def _propagate(self, node: int) -> None:
+        """Deliver output and run turns, beginning at `node`, until no node has input."""
         pending = deque([node])
-        has_input = {node}
-
-        def wake(number: int) -> None:
-            pending.append(number)
-            has_input.add(number)
-
         while pending:
             at = pending.popleft()
-            host = self.hosts.get(at)
-            if host is None:
+            while at in self.hosts and self._undelivered[at]:
+                pending += self._deliver(at, self._undelivered[at].popleft())
+            host, has_input = self.hosts.get(at), at in self._needs_turn
+            if host is None or (host.context.on_fast_path and not has_input):
                 continue
             host.set_time(self.now_ns, self.wall_ms)
             # A node is queued once for each input, but its first turn takes them all. The others do nothing.
-            is_busy = at in has_input or host.has_work() or host.context.stopping
-            has_input.discard(at)
+            is_busy = has_input or host.has_work() or host.context.stopping
+            self._needs_turn.discard(at)
             turn = host.turn()
             if is_busy:
                 host.check()
-            self.turned(at, turn)
-            for connection, data in turn.replies:
-                key = (at, connection)
-                self.replies[key] = self.replies.get(key, b"") + data
-            if turn.wal_write is not None:
-                write = turn.wal_write
-                if at in self.disk_full:
-                    host.on_wal_failed(write.sequence, "No space left on device")
-                else:
-                    segments = self.segments[at]
-                    segments[write.segment] = segments.get(write.segment, b"") + write.data
-                    for name in write.removes:
-                        del segments[name]
-                    host.on_wal_written(write.sequence)
-                    wake(at)
-            if turn.cluster_key:
-                self.cluster_keys[at] = turn.cluster_key
-            for number, work in turn.tasks:
-                work()
-                host.on_task_done(number)
-                wake(at)
-            for call in turn.engine_calls:
-                self.call_backend(at, call)
-                wake(at)
-            for job in turn.jobs:
-                self._run(host, job)
-                wake(at)
-            for peer, envelopes in turn.frames:
-                if peer in self.hosts and (at, peer) not in self.cut:
-                    self.hosts[peer].set_time(self.now_ns, self.wall_ms)
-                    self.hosts[peer].peer_input.on_frame(at, envelopes)
-                    wake(peer)
+            pending += self._deliver(at, turn)
+
+    def _deliver(self, node: int, turn: Turn) -> list[int]:
+        """Perform the I/O of a turn or a step. Return the nodes that received input, once for each event."""
+        host, woken = self.hosts[node], []
+        self.turned(node, turn)
+        for connection, data in turn.replies:
+            key = (node, connection)
+            self.replies[key] = self.replies.get(key, b"") + data
+        if (write := turn.wal_write) is not None:
+            if node in self.disk_full:
+                host.set_time(self.now_ns, self.wall_ms)
+                host.on_wal_failed(write.sequence, "No space left on device")
+            else:
+                segments = self.segments[node]
+                segments[write.segment] = segments.get(write.segment, b"") + write.data
+                for name in write.removes:
+                    del segments[name]
+                self._offer(node, host.fast_path.on_wal_written, write.sequence)
+                woken.append(node)
+        if turn.cluster_key:
+            self.cluster_keys[node] = turn.cluster_key
+        for number, work in turn.tasks:
+            work()
+            host.on_task_done(number)
+        for call in turn.engine_calls:
+            self.call_backend(node, call)
+        for job in turn.jobs:
+            self._run(host, job)
+        if completed := len(turn.tasks) + len(turn.engine_calls) + len(turn.jobs):
+            self._needs_turn.add(node)
+            woken += [node] * completed
+        for peer, envelopes in turn.frames:
+            if self._offer_frame(node, peer, envelopes):
+                woken.append(peer)
+        return woken
+
+    def write_now(self, node: int, sequence: int, frame: bytes) -> int | None:
+        """Decline to write within a step (see `StepOutput`), so that `turned` sees every WAL write."""
+        return None
 
     def call_backend(self, node: int, call: EngineCall) -> None:
         """Execute a call to the simulated external backend and complete it immediately."""
@@ -192,7 +242,7 @@ class Cluster:
         then(result)
 
     def turned(self, node: int, turn: Turn) -> None:
-        """Observe or modify the output of a turn before it is delivered. Subclasses override this."""
+        """Observe or modify the output of a turn or a step before it is delivered. For subclasses."""
 
     def _run(self, host: Host, job: Job) -> None:
         error = None
@@ -215,9 +265,8 @@ class Cluster:
             for node in sorted(self.hosts):
                 host = self.hosts[node]
                 if host.deadline_ns <= self.now_ns:
-                    host.set_time(self.now_ns, self.wall_ms)
-                    host.on_timer()
-                    self.turn(node)
+                    self._offer(node, step_on_timer, host)
+                    self._propagate(node)
 
     def elect(self) -> int:
         """Run until the groups have elected leaders, and return the leader of `default`."""
@@ -233,19 +282,18 @@ class Cluster:
                         return leader
         raise AssertionError("no leader was elected within 3 s")
 
-    def connect(self, node: int, clustered: bool = False) -> int:
+    def connect(self, node: int, clustered: bool = False, address: str = "test", role: str = MASTER) -> int:
         """Open a client connection and return its ID. With `clustered`, connect to the cluster port."""
         self.connections += 1
         self.hosts[node].set_time(self.now_ns, self.wall_ms)
-        self.hosts[node].client_input.on_connect(self.connections, "test", clustered=clustered)
+        self.hosts[node].client_input.on_connect(self.connections, address, clustered=clustered, role=role)
         return self.connections
 
     def send(self, node: int, connection: int, *commands: tuple[bytes | str | int, ...]) -> None:
         """Send commands as one pipeline."""
         data = b"".join(encode(command) for command in commands)
-        self.hosts[node].set_time(self.now_ns, self.wall_ms)
-        self.hosts[node].client_input.on_data(connection, data)
-        self.turn(node)
+        self._offer(node, step_on_input, self.hosts[node], {connection: data})
+        self._propagate(node)
 
     def received(self, node: int, connection: int) -> bytes:
         """Return and clear the bytes that a connection has received."""
@@ -275,7 +323,20 @@ class Cluster:
             return
         client = host.clients.connections.get(connection)
         if client is not None and not client.outstanding and client.uses_no_features():
+            host.set_time(self.now_ns, self.wall_ms)
             host.client_input.on_disconnect(connection)
+
+
+def step_on_input(host: Host, chunks: dict[int, bytes]) -> None:
+    """Pass clients' bytes, by connection, to a host as a server does."""
+    host.client_input.on_chunks(chunks)
+    host.fast_path.after_client_input()
+
+
+def step_on_timer(host: Host) -> None:
+    """Fire a host's timers as a server does."""
+    host.fast_path.on_timer()
+    host.on_timer()
 
 
 def encode(command: tuple[bytes | str | int, ...]) -> bytes:

@@ -42,7 +42,4 @@ class NarrowCluster(Cluster):
             for (node, peer), wire in list(self.wires.items()):
                 while wire and wire[0][0] <= self.now_ns:
                     envelopes = wire.popleft()[1]
-                    if peer in self.hosts and (node, peer) not in self.cut:
-                        self.hosts[peer].set_time(self.now_ns, self.wall_ms)
-                        self.hosts[peer].peer_input.on_frame(node, envelopes)
-                        self.turn(peer)
+                    self.deliver_frame(node, peer, envelopes)

@@ -13,10 +13,3 @@ class RecordingCluster(Cluster):
         """Return the events in a node's catalogue, once their outcomes have had time to arrive."""
         self.run(60)
         return log_of(self.hosts[node].metadata_group.catalogue).events
-
-
-def started(nodes: int = 3, **options) -> RecordingCluster:
-    cluster = RecordingCluster(nodes, **options)
-    cluster.elect()
-    cluster.run(100)
-    return cluster

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
 
 CREATE = "FT.CREATE i PREFIX 1 o: SCHEMA n NUMERIC t TAG"
 UNKNOWN, UNKNOWN_TO_DROP = "No such index i", "Unknown Index name"
@@ -11,7 +11,7 @@ UNKNOWN, UNKNOWN_TO_DROP = "No such index i", "Unknown Index name"
 
 def cluster_with_index(*setup, nodes=3, documents=0, create=CREATE, **options):
     """Return a cluster that has run the `setup` commands, has the index and documents, and a client of it."""
-    cluster = started(nodes, **options)
+    cluster = started(nodes, RecordingCluster, **options)
     client = Client(cluster)
     for command in (*setup, create):
         assert client(command) == OK

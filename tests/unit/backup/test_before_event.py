@@ -7,8 +7,8 @@ import random
 import pytest
 from tests.support.backed_up_events import KEYS, backed_up, before, contents, fill
 from tests.support.backup_cluster import BackupHarness
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
 from tests.support.replies import parse_replies
 
 from comity.backup.before_event import replay_before
@@ -72,7 +72,9 @@ def test_replay_under_load_ends_at_one_instant_in_all_shards(skew_ms, monkeypatc
     backup, client = backed_up("KEYSPACE CREATE :db1 SHARDS 4 REPLICAS 1", nodes=3)
     cluster, draw, set_time = backup.cluster, random.Random(skew_ms), Host.set_time
     monkeypatch.setattr(
-        Host, "set_time", lambda host, ns, ms: set_time(host, ns, ms + skew_ms * host.context.node)
+        Host,
+        "set_time",
+        lambda host, ns, ms, *fast: set_time(host, ns, ms + skew_ms * host.context.node, *fast),
     )
     counter, *movers = (Client(cluster, 1 + number % 3, 1) for number in range(4))
     for flush in [["FLUSHDB"]] * 4 + [["MULTI", "INCR k0", "FLUSHDB", "EXEC"]]:
@@ -216,7 +218,7 @@ def test_replay_has_the_flushed_keys_of_a_keyspace_that_was_dropped_with_keep():
 
 
 def test_backup_that_began_after_the_event_has_nothing_before_it():
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     assert Client(cluster).pipeline("SET k v", "FLUSHALL") == [OK, OK]
     assert before(BackupHarness(cluster)) is None
 

@@ -3,8 +3,8 @@
 import pytest
 from tests.support.backed_up_events import KEYS, backed_up, before, contents, fill
 from tests.support.backup_cluster import BackupHarness
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
 
 
 def take_snapshots(backup):
@@ -16,7 +16,7 @@ def take_snapshots(backup):
 @pytest.mark.parametrize(("database", "keyspace"), [(0, "default"), (1, ":db1")])
 @pytest.mark.parametrize("restarted", ["node", "backup"])
 def test_event_between_new_snapshots_and_their_first_recovery_point_is_exact(restarted, database, keyspace):
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     assert Client(cluster)("KEYSPACE CREATE :db1 SHARDS 2") == OK
     fill(Client(cluster), "oldest", 0, 1)
     backup = BackupHarness(cluster)

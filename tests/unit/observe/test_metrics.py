@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster
 from tests.support.monitoring_files import FOLDER, grafana_queries
 
@@ -19,15 +20,9 @@ def samples(cluster: Cluster, node: int = 1) -> dict[str, float]:
     return found
 
 
-def started(count: int = 1) -> Cluster:
-    cluster = Cluster(count)
-    cluster.elect()
-    return cluster
-
-
 def test_series_of_rules_and_panels_exist_before_the_first_command() -> None:
     text = " ".join([*(rule.expression for rule in RULES), *grafana_queries().values()])
-    exported = samples(started())
+    exported = samples(started(1))
     names = {series.partition("{")[0] for series in exported}
     assert set(re.findall(r"\b(?:comity|process)_\w+", text)) - names <= {
         "comity_certificate_ends_seconds",  # It needs TLS.
@@ -42,7 +37,7 @@ def test_series_of_rules_and_panels_exist_before_the_first_command() -> None:
 def test_error_counters_start_at_zero() -> None:
     page = (FOLDER.parent / "reference" / "public-interfaces.md").read_text()
     assert set(ERROR_CODES) == set(re.findall(r"`(\w+)`", page.split("## Error codes")[1].split("\n\n")[1]))
-    cluster = started()
+    cluster = started(1)
     series = ('comity_errors_total{error="WRONGTYPE"}', 'comity_keyspace_errors_total{keyspace="default"}')
     assert [samples(cluster)[each] for each in series] == [0, 0]
     cluster.call(1, ("SET", "a", "1"))
@@ -51,7 +46,7 @@ def test_error_counters_start_at_zero() -> None:
 
 
 def test_commands_are_counted_by_keyspace() -> None:
-    cluster = started()
+    cluster = started(1)
     assert cluster.call(1, ("KEYSPACE", "CREATE", "orders"), within_ms=2000) == b"+OK\r\n"
     series = 'comity_keyspace_commands_total{keyspace="orders"}'
     before = samples(cluster)[series]
@@ -73,7 +68,7 @@ def test_node_without_a_replica_names_the_keyspace() -> None:
 
 
 def test_verdict_of_a_stopped_probe_expires_with_the_built_in_alert() -> None:
-    cluster = started()
+    cluster = started(1)
     for name, age_s in (("new", VERDICT_MAX_AGE_S - 10), ("old", VERDICT_MAX_AGE_S + 10)):
         at_s = cluster.wall_ms // 1000 - age_s
         verdict = Verdict(name, "linearizable", holds=False, operations=1, since_s=0, at_s=at_s)

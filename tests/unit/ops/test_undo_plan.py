@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from tests.support.backed_up_events import backed_up, before, fill
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
 
 from comity.backup.before_event import replay_before
 from comity.formats.versions import Formats
@@ -34,7 +34,7 @@ def test_preview_of_a_swap_names_the_command_that_keeps_later_writes():
 
 
 def test_listing_before_the_upgrade_says_that_finalizing_brings_no_event_back(monkeypatch):
-    client = Client(started(1, formats=Formats(1, 9)))
+    client = Client(started(1, RecordingCluster, formats=Formats(1, 9)))
 
     def execute(url, command):
         raise CommandError(str(client(command)), 2)

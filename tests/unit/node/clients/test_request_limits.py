@@ -223,7 +223,8 @@ def test_extension_lasts_until_the_large_write_times_out(cluster):
     assert not host.context.timeout_extension.ns
 
 
-def test_batches_wait_at_the_leader_behind_a_large_entry(cluster, monkeypatch):
+def test_batches_wait_at_the_leader_behind_a_large_entry(monkeypatch):
+    cluster = settled_cluster(Cluster(3, fast_path=False))  # The fast path takes no truly large entry.
     monkeypatch.setattr(proposer, "LARGE_ENTRY_BYTES", 1000)
     leader, follower = cluster.hosts[1].default.core.leader, follower_of(cluster)
     core = cluster.hosts[leader].default.core

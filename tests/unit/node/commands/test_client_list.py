@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.memory_clients import MemoryClient
+from tests.support.memory_client import TextClient
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
@@ -19,7 +19,7 @@ def cluster():
 def named_clients(cluster):
     clients = {}
     for node, name in enumerate("abc", start=1):
-        clients[name] = MemoryClient(cluster, node, f"10.0.0.{node}:5000")
+        clients[name] = TextClient(cluster, node, address=f"10.0.0.{node}:5000")
         clients[name].call(f"CLIENT SETNAME {name}")
     return clients
 
@@ -34,7 +34,7 @@ def names(client, filters=""):
 
 
 def test_flags_show_no_evict_and_no_touch_until_reset(cluster):
-    client = MemoryClient(cluster, 1, "10.0.0.1:5000")
+    client = TextClient(cluster, 1, address="10.0.0.1:5000")
     for command, flags in [
         ("CLIENT no-touch on", "T"),
         ("CLIENT NO-EVICT ON", "eT"),
@@ -97,37 +97,37 @@ def test_list_and_kill_apply_each_filter_on_all_nodes(cluster):
     clients["c"].call("SUBSCRIBE news")
     cluster.run(1000)
     clients["b"].send("AUTH worker any", "CLIENT SETINFO LIB-NAME lib", "SELECT 1")
-    for number in list(cluster.hosts[1].clients.connections.keys() - {clients["a"].number}):
+    for number in list(cluster.hosts[1].clients.connections.keys() - {clients["a"].connection}):
         cluster.hosts[1].client_input.on_disconnect(number)
-    operator = MemoryClient(cluster, 1)
+    operator = TextClient(cluster, 1)
     for template, expected in FILTERS.items():
         filters = template.format(**ids)
         assert names(operator, filters) == expected, filters
         assert operator.call(f"CLIENT KILL {filters}") == len(expected), filters
-        assert "".join(name for name, each in clients.items() if each.connection.closing) == expected
+        assert "".join(name for name, each in clients.items() if each.state.closing) == expected
         for each in clients.values():
-            each.connection.closing = False
+            each.state.closing = False
 
 
 def test_invalid_filter_is_rejected_before_any_client_is_closed(cluster):
     clients = named_clients(cluster)
     for filters in ("ID 0", "ID x", "TYPE x", "USER x", "MAXAGE 0", "FLAGS ?", "NOT-IDLE 1", "DB -1", "NAME"):
         assert str(clients["a"].call(f"CLIENT KILL TYPE normal {filters}")).startswith("ERR "), filters
-    assert not any(each.connection.closing for each in clients.values())
+    assert not any(each.state.closing for each in clients.values())
 
 
 def test_kill_by_address_and_of_the_caller_reply_before_closing(cluster):
     clients = named_clients(cluster)
     assert clients["a"].call("CLIENT KILL 10.0.0.2:5000") == "OK"
-    assert clients["b"].connection.closing
+    assert clients["b"].state.closing
     clients["b"].close()
     assert str(clients["a"].call("CLIENT KILL 10.0.0.2:5000")) == "ERR No such client"
     assert clients["a"].call("CLIENT KILL TYPE normal SKIPME no") == 2
-    assert clients["a"].connection.closing
+    assert clients["a"].state.closing
 
 
 def test_unblock_reaches_a_client_of_another_node_once(cluster):
-    blocked, operator = MemoryClient(cluster, 2), MemoryClient(cluster, 3)
+    blocked, operator = TextClient(cluster, 2), TextClient(cluster, 3)
     identifier = blocked.call("CLIENT ID")
     assert operator.call(f"CLIENT UNBLOCK {identifier}") == 0
     blocked.send("BLPOP list 0", "BLPOP list 0")
@@ -167,7 +167,7 @@ def test_hung_node_delays_one_list_and_makes_a_kill_indeterminate(cluster):
     operator.send("CLIENT KILL TYPE normal")
     cluster.run(1001)
     assert str(*operator.replies()).startswith("INDETERMINATE no answer from node 3")
-    assert clients["b"].connection.closing
+    assert clients["b"].state.closing
 
 
 def test_transaction_lists_and_kills_the_clients_of_other_nodes(cluster):
@@ -177,14 +177,14 @@ def test_transaction_lists_and_kills_the_clients_of_other_nodes(cluster):
     cluster.run(20)
     *_, (lines, incremented, killed), pong = clients["a"].replies()
     assert (len(lines.splitlines()), incremented, killed, pong) == (3, 1, 1, "PONG")
-    assert clients["b"].connection.closing
+    assert clients["b"].state.closing
 
 
 def test_tracking_redirects_to_a_client_id_of_the_same_node_only(cluster):
-    target, reader = MemoryClient(cluster, 2), MemoryClient(cluster, 2)
+    target, reader = TextClient(cluster, 2), TextClient(cluster, 2)
     identifier = target.call("CLIENT ID")
     target.call("SUBSCRIBE __redis__:invalidate")
-    assert "same node" in str(MemoryClient(cluster, 1).call(f"CLIENT TRACKING ON REDIRECT {identifier}"))
+    assert "same node" in str(TextClient(cluster, 1).call(f"CLIENT TRACKING ON REDIRECT {identifier}"))
     assert reader.call(f"CLIENT TRACKING ON REDIRECT {identifier}") == "OK"
     assert reader.call("CLIENT GETREDIR") == identifier
     reader.send("GET key")

@@ -3,7 +3,8 @@
 import json
 
 import pytest
-from tests.support.info import info, replies, started_cluster
+from tests.support.info import info, replies
+from tests.support.memory_client import started
 
 from comity.formats.versions import WITH_DATABASES
 from comity.store.commands.keys import dbsize
@@ -16,7 +17,7 @@ PROBE_KEY_IN_K = make_probe_key(b"k:1")
 
 @pytest.fixture
 def cluster():
-    return started_cluster()
+    return started()
 
 
 def create(cluster, *options):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.support.memory_clients import MemoryClient
+from tests.support.memory_client import TextClient
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
@@ -44,7 +44,7 @@ def test_sentinel_names_the_ports_that_report_each_role(cluster):
     leader = cluster.elect()
     followers = cluster.hosts.keys() - {leader}
     for node in cluster.hosts:
-        ordinary, sentinel = MemoryClient(cluster, node), MemoryClient(cluster, node, role=SENTINEL)
+        ordinary, sentinel = TextClient(cluster, node), TextClient(cluster, node, role=SENTINEL)
         for client in (ordinary, sentinel):
             for name in ("default", "mymaster"):
                 assert client.call(f"SENTINEL get-master-addr-by-name {name}") == ["host", str(7000 + leader)]
@@ -57,10 +57,10 @@ def test_sentinel_names_the_ports_that_report_each_role(cluster):
 def test_role_info_and_hello_agree_on_each_port(cluster):
     leader = cluster.elect()
     node = leader % 3 + 1
-    ordinary = MemoryClient(cluster, node)
+    ordinary = TextClient(cluster, node)
     assert ordinary.call("ROLE")[0] == "master"
     assert {"role:master", "redis_mode:standalone"} <= set(ordinary.call("INFO").split())
-    replica = MemoryClient(cluster, node, role=REPLICA)
+    replica = TextClient(cluster, node, role=REPLICA)
     replica.call("RESET")
     assert replica.call("ROLE")[:4] == ["slave", "host", 7000 + leader, "connected"]
     expected = {
@@ -71,7 +71,7 @@ def test_role_info_and_hello_agree_on_each_port(cluster):
     }
     assert expected <= set(replica.call("INFO").split())
     assert replica.call("HELLO 3")["role"] == "replica"
-    sentinel = MemoryClient(cluster, node, role=SENTINEL)
+    sentinel = TextClient(cluster, node, role=SENTINEL)
     assert sentinel.call("ROLE") == ["sentinel", ["default", "mymaster"]]
     assert "redis_mode:sentinel" in sentinel.call("INFO server").split()
     assert sentinel.call("HELLO 3")["mode"] == "sentinel"
@@ -79,17 +79,17 @@ def test_role_info_and_hello_agree_on_each_port(cluster):
 
 def test_without_replica_ports_only_a_keyspace_name_lists_the_ordinary_ports(cluster):
     followers = cluster.hosts.keys() - {cluster.elect()}
-    client = MemoryClient(cluster, 1)
+    client = TextClient(cluster, 1)
     assert ports(client, "SLAVES default") == {7000 + each for each in followers}
     assert ports(client, "SLAVES mymaster") == set()
-    assert ports(MemoryClient(cluster, 1, role=SENTINEL), "SLAVES default") == set()
+    assert ports(TextClient(cluster, 1, role=SENTINEL), "SLAVES default") == set()
 
 
 def test_node_without_a_replica_port_is_omitted_also_after_a_restart(cluster):
     leader = cluster.elect()
     follower = leader % 3 + 1
     open_ports(cluster, (leader, follower))
-    client = MemoryClient(cluster, leader)
+    client = TextClient(cluster, leader)
     assert ports(client, "REPLICAS default") == {7400 + follower}
     assert cluster.hosts[leader].peers.on_handshake(follower, "", 2, "", SUPPORTED) == ""
     assert ports(client, "REPLICAS default") == set()
@@ -97,7 +97,7 @@ def test_node_without_a_replica_port_is_omitted_also_after_a_restart(cluster):
 
 def test_failover_is_announced_under_both_names(cluster):
     leader = cluster.elect()
-    listener = MemoryClient(cluster, leader % 3 + 1)
+    listener = TextClient(cluster, leader % 3 + 1)
     listener.call("SUBSCRIBE +switch-master")
     cluster.run(100)
     cluster.kill(leader)
@@ -108,6 +108,6 @@ def test_failover_is_announced_under_both_names(cluster):
 
 def test_keyspace_named_mymaster_takes_the_name(cluster):
     assert cluster.call(1, ("KEYSPACE", "CREATE", "mymaster", "REPLICAS", 2), within_ms=3000) == b"+OK\r\n"
-    client = MemoryClient(cluster, 1)
+    client = TextClient(cluster, 1)
     assert len(client.call("SENTINEL MASTERS")) == 2
     assert len(ports(client, "REPLICAS mymaster")) == 1

@@ -3,7 +3,8 @@
 import os
 
 import pytest
-from tests.support.info import info, replies, started_cluster
+from tests.support.info import info, replies
+from tests.support.memory_client import started
 from tests.support.memory_cluster import encode
 from tests.support.replies import parse_replies
 
@@ -13,7 +14,7 @@ from comity.server.process_info import LocalProcess
 
 @pytest.fixture
 def cluster():
-    return started_cluster()
+    return started()
 
 
 def lookups(cluster, node):

@@ -6,7 +6,7 @@ import random
 from collections import Counter
 
 import pytest
-from tests.support.memory_clients import MemoryClient
+from tests.support.memory_client import TextClient
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
@@ -33,14 +33,14 @@ def cluster():
 
 
 def subscriber(cluster, node, command="SUBSCRIBE news"):
-    client = MemoryClient(cluster, node)
+    client = TextClient(cluster, node)
     client.send(command)
     assert client.replies()
     return client
 
 
 def numsub(cluster, node, channel="news"):
-    return MemoryClient(cluster, node).call(f"PUBSUB NUMSUB {channel}")[1]
+    return TextClient(cluster, node).call(f"PUBSUB NUMSUB {channel}")[1]
 
 
 def test_every_node_counts_channels_patterns_and_shard_channels_of_all_nodes(cluster):
@@ -48,7 +48,7 @@ def test_every_node_counts_channels_patterns_and_shard_channels_of_all_nodes(clu
         subscriber(cluster, node, command)
         subscriber(cluster, node % 3 + 1, command)
     for node in cluster.hosts:
-        client = MemoryClient(cluster, node)
+        client = TextClient(cluster, node)
         assert client.call("PUBLISH news m") == 4
         assert client.call("SPUBLISH news m") == 2
         assert client.call("PUBSUB NUMSUB news other") == ["news", 2, "other", 0]
@@ -64,15 +64,15 @@ def test_ended_subscription_is_no_longer_counted(cluster, ending):
     client = subscriber(cluster, 1)
     client.close() if ending == "disconnect" else client.send(ending)
     assert numsub(cluster, 2) == 0
-    assert MemoryClient(cluster, 3).call("PUBSUB CHANNELS") == []
+    assert TextClient(cluster, 3).call("PUBSUB CHANNELS") == []
 
 
 def test_node_scope_and_cluster_port_count_only_local_subscribers(cluster):
     subscriber(cluster, 1)
     remote = subscriber(cluster, 2, "SUBSCRIBE news more")
-    client = MemoryClient(cluster, 1)
+    client = TextClient(cluster, 1)
     assert client.call("COMITY.SCOPE node") == "OK"
-    for each in (client, MemoryClient(cluster, 1, clustered=True)):
+    for each in (client, TextClient(cluster, 1, clustered=True)):
         assert each.call("COMITY.SCOPE") == "node"
         assert each.call("PUBSUB NUMSUB news") == ["news", 1]
         assert each.call("PUBSUB CHANNELS") == ["news"]
@@ -84,10 +84,10 @@ def test_node_scope_and_cluster_port_count_only_local_subscribers(cluster):
 
 def test_confirmation_waits_for_every_peer_and_precedes_messages(cluster):
     cluster.cut.add((1, 3))
-    client = MemoryClient(cluster, 1)
+    client = TextClient(cluster, 1)
     client.send("SUBSCRIBE news", "SUBSCRIBE more")
     client.send("PING")
-    assert MemoryClient(cluster, 2).call("PUBLISH news m") == 1
+    assert TextClient(cluster, 2).call("PUBLISH news m") == 1
     assert client.replies() == []
     cluster.cut.clear()
     other = subscriber(cluster, 1)  # Its update reveals the gap.
@@ -104,7 +104,7 @@ def test_subscription_takes_effect_while_an_earlier_confirmation_waits(cluster):
     client.send("UNSUBSCRIBE news")
     cluster.run(300)
     client.send("SUBSCRIBE result")
-    assert MemoryClient(cluster, 2).call("PUBLISH result m") == 1
+    assert TextClient(cluster, 2).call("PUBLISH result m") == 1
     assert client.replies() == []
     cluster.run(201)
     assert [reply[0] for reply in client.replies()] == ["unsubscribe", "subscribe", "message"]
@@ -137,7 +137,7 @@ def test_client_with_much_held_output_starts_no_command(cluster, monkeypatch):
 def test_hung_node_delays_one_confirmation_and_its_subscribers_expire(cluster):
     subscriber(cluster, 3)
     cluster.cut |= {(1, 3), (3, 1)}
-    client = MemoryClient(cluster, 1)
+    client = TextClient(cluster, 1)
     client.send("SUBSCRIBE news")
     cluster.run(499)
     assert client.replies() == []
@@ -161,12 +161,12 @@ def test_restarted_node_loses_its_subscribers_and_learns_the_others(cluster):
     for node in (1, 2):
         cluster.turn(node)
     assert [numsub(cluster, node) for node in (1, 2, 3)] == [2, 2, 2]
-    assert len(MemoryClient(cluster, 3).call("PUBSUB CHANNELS")) == 2501
+    assert len(TextClient(cluster, 3).call("PUBSUB CHANNELS")) == 2501
 
 
 def test_counts_converge_after_lost_duplicated_and_reordered_updates():
     cluster, rng = settled_cluster(RecordingCluster(2)), random.Random(1)
-    clients = [MemoryClient(cluster, 1) for _ in range(5)]
+    clients = [TextClient(cluster, 1) for _ in range(5)]
     subscriber(cluster, 1)
     for _ in range(200):
         cluster.cut = {link for link in ((1, 2), (2, 1)) if rng.random() < 0.3}
@@ -176,9 +176,7 @@ def test_counts_converge_after_lost_duplicated_and_reordered_updates():
         cluster.turn(peer)
     cluster.cut = set()
     cluster.run(1600)
-    expected = Counter(
-        name.decode() for each in clients for _, name in each.connection.subscriber.subscriptions
-    )
+    expected = Counter(name.decode() for each in clients for _, name in each.state.subscriber.subscriptions)
     assert expected
     assert [numsub(cluster, 2, name) for name in "abc"] == [expected[name] for name in "abc"]
 
@@ -204,11 +202,11 @@ def test_node_of_an_older_release_is_neither_told_nor_awaited():
     cluster.cut.add((1, 3))
     subscriber(cluster, 1)
     assert numsub(cluster, 2) == 1
-    assert "node=3" not in MemoryClient(cluster, 1).call("CLIENT LIST")
+    assert "node=3" not in TextClient(cluster, 1).call("CLIENT LIST")
     assert {peer for peer, _ in cluster.sent} == {1, 2}
 
 
 def test_single_node_confirms_and_counts_at_once():
     cluster = settled_cluster(Cluster(1))
     subscriber(cluster, 1)
-    assert MemoryClient(cluster, 1).call("PUBLISH news m") == 1
+    assert TextClient(cluster, 1).call("PUBLISH news m") == 1

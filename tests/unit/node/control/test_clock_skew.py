@@ -16,7 +16,9 @@ def offsets(monkeypatch):
     """Return a mutable map from node ID to the offset of its system clock, in milliseconds."""
     found, at = {}, Host.set_time
     monkeypatch.setattr(
-        Host, "set_time", lambda host, ns, ms: at(host, ns, ms + found.get(host.context.node, 0))
+        Host,
+        "set_time",
+        lambda host, ns, ms, *fast: at(host, ns, ms + found.get(host.context.node, 0), *fast),
     )
     return found
 

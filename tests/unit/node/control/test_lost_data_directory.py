@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 from tests.support.acl_cluster import AclCluster
+from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
@@ -54,16 +55,11 @@ class NamedDisks(Cluster):
         return before
 
 
-def formed(**options):
-    cluster = NamedDisks(**options)
-    cluster.elect()
-    cluster.run(100)
-    return cluster
-
-
 @pytest.mark.parametrize("formats", [SUPPORTED, FORMAT_7], ids=["finalized", "not finalized"])
 def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_directory(formats):
-    cluster = formed(formats=formats, bounds=NodeLimits(segment_bytes=500, log_bytes=1000, flush_bytes=200))
+    cluster = started(
+        3, NamedDisks, formats=formats, bounds=NodeLimits(segment_bytes=500, log_bytes=1000, flush_bytes=200)
+    )
     for number in range(30):  # Enough to remove the segment of the first contact.
         assert cluster.call(1, ("SET", "before", number)) == OK
     cluster.kill(3)
@@ -88,8 +84,12 @@ def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_di
 
 
 def test_catalogue_names_directories_only_from_format_8():
-    assert formed(formats=FORMAT_7).hosts[3].metadata_group.catalogue.directories == {}
-    assert formed().hosts[3].metadata_group.catalogue.directories == {1: "disk 1", 2: "disk 2", 3: "disk 3"}
+    assert started(3, NamedDisks, formats=FORMAT_7).hosts[3].metadata_group.catalogue.directories == {}
+    assert started(3, NamedDisks).hosts[3].metadata_group.catalogue.directories == {
+        1: "disk 1",
+        2: "disk 2",
+        3: "disk 3",
+    }
 
 
 def two_of_three():
@@ -159,7 +159,7 @@ def test_empty_member_that_one_peer_refuses_does_not_vote_with_a_peer_that_never
 
 
 def test_node_that_is_not_a_member_may_change_its_directory():
-    peers = formed().hosts[1].peers
+    peers = started(3, NamedDisks).hosts[1].peers
     assert (
         peers.on_handshake(4, "", 1, "first", SUPPORTED)
         == peers.on_handshake(4, "", 1, "second", SUPPORTED)

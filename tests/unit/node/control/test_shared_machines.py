@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import Catalogue
@@ -14,10 +15,9 @@ pytestmark = pytest.mark.slow
 MACHINES = "aabbcc"
 
 
-def started(machines: str = MACHINES) -> Cluster:
-    cluster = Cluster(len(machines), zones=machines)
-    cluster.elect()
-    cluster.run(1500)
+def on_machines(machines: str = MACHINES) -> Cluster:
+    cluster = started(len(machines), zones=machines)
+    cluster.run(1400)
     return cluster
 
 
@@ -41,7 +41,7 @@ def placements(cluster: Cluster, keyspace: str) -> list[str]:
 
 
 def test_shards_are_spread_over_machines_and_evenly_over_their_nodes() -> None:
-    cluster = started("aaaabbbbcccc")
+    cluster = on_machines("aaaabbbbcccc")
     change(cluster, "KEYSPACE ALTER default SHARDS 12 REPLICAS 3")
     assert placements(cluster, "default") == ["abc"] * 12
     groups = catalogue(cluster).groups_of("default")
@@ -50,7 +50,7 @@ def test_shards_are_spread_over_machines_and_evenly_over_their_nodes() -> None:
 
 
 def test_database_on_all_nodes_keeps_one_replica_on_each_machine() -> None:
-    cluster = started()
+    cluster = on_machines()
     cluster.call(1, ("SELECT", 1), ("SET", "k", "v"))
     cluster.run(2000)
     assert placements(cluster, ":db1") == [MACHINES]
@@ -60,7 +60,7 @@ def test_database_on_all_nodes_keeps_one_replica_on_each_machine() -> None:
 
 @pytest.mark.parametrize("replication", ["raft", "chain", "primary-backup", "quorum"])
 def test_shards_made_while_a_machine_is_down_work_and_leave_it_a_replica(replication: str) -> None:
-    cluster = started()
+    cluster = on_machines()
     assert cluster.call(1, ("SET", "k:old", "v")) == b"+OK\r\n"
     cluster.kill(5)
     cluster.kill(6)
@@ -73,7 +73,7 @@ def test_shards_made_while_a_machine_is_down_work_and_leave_it_a_replica(replica
 
 
 def test_replicas_that_share_a_machine_move_apart_once_they_may() -> None:
-    cluster = started()
+    cluster = on_machines()
     change(cluster, "KEYSPACE CREATE k SHARDS 2 REPLICAS 3 NODES 1,2,3")
     assert cluster.call(1, ("SET", "k:1", "v")) == b"+OK\r\n"
     cluster.run(20_000)

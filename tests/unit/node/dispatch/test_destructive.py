@@ -6,8 +6,8 @@ import json
 from unittest.mock import Mock
 
 import pytest
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
 
 from comity.formats.versions import Formats
 from comity.keyspaces import destructive_events
@@ -23,7 +23,7 @@ def script(text, *keys):
 
 
 def filled(nodes=1):
-    cluster = started(nodes)
+    cluster = started(nodes, RecordingCluster)
     client = Client(cluster, nodes)
     for each in ("KEYSPACE CREATE :db1 SHARDS 2", "KEYSPACE CREATE x", "SET x:1 v", "SET k v"):
         assert client(each) == OK
@@ -71,7 +71,7 @@ def test_each_destructive_command_leaves_one_event_and_one_log_line(nodes):
 
 @pytest.mark.parametrize("flush", ["CLIENT ONCE c 1 FLUSHDB", "CLIENT ONCE c 1 FLUSHALL"])
 def test_retried_flush_leaves_no_second_event(flush):
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     client = Client(cluster)
     assert client.pipeline(flush, "SET k v") == [OK, OK]
     cluster.run(50)
@@ -82,20 +82,20 @@ def test_retried_flush_leaves_no_second_event(flush):
 
 @pytest.mark.parametrize("first", ["FLUSHDB", "CLIENT ONCE c 1 FLUSHDB"])
 def test_pipelined_flushes_have_an_event_each(first):
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     assert Client(cluster).pipeline(first, "SET k v", "FLUSHDB", "CLIENT ONCE c 2 FLUSHDB") == [OK] * 4
     cluster.run(50)
     assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 3
 
 
 def test_run_of_flushes_is_not_executed_as_one_batch():
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     assert Client(cluster).pipeline("FLUSHDB typo", *["FLUSHDB"] * 4)[1:] == [OK] * 4
     assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 4
 
 
 def test_retried_flushall_has_no_event_for_a_database_that_it_spares():
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     client, flush = Client(cluster), "CLIENT ONCE c 1 FLUSHALL"
     assert client.pipeline(flush, "SELECT 1", "SET k v") == [OK] * 3
     cluster.run(50)
@@ -104,7 +104,7 @@ def test_retried_flushall_has_no_event_for_a_database_that_it_spares():
 
 
 def test_repeated_flush_of_other_groups_has_its_own_event():
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     for database in (1, 2):
         replies = Client(cluster, database=database).pipeline(
             "SET k v", "CLIENT ONCE c 1 FLUSHDB", "EXISTS k"
@@ -114,7 +114,7 @@ def test_repeated_flush_of_other_groups_has_its_own_event():
 
 
 def test_retry_of_a_flush_with_an_unknown_outcome_has_its_own_event(monkeypatch):
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     client = Client(cluster)
     with monkeypatch.context() as patch:  # As if the node had crashed at this point.
         patch.setattr(DestructiveRecorder, "store_outcome", Mock())
@@ -167,7 +167,7 @@ def test_event_has_user_and_time_and_survives_a_restart():
 
 @pytest.mark.slow
 def test_many_clients_can_flush_at_once():
-    cluster = started()
+    cluster = started(3, RecordingCluster)
     clients = [Client(cluster, 1 + number % 3) for number in range(45)]
     for client in clients:
         client.send("FLUSHDB")
@@ -177,7 +177,7 @@ def test_many_clients_can_flush_at_once():
 
 
 def test_script_whose_final_run_does_not_flush_leaves_no_event():
-    cluster = started()
+    cluster = started(3, RecordingCluster)
     flusher, other = Client(cluster, 2), Client(cluster, 2)
     other.send("SET guard 1")
     flusher.send(script("if not redis.call('get', 'guard') then redis.call('flushdb') end", "guard"))
@@ -186,7 +186,7 @@ def test_script_whose_final_run_does_not_flush_leaves_no_event():
 
 
 def test_flush_before_the_upgrade_is_only_logged():
-    cluster = started(1, formats=Formats(1, 9))
+    cluster = started(1, RecordingCluster, formats=Formats(1, 9))
     assert Client(cluster)("FLUSHALL") == OK
     assert cluster.events() == ()
     assert any(event == "destructive command" for _, event, _ in cluster.notes)
@@ -207,7 +207,7 @@ def test_routine_flushes_do_not_displace_a_rare_event():
 
 @pytest.mark.parametrize("flush", ["FLUSHDB", "FLUSHALL", script("redis.call('flushdb')")])
 def test_flush_deletes_the_keys_of_a_keyspace_that_was_dropped_with_keep(flush):
-    cluster = started(1)
+    cluster = started(1, RecordingCluster)
     client = Client(cluster)
     for each in ("KEYSPACE CREATE x", "KEYSPACE CREATE y", "MSET x:1 v y:1 v k v", "KEYSPACE DROP x KEEP"):
         assert client(each) == OK

@@ -168,7 +168,7 @@ def test_turn_stores_the_appends_before_one_that_does_not_extend_the_log(cluster
 @pytest.mark.parametrize("count", [1, 2])
 def test_follower_acknowledges_an_append_only_when_its_own_write_is_durable(cluster, count):
     host = cluster.follower
-    log, output = host.default.core.log, cluster.outputs[host.config.node]
+    log, output = host.default.core.log, cluster.step_outputs[host.config.node]
     assert cluster.accepts(host, cluster.appends(1))
     started, last = output.take(), log.last
     assert (started.frames, log.durable) == ([], last - 1)
@@ -218,7 +218,7 @@ def test_follower_answers_a_read_only_at_an_index_that_it_can_use(cluster, newer
     raft, is_usable = host.default.core, not (newer or refused or ahead)
     reply = ReadIndexReply(cluster.term + newer, raft.read_index.batch_id, raft.log.commit + ahead, refused)
     assert cluster.accepts(host, [core(reply)]) == is_usable
-    assert bool(cluster.outputs[host.config.node].take().replies) == is_usable
+    assert bool(cluster.step_outputs[host.config.node].take().replies) == is_usable
 
 
 @pytest.mark.parametrize(("kind", "sender"), [(KIND_FORWARD, 9), (KIND_REPORT, 0)])
@@ -334,7 +334,7 @@ def offer(cluster, host, text, before_sending=lambda: None):
     host.client_input.on_chunks({cluster.clients[host]: encode(text.split())})
     before_sending()
     host.fast_path.after_client_input()
-    return cluster.outputs[host.config.node].take()
+    return cluster.step_outputs[host.config.node].take()
 
 
 def on_fast_path(cluster, role):
@@ -346,7 +346,7 @@ def on_fast_path(cluster, role):
     cluster.received(host.config.node, cluster.clients[host])
     message = ReadIndex(cluster.term, 1) if role == "leader" else Heartbeat(cluster.term, 0, 0)
     assert cluster.accepts(host, [core(message)])
-    cluster.outputs[host.config.node].take()
+    cluster.step_outputs[host.config.node].take()
     return host
 
 
@@ -415,7 +415,7 @@ def test_entry_that_a_read_index_commits_is_applied_before_any_read(cluster, is_
         host.default.reads.retry_round(cluster.now_ns + ROUND_TIMEOUT_NS)
     reply = ReadIndexReply(cluster.term, raft.read_index.batch_id, raft.log.commit + 1, False)
     assert not cluster.accepts(host, [core(reply)])
-    assert not cluster.outputs[host.config.node].take().replies
+    assert not cluster.step_outputs[host.config.node].take().replies
     replies = [data for _, data in host.turn().replies]
     assert host.default.machine.applied == reply.index
     assert replies == ([] if is_abandoned else [b"$1\r\n3\r\n"])
@@ -435,4 +435,4 @@ def test_read_index_is_left_to_a_turn_if_other_work_waits(cluster, monkeypatch, 
     replace(monkeypatch, host, path, value)
     reply = ReadIndexReply(cluster.term, raft.read_index.batch_id, raft.log.commit, False)
     assert not cluster.accepts(host, [core(reply)])
-    assert not cluster.outputs[host.config.node].take().replies
+    assert not cluster.step_outputs[host.config.node].take().replies

@@ -33,7 +33,7 @@ def record_turns(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]
 
 
 def test_frames_and_wal_writes_go_out_before_large_entries_are_applied() -> None:
-    cluster = Cluster(3, bounds=NodeLimits(apply_later_bytes=1))
+    cluster = Cluster(3, bounds=NodeLimits(apply_later_bytes=1), fast_path=False)
     leader = cluster.elect()
     seen: list[tuple[bool, bool, bool]] = []
     record_turns(cluster, leader, seen)

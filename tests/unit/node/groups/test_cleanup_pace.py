@@ -28,7 +28,7 @@ def sets(*options):
     return lambda keys: [("SET", key, "v", *options) for key in keys]
 
 
-def started(*commands):
+def cluster_after(*commands):
     """Return a cluster that has executed `commands`, and its leader."""
     cluster = settled_cluster(DistantCluster())
     for command in commands:
@@ -65,7 +65,7 @@ EXPIRING_WRITES = {
 
 @pytest.mark.parametrize("kind", EXPIRING_WRITES)
 def test_expired_data_does_not_pile_up(kind):
-    cluster, leader = started()
+    cluster, leader = cluster_after()
     context = cluster.hosts[leader].default.machine.context
     for _ in write(cluster, leader, EXPIRING_WRITES[kind], 6, 2000):
         assert context.keys <= (2 if "fields" in kind else 3000)
@@ -81,7 +81,7 @@ def test_expired_data_does_not_pile_up(kind):
     ],
 )
 def test_data_exceeds_maxmemory_by_few_round_trips(policy, commands_for, keys_per_round, through_follower):
-    cluster, leader = started(f"CONFIG SET maxmemory 1mb maxmemory-policy {policy}")
+    cluster, leader = cluster_after(f"CONFIG SET maxmemory 1mb maxmemory-policy {policy}")
     context = cluster.hosts[leader].default.machine.context
     node = leader % 3 + 1 if through_follower else leader
     sizes = [
@@ -92,7 +92,7 @@ def test_data_exceeds_maxmemory_by_few_round_trips(policy, commands_for, keys_pe
 
 
 def leaderless(mode, *commands):
-    cluster, _ = started(f"KEYSPACE CREATE c REPLICATION {mode}", *commands)
+    cluster, _ = cluster_after(f"KEYSPACE CREATE c REPLICATION {mode}", *commands)
     return cluster, next(each for each in cluster.hosts[1].router.replicas.values() if not each.has_log)
 
 
@@ -140,7 +140,7 @@ def test_gossip_tombstones_do_not_pile_up_when_every_turn_adds_many():
 
 def test_eviction_continues_when_every_turn_outlasts_the_catalogue_lease(monkeypatch):
     monkeypatch.setattr(memory_limits, "LEASE_NS", 0)
-    cluster, leader = started("CONFIG SET maxmemory 100kb maxmemory-policy allkeys-lru")
+    cluster, leader = cluster_after("CONFIG SET maxmemory 100kb maxmemory-policy allkeys-lru")
     for _ in write(cluster, leader, sets(), 40, 100):
         assert cluster.hosts[leader].default.machine.context.weight < 250_000
 

@@ -4,8 +4,7 @@ import random
 import struct
 
 import pytest
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
 from tests.support.searching import CREATE, cluster_with_index, keys
 
 from comity.formats.versions import SUPPORTED, WITH_FULL_TEXT, Formats

@@ -1,8 +1,7 @@
 """The FT.* commands: definitions, rejections and permissions."""
 
 import pytest
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
 from tests.support.searching import (
     CREATE,
     UNKNOWN,

@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 from tests.support.feed_consumer import finish_migrations, run_until
-from tests.support.memory_client import OK, Client
-from tests.support.recording_cluster import started
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
 from tests.support.replies import parse_replies
 from tests.support.searching import (
     CREATE,
@@ -220,7 +220,7 @@ def test_shard_that_has_lost_its_index_gets_it_again():
 
 
 def test_node_that_has_missed_a_migration_returns_no_partial_result():
-    cluster = started(3)
+    cluster = started(3, RecordingCluster)
     holder = cluster.elect()
     client, stale = Client(cluster, holder), holder % 3 + 1
     assert client(f"KEYSPACE ALTER default SHARDS 2 REPLICAS 1 NODES {holder}") == OK
@@ -280,7 +280,7 @@ def test_search_ends_under_a_steady_stream_of_cross_shard_transactions():
 
 
 def test_long_search_leaves_the_event_loop_of_a_remote_shard():
-    cluster = started(3)
+    cluster = started(3, RecordingCluster)
     client = Client(cluster)
     assert client("KEYSPACE CREATE o REPLICAS 1") == client(CREATE) == OK
     write_documents(client, range(3000))

@@ -3,8 +3,7 @@
 import random
 
 import pytest
-from tests.support.memory_client import Client
-from tests.support.memory_cluster import Cluster
+from tests.support.memory_client import Client, started
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import FIRST, Formats
@@ -40,10 +39,8 @@ COSTLY = (
 )
 
 
-def started(limits=None, **options):
-    cluster = Cluster(3, keyspaces=("default", "far"), limits=limits, **options)
-    cluster.elect()
-    cluster.run(100)
+def filled_cluster(limits=None, **options):
+    cluster = started(keyspaces=("default", "far"), limits=limits, **options)
     client, numbers = Client(cluster), " ".join(map(str, range(100)))
     for prefix in ("", "far:"):
         client.pipeline(
@@ -97,16 +94,16 @@ def generated_requests(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_replies_to_a_pipeline_do_not_depend_on_the_budget(node):
-    tight = started(TIGHT)
+    tight = filled_cluster(TIGHT)
     replies = run(Client(tight, node), generated_requests(node))
     assert tight.hosts[node].default.machine.rejected_batch_count(node), "no budget was ever spent"
-    assert replies == run(Client(started(), node), generated_requests(node))
+    assert replies == run(Client(filled_cluster(), node), generated_requests(node))
     assert not [reply for reply in replies if isinstance(reply, str)]
     assert_replicas_equal(tight)
 
 
 def test_clients_that_share_entries_with_costly_ones_keep_their_order():
-    cluster = started(TIGHT)
+    cluster = filled_cluster(TIGHT)
     costly, cheap = ([Client(cluster, node) for node in cluster.hosts] for _ in range(2))
     cluster.cut = {(one, other) for one in cluster.hosts for other in cluster.hosts}
     for number, (one, other) in enumerate(zip(costly, cheap, strict=True)):
@@ -120,7 +117,7 @@ def test_clients_that_share_entries_with_costly_ones_keep_their_order():
 
 
 def test_proxied_pipeline_is_carried_over_in_order():
-    cluster = started(TIGHT)
+    cluster = filled_cluster(TIGHT)
     client = Client(cluster)
     assert client("KEYSPACE CREATE one REPLICAS 1 NODES 3") == b"OK"
     cluster.run(3000)
@@ -143,7 +140,7 @@ def test_request_past_a_hard_limit_has_no_effect(form, texts, error, monkeypatch
     monkeypatch.setattr(
         "comity.store.scripts.fetched_keys.ReplicatedLimits", lambda: LOW_HARD_LIMITS.replicated
     )
-    cluster = started(LOW_HARD_LIMITS)
+    cluster = filled_cluster(LOW_HARD_LIMITS)
     client = Client(cluster, 2)
     assert error in run(client, wrapped(form, ["INCR counter", *texts, "INCR counter"]))[-1]
     assert client.pipeline("EXISTS counter copy new0", "EXISTS far:counter") == [0, 0]
@@ -153,14 +150,14 @@ def test_request_past_a_hard_limit_has_no_effect(form, texts, error, monkeypatch
 @pytest.mark.parametrize("form", ["transaction", "scripts in a transaction", "across groups"])
 @pytest.mark.parametrize("source", [[], ["RENAME text moved"], ["SET moved " + "x" * 1000]])
 def test_transaction_with_too_large_replies_has_no_effect(form, source):
-    client = Client(started(LOW_HARD_LIMITS), 2)
+    client = Client(filled_cluster(LOW_HARD_LIMITS), 2)
     reads = ["GET moved" if source else "GET text"] * 6
     assert "replies of a transaction can have at most" in run(client, wrapped(form, [*source, *reads]))[-1]
     assert client.pipeline("EXISTS moved", "EXISTS far:counter") == [0, 0]
 
 
 def test_errors_that_redis_also_gives_do_not_abort_a_transaction():
-    client = Client(started(LOW_HARD_LIMITS))
+    client = Client(filled_cluster(LOW_HARD_LIMITS))
     replies = run(client, wrapped("transaction", ["SETBIT list 1 1", "INCR counter"]))[-1]
     assert str(replies[0]).startswith("WRONGTYPE")
     assert replies[1] == 1
@@ -168,7 +165,7 @@ def test_errors_that_redis_also_gives_do_not_abort_a_transaction():
 
 @pytest.mark.parametrize(("newest", "counter"), [(9, b"2"), (8, None)])
 def test_script_is_whole_or_absent_before_finalize(newest, counter):
-    client = Client(started(TIGHT, formats=Formats(FIRST, newest)))
+    client = Client(filled_cluster(TIGHT, formats=Formats(FIRST, newest)))
     (reply,) = run(client, wrapped("script", ["INCR counter", *["LREM list 0 x"] * 5, "INCR counter"]))
     assert client("GET counter") == counter
     assert reply == [1, 0, 0, 0, 0, 0, 2] if counter else reply.startswith("TRYAGAIN")
@@ -183,7 +180,7 @@ def test_transaction_replays_under_the_budget_of_its_entry(entry_format, length)
 
 
 def test_transaction_with_a_command_on_too_many_elements_has_no_effect():
-    client = Client(started())
+    client = Client(filled_cluster())
     client("CONFIG SET comity-command-elements 50")
     replies = run(client, wrapped("transaction", ["INCR counter", "RENAME set moved", "SUNION moved"]))
     assert "elements at once" in replies[-1]
@@ -235,7 +232,7 @@ def test_dump_counts_the_same_work_on_a_replica_that_has_restarted():
 
 
 def test_command_that_is_carried_over_is_monitored_and_counted_once():
-    cluster = started(TIGHT)
+    cluster = filled_cluster(TIGHT)
     client, monitor = Client(cluster, 2), Client(cluster, 2)
     assert monitor("MONITOR") == b"OK"
     client.pipeline(*[text for n in range(5) for text in (f"SETRANGE new{n} 999 x", "INCR counter")])

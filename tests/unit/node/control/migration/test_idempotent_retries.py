@@ -1,20 +1,13 @@
 """CLIENT ONCE executes every new request, and no retry, while keyspaces are created, altered and dropped."""
 
 import pytest
-from tests.support.memory_cluster import Cluster
+from tests.support.memory_client import started
 
 from comity.formats.versions import SUPPORTED, Formats
 
 OK, QUEUED = b"+OK\r\n", b"+QUEUED\r\n"
 END = b"$3\r\nend\r\n"
 KEYS = [f"k:{number}" for number in range(6)]
-
-
-def started(count=1, **options):
-    cluster = Cluster(count, **options)
-    cluster.elect()
-    cluster.run(200)
-    return cluster
 
 
 def call(cluster, *commands):
@@ -45,7 +38,7 @@ def transaction(cluster, sequence, *commands):
 
 @pytest.mark.parametrize("shards", [1, 3])
 def test_client_that_counts_from_1_in_a_new_keyspace_has_all_its_writes_done(shards):
-    cluster = started()
+    cluster = started(1)
     earlier = [("CLIENT", "ONCE", "app", number, "SET", f"a{number}", "x") for number in range(1, 151)]
     assert call(cluster, *earlier) == OK * 150
     change(cluster, f"CREATE k SHARDS {shards}")
@@ -65,7 +58,7 @@ def test_client_that_counts_from_1_in_a_new_keyspace_has_all_its_writes_done(sha
     ids=["shards", "modes", "kept", "default"],
 )
 def test_retries_of_commands_and_transactions_get_their_first_replies_after_each_migration(steps):
-    cluster = started()
+    cluster = started(1)
     commands, transactions, rounds = {}, {}, 0
     for step in [None, *steps]:
         if step:
@@ -87,7 +80,7 @@ def test_retries_of_commands_and_transactions_get_their_first_replies_after_each
 
 
 def test_transaction_is_not_answered_with_the_replies_of_another_one():
-    cluster = started()
+    cluster = started(1)
     assert transaction(cluster, 1, ("SET", "a", "x")) == b"*1\r\n+OK\r\n"
     assert transaction(cluster, 1, ("SET", "b", "x")).startswith(b"-ERR this client id and sequence")
     change(cluster, "CREATE k")
@@ -97,7 +90,7 @@ def test_transaction_is_not_answered_with_the_replies_of_another_one():
 
 
 def test_script_is_rejected_and_not_run():
-    cluster = started()
+    cluster = started(1)
     script = ("EVAL", "return redis.call('INCR', KEYS[1])", 1, "n")
     assert call(cluster, ("CLIENT", "ONCE", "app", 1, *script)).startswith(b"-ERR 'eval' cannot be used")
     assert transaction(cluster, 2, script).startswith(b"-ERR 'eval' cannot be in a transaction")
@@ -105,7 +98,7 @@ def test_script_is_rejected_and_not_run():
 
 
 def test_records_from_before_the_upgrade_answer_retries_but_no_request_to_a_new_keyspace():
-    cluster = started(formats=Formats(SUPPORTED.oldest, 7))
+    cluster = started(1, formats=Formats(SUPPORTED.oldest, 7))
     retry = ("CLIENT", "ONCE", "app", 1, "INCR", "n")
     assert call(cluster, retry) == b":1\r\n"
     assert transaction(cluster, 1, ("INCR", "n")) == b"*1\r\n:2\r\n"
