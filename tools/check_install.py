@@ -83,6 +83,7 @@ def check(python: str, requirements: list[str], directory: Path, has_extras: boo
     pip = (sys.executable, "-m", "pip", "--python", installed)
     run(*pip, "install", "--quiet", "--no-compile", *requirements, cwd=directory)
     run(*pip, "check", cwd=directory)
+    run(comity, "manual", "operating/disaster-recovery", cwd=directory)
     program = shutil.copy(EXAMPLE_RUNNER, directory)
     reports = [run(installed, program, BUILDING_BLOCKS, cwd=directory).splitlines()[-1]]
     if has_extras:

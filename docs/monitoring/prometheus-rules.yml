@@ -66,7 +66,7 @@ groups:
         expr: "max by (keyspace) (comity_log_ahead_seconds) > 0"
         for: 0s
         annotations:
-          summary: "The clock of a replicated log is more than 5 s ahead of the node clocks, because most clocks were ahead or are behind now. Its keys do not expire until the clocks catch up. Correct the clocks, then run `comity fix-clock` (details)."
+          summary: "The clock of a replicated log is more than 5 s ahead of the node clocks, because most clocks were ahead or are behind now. Its keys do not expire until the clocks catch up. Correct the clocks, then run `comity fix-clock`."
       - alert: ComityQueueFullSoon
         expr: "comity_waiting_commands > on (instance) group_left () (0.8 * comity_waiting_commands_most)"
         for: 5s

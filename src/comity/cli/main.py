@@ -75,6 +75,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "workbench": ("comity.cli.workbench", "Test your own program, in any language, under faults."),
     },
     "Learn": {
+        "manual": ("comity.cli.manual", "Print a page of the manual."),
         "tour": ("comity.cli.tour", "Take a guided tour on a live cluster."),
         "demo": ("comity.cli.demo", "Demonstrate failover and verify that no write is lost."),
         "lab": ("comity.cli.lab", "Run classic distributed-systems experiments."),

@@ -19,8 +19,8 @@ from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.scrub import (
     INCOMPLETE,
     INTACT,
-    MANUAL,
     NOT_INTACT,
+    REMEDY,
     ClusterIntegrity,
     ScrubResult,
     ScrubRun,
@@ -96,7 +96,7 @@ def _lines(result: ScrubResult) -> list[str]:
     lines += [f"node {node}: was not scrubbed, because it {why}" for node, why in now.absent.items()]
     lines += [f"node {node}: has not finished; see `comity status` later" for node in result.unfinished]
     if result.outcome == NOT_INTACT:
-        return [*lines, f"not intact: see {MANUAL}"]
+        return [*lines, f"not intact: {REMEDY}"]
     if result.outcome == INCOMPLETE:
         return [*lines, "incomplete: no damage is known, but not all data was checked"]
     if all(report.compares for report in now.nodes.values()):

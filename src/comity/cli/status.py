@@ -256,7 +256,10 @@ def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
     notes += cancellations(_statuses(seen)).values()
     notes += _write_notes([each.status for each in seen if each.status is not None])
     if any(each.status.get("insecure") for each in seen if each.status is not None):
-        notes.append("insecure: a node runs with --insecure; see docs/operating/security.md")
+        notes.append(
+            "insecure: a node runs with --insecure; create certificates and an admin user with `comity init` "
+            "(see `comity manual operating/tls`)"
+        )
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
     errors = {name: found["error"] for each in wanted for name, found in each.items() if found["error"]}
     return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items()]

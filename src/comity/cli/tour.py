@@ -162,7 +162,7 @@ class TourSession:
             if not sys.stdin.isatty():
                 self._print("Pass --unattended to run without waiting for input.")
         else:
-            self._print("Next: comity up, or docs/learning/distributed-systems-concepts.md")
+            self._print("Next: comity up, or comity manual learning/distributed-systems-concepts")
 
     def _run_lesson(self, name: str) -> None:
         stop = LESSONS[name]
@@ -176,7 +176,7 @@ class TourSession:
                 self._run_step(name, part)
             else:
                 return
-        self._print(f"More: docs/{stop.page}", "dim")
+        self._print(f"More: comity manual {stop.page.removesuffix('.md')}", "dim")
         if self.remaining_lessons[1:]:
             self._prompt("continue to the next step")
 

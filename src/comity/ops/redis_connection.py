@@ -187,8 +187,8 @@ _ADVICE = {
     "invalid username-password": "wrong user name or password; check --url or COMITY_URL "
     "(rediss://USER:PASSWORD@HOST:PORT)",
     "authentication required": "authentication required; set COMITY_URL=rediss://USER:PASSWORD@HOST:PORT",
-    "cannot reach the cluster to check permissions": "the node is running but has lost its quorum; see "
-    "docs/operating/disaster-recovery.md",
+    "cannot reach the cluster to check permissions": "the node is running but has lost its quorum; start "
+    "or reconnect the other nodes, or see `comity manual operating/disaster-recovery` if they are lost",
     "no permissions": "the user lacks permission for this command",
     "certificate_verify_failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
     "certificate verify failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",

@@ -16,7 +16,10 @@ from comity.ops.redis_connection import connect, explain_error
 from comity.units import DAY_S
 
 INTACT, NOT_INTACT, INCOMPLETE = "intact", "not intact", "incomplete"
-MANUAL = "docs/operating/scrubbing-and-repair.md"
+REMEDY = (
+    "start any node that is down, and run `comity rebuild` for a node that cannot repair itself; "
+    "first read `comity manual operating/scrubbing-and-repair`"
+)
 POLL_S = 0.25
 GRACE_S = 15.0
 """How long to wait for a repair to begin after a finding, and for a node that has stopped answering."""

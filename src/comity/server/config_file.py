@@ -102,5 +102,5 @@ def _redis_equivalents(text: str) -> list[str]:
     if others := [name for name in found if name not in _ADVICE_BY_REDIS_DIRECTIVE]:
         more = len(others) - MAX_LISTED_DIRECTIVES
         listed = others[:MAX_LISTED_DIRECTIVES] + ([f"{more} more"] if more > 0 else [])
-        directives["see docs/reference/configuration.md"] = listed
+        directives["see `comity manual reference/configuration`, or leave out"] = listed
     return [f"{', '.join(names)} -> {equivalent}" for equivalent, names in directives.items()]

@@ -2,7 +2,7 @@
 
 The replica with the lowest node ID is always the leader. An entry is committed when every replica has it on
 disk. The protocol is linearizable under all faults, but writes stop while any replica is down. To add
-majority quorums and leader election, see docs/verifying/writing-a-protocol.md.
+majority quorums and leader election, see `comity manual verifying/writing-a-protocol`.
 """
 
 from typing import Any

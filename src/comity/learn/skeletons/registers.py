@@ -2,7 +2,7 @@
 
 An operation fetches its key from the home node. A write then sends back a copy with a higher tag. The
 protocol is linearizable under all faults, but it does not replicate, so it is unavailable while the home node
-is down. To add majority quorums, see docs/verifying/writing-a-protocol.md.
+is down. To add majority quorums, see `comity manual verifying/writing-a-protocol`.
 """
 
 from typing import Any

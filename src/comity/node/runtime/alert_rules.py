@@ -438,7 +438,7 @@ RULES = (
         "log-time-ahead",
         "The clock of a replicated log is more than 5 s ahead of the node clocks, because most clocks "
         "were ahead or are behind now. Its keys do not expire until the clocks catch up.",
-        "Correct the clocks, then run `comity fix-clock` ([details](../operating/clocks.md)).",
+        "Correct the clocks, then run [`comity fix-clock`](../operating/clocks.md).",
         "max by (keyspace) (comity_log_ahead_seconds) > 0",
         log_time_ahead,
         0,

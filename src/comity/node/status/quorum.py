@@ -9,8 +9,11 @@ from comity.node.groups.peers import Peers
 from comity.replica import Members
 from comity.units import SECOND_NS
 
-RUNBOOK = "docs/operating/disaster-recovery.md"
-REMEDY = f"start or reconnect the other nodes; if they are lost for good, follow {RUNBOOK}"
+RUNBOOK = "`comity manual operating/disaster-recovery`"
+REMEDY = (
+    "start or reconnect the other nodes; if they are lost for good, restore a backup or run "
+    f"`comity recover`; the steps are in {RUNBOOK}"
+)
 ELECTION_SILENCE_NS = 3 * SECOND_NS
 """Voters without a leader exchange votes more often than this."""
 

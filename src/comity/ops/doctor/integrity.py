@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from comity.observe import integrity as kinds
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_result
 from comity.ops.node_status import NodeStatus
-from comity.ops.scrub import MANUAL, ClusterIntegrity, describe, describe_repair
+from comity.ops.scrub import REMEDY, ClusterIntegrity, describe, describe_repair
 
 _ADVICE = {
     kinds.REPAIRING: (WARNING, "wait for the repair; `comity logs` shows its progress"),
@@ -22,7 +22,7 @@ def check_integrity(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
         return
     yield check_result(now.is_overdue, WARNING, "scrub", now.headline(), "run `comity scrub`")
     for finding in now.findings:
-        level, remedy = _ADVICE.get(finding.kind, (PROBLEM, f"see {MANUAL}"))
+        level, remedy = _ADVICE.get(finding.kind, (PROBLEM, REMEDY))
         yield Finding(level, "scrub", describe(finding), remedy)
     for node, report in now.nodes.items():
         if report.repairs:

@@ -1,4 +1,4 @@
-"""Exercise 5: a leaderless register (ABD). Instructions: docs/course/5-abd.md.
+"""Exercise 5: a leaderless register (ABD). Instructions: `comity manual course/5-abd`.
 
 Run `comity grade abd` to test your solution.
 

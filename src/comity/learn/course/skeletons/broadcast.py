@@ -1,4 +1,4 @@
-"""Exercise 2: causal broadcast. Instructions: docs/course/2-broadcast.md.
+"""Exercise 2: causal broadcast. Instructions: `comity manual course/2-broadcast`.
 
 Run `comity grade broadcast` to test your solution.
 

@@ -1,4 +1,4 @@
-"""Exercise 8: Byzantine agreement. Instructions: docs/course/8-byzantine.md.
+"""Exercise 8: Byzantine agreement. Instructions: `comity manual course/8-byzantine`.
 
 Run `comity grade byzantine` to test your solution.
 """

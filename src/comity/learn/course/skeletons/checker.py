@@ -1,4 +1,4 @@
-"""Exercise 4: a linearizability checker. Instructions: docs/course/4-checker.md.
+"""Exercise 4: a linearizability checker. Instructions: `comity manual course/4-checker`.
 
 Run `comity grade checker` to test your solution.
 """

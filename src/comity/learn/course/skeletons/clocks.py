@@ -1,4 +1,4 @@
-"""Exercise 1: logical clocks. Instructions: docs/course/1-clocks.md.
+"""Exercise 1: logical clocks. Instructions: `comity manual course/1-clocks`.
 
 Run `comity grade clocks` to test your solution.
 """

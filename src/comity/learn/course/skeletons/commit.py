@@ -1,4 +1,4 @@
-"""Exercise 6: atomic commit. Instructions: docs/course/6-commit.md.
+"""Exercise 6: atomic commit. Instructions: `comity manual course/6-commit`.
 
 Run `comity grade commit` to test your solution.
 

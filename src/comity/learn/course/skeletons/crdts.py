@@ -1,4 +1,4 @@
-"""Exercise 3: CRDTs. Instructions: docs/course/3-crdts.md.
+"""Exercise 3: CRDTs. Instructions: `comity manual course/3-crdts`.
 
 Run `comity grade crdts` to test your solution.
 """

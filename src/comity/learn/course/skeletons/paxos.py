@@ -1,4 +1,4 @@
-"""Exercise 7: Paxos. Instructions: docs/course/7-paxos.md.
+"""Exercise 7: Paxos. Instructions: `comity manual course/7-paxos`.
 
 Run `comity grade paxos` to test your solution.
 

@@ -1,0 +1,59 @@
+"""Reads the manual that is installed with comity. Messages cite it as `comity manual PAGE`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from comity.ops.errors import CommandError
+
+_PACKAGE = Path(__file__).resolve().parents[1]
+_FENCE_OR_HEADING = re.compile(r"^ *```.*?^ *```|^(#+) ([^\n]*)", re.DOTALL | re.MULTILINE)
+"""Matches code blocks too, so that a comment in one is not taken for a heading."""
+
+
+def pages() -> dict[str, Path]:
+    """Return the manual's files by page name, such as `operating/backup`."""
+    # A wheel has the manual inside the package, and a clone has it beside `src`.
+    for folder in (_PACKAGE / "docs", _PACKAGE.parents[1] / "docs"):
+        if files := sorted(folder.rglob("*.md")):
+            return {file.relative_to(folder).with_suffix("").as_posix(): file for file in files}
+    raise CommandError("this installation has no manual; read docs/ in comity's repository", 1)
+
+
+def read(reference: str) -> str:
+    """Return the Markdown of `PAGE` or `PAGE#SECTION`. Raise `CommandError` if there is no such text.
+
+    The page may be written as in the manual's own links, and without its folder if that is unambiguous.
+    """
+    given, _, anchor = reference.partition("#")
+    name = re.sub(r"^(\.\./|docs/)+|\.md$", "", given)
+    known = pages()
+    found = [name] if name in known else [each for each in known if each.endswith(f"/{name}")]
+    if not found:
+        raise CommandError(f"there is no page {given!r}; `comity manual` lists the pages", 2)
+    if len(found) > 1:
+        raise CommandError(f"{given!r} names several pages: {', '.join(found)}", 2)
+    text = known[found[0]].read_text(encoding="utf-8")
+    if not anchor:
+        return text
+    sections = _sections(text)
+    if anchor not in sections:
+        raise CommandError(f"{found[0]} has no section {anchor!r}; it has {', '.join(sections)}", 2)
+    return sections[anchor]
+
+
+def title(file: Path) -> str:
+    """Return the first heading of a page."""
+    return file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+
+
+def _sections(text: str) -> dict[str, str]:
+    """Return each section with its subsections, by the anchor that links use."""
+    headings = [each for each in _FENCE_OR_HEADING.finditer(text) if each[1]]
+    sections: dict[str, str] = {}
+    for at, heading in enumerate(headings):
+        end = next((each.start() for each in headings[at + 1 :] if len(each[1]) <= len(heading[1])), None)
+        anchor = re.sub(r"[^\w\- ]", "", heading[2]).lower().replace(" ", "-")
+        sections.setdefault(anchor, text[heading.start() : end])
+    return sections

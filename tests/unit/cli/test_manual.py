@@ -1,0 +1,90 @@
+"""`comity manual`, and the messages that cite it."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+from tests.support.cli_output import run_cli
+
+from comity.learn.tour.steps import LESSONS
+from comity.ops import manual
+from comity.ops.errors import CommandError
+
+SOURCE = Path(__file__).parents[3] / "src" / "comity"
+CITATION = re.compile(r"comity manual\s+([\w-]+/[\w/#-]+)")
+REPOSITORY_PAGE = re.compile(r"(?<![\w/])docs/[\w{]")
+
+
+def texts_for_users(pattern: str) -> list[str]:
+    """Return the strings that a user may see, from the source files that match a pattern.
+
+    Docstrings count only in the help of commands, and in the starter files that `comity new` copies.
+    """
+    texts = []
+    for path in SOURCE.rglob("*.py"):
+        if re.search(pattern, source := path.read_text()):
+            nodes = list(ast.walk(ast.parse(source)))
+            shows_docstrings = {"cli", "skeletons"} & set(path.relative_to(SOURCE).parts)
+            hidden = (
+                set() if shows_docstrings else {each.value for each in nodes if isinstance(each, ast.Expr)}
+            )
+            texts += [ast.unparse(each) for each in nodes if isinstance(each, ast.JoinedStr)]
+            texts += [
+                str(each.value) for each in nodes if isinstance(each, ast.Constant) and each not in hidden
+            ]
+    return texts
+
+
+def test_every_cited_page_and_section_exists() -> None:
+    cited = {each for text in texts_for_users("comity manual") for each in CITATION.findall(text)}
+    assert "operating/disaster-recovery" in cited
+    for reference in cited | {lesson.page for lesson in LESSONS.values()}:
+        assert manual.read(reference).startswith("#")
+
+
+def test_no_message_cites_a_page_by_its_path_in_the_repository() -> None:
+    assert [text for text in texts_for_users("docs/") if REPOSITORY_PAGE.search(text)] == []
+
+
+def test_list_has_each_page_with_its_title(capsys: pytest.CaptureFixture[str]) -> None:
+    code, out, _ = run_cli(capsys, "manual")
+    assert code == 0
+    assert re.search(r"^operating/tls +TLS and mTLS$", out, re.MULTILINE)
+
+
+@pytest.mark.parametrize("page", ["operating/tls", "tls", "../operating/tls.md", "docs/operating/tls.md"])
+def test_page_is_found_by_its_name_or_by_a_link(capsys: pytest.CaptureFixture[str], page: str) -> None:
+    code, out, _ = run_cli(capsys, "manual", page)
+    assert (code, out) == (0, (SOURCE.parents[1] / "docs/operating/tls.md").read_text())
+
+
+@pytest.mark.parametrize(
+    ("page", "advice"),
+    [
+        ("nothing", "`comity manual` lists the pages"),
+        ("../../CHANGELOG.md", "there is no page"),
+        ("security", "operating/security, reference/security"),
+        ("tls#nothing", "renewal, revocation"),
+    ],
+)
+def test_unknown_or_ambiguous_page_is_rejected_with_the_choices(
+    capsys: pytest.CaptureFixture[str], page: str, advice: str
+) -> None:
+    code, out, err = run_cli(capsys, "manual", page)
+    assert (code, out) == (2, "")
+    assert advice in err
+
+
+def test_section_of_an_installed_page_includes_its_subsections_and_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    package = tmp_path / "site-packages" / "comity"
+    monkeypatch.setattr(manual, "_PACKAGE", package)
+    with pytest.raises(CommandError, match="has no manual"):
+        manual.read("page")
+
+    section = "## A node's disk\n\n```sh\n# On node 1\n```\n\n### Details\n\n"
+    (package / "docs").mkdir(parents=True)
+    (package / "docs" / "page.md").write_text(f"# Page\n\n{section}## Next\n")
+    assert manual.read("page#a-nodes-disk") == section
