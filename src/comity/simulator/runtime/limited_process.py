@@ -151,9 +151,6 @@ class LimitedProcess(Process):
     def _wake(self) -> None:
         self._on_loop(super()._wake)
 
-    def _on_output_timer(self, generation: int, action: Callable[[], None]) -> None:
-        self._on_loop(super()._on_output_timer, generation, action)
-
     def _on_write_finished(self, generation: int) -> None:
         self._on_loop(super()._on_write_finished, generation)
 
