@@ -1,9 +1,24 @@
-"""Turns the commands on indexes into the reads and deletions of keys that the model can order."""
+"""Turns queries and FT.DROPINDEX DD into reads and deletions of keys, which the model can order.
+
+The guarantee: a search reads each shard at one instant while it runs. So a query becomes one action for each
+shard, which reads all covered keys there. `model.search` must find an instant for each action, and the
+`FullScan` that the actions share must then give the reply.
+
+Deliberately allowed:
+
+- Shards are read at different instants, so the reply need not be a snapshot of the database.
+- An aggregation that needs several batches may read each changing key at its own instant.
+- A query that overlaps a change of its index may use either definition; see `indexes`.
+
+The rows of an aggregation are not checked if its cursor was not read to the end, or beyond `MAX_KEYS_APART`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import replace
+from itertools import takewhile
+from typing import NamedTuple
 
 from comity.formats import resp
 from comity.simulator.commands.queries import Aggregate, CreateIndex, Search
@@ -17,116 +32,179 @@ from comity.simulator.model.full_scan import FullScan
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.indexes import Call, Indexes, is_on_indexes
 from comity.simulator.model.search_results import SearchScan
-from comity.simulator.model.server import (
-    Request,
-)
+from comity.simulator.model.server import Request
 
 MAX_KEYS_APART = 3
-"""Small batches may read each changing key at another instant, which multiplies the orders. With more such
-keys, an aggregation that groups or sorts is not checked.
+"""Each key with its own instant multiplies the orders to try. With more such keys, an aggregation that groups
+or sorts is not checked. Other aggregations show each key's row, which rules out most orders at once.
 """
 
 
 def with_scans(history: RoundHistory, actions: list[Action]) -> Iterator[Action]:
-    """Check the commands on indexes. Yield the other actions, each search as a scan of each shard, and
-    FT.DROPINDEX DD as a step for each key.
+    """Yield a round's actions, with those on indexes replaced by their reads and deletions of keys.
+
+    Raise `WrongReply` if no index that a command may have found explains its reply.
     """
-    calls = [Call(each.connection, each.exchange, each.request, each.reply) for each in actions]
-    indexes = Indexes(history.searches, calls, has_keyspaces=bool(history.rules.keyspaces))
-    if fault := indexes.mismatch():
-        raise WrongReply(fault)
-    names = {name for database, name in (*history.before, *history.after) if database > LIBRARIES}
-    names.update(key for action in actions for key in action.named_keys())
-    for action, call in zip(actions, calls, strict=True):
-        search = history.searches.searches.get(tuple(action.exchange.words))
-        if not is_on_indexes(action.exchange.words):
-            yield action
-        elif search and action.reply and action.reply[:1] != b"-":
-            pages = _with_cursor_reads(search, call, calls, indexes)
-            if not pages:
-                continue
-            writes = [
-                each
-                for each, other in zip(actions, calls, strict=True)
-                if each.may_write and not (other.precedes(call) or pages[-1].precedes(other))
-            ]
-            found = [
-                each for each in indexes.possible(call.index_key, call) if each and each.knows(search.query)
-            ]
-            yield from _scans(history, action, pages, found, names, _changing(history, writes, names))
-        elif action.exchange.words[::2] == [b"FT.DROPINDEX", b"DD"] and action.reply in (None, resp.OK):
-            dropped = tuple(filter(None, indexes.possible(call.index_key, call)))
-            for name in sorted(names):
-                if any(name.decode("latin-1").startswith(each.prefixes) for each in dropped):
-                    request = Request([[b"DEL", name]], action.request.database, dropped=dropped)
-                    yield replace(action, request=request)
+    return _Round(history, actions).expanded()
 
 
-def _with_cursor_reads(
-    search: Search | Aggregate, first: Call, calls: list[Call], indexes: Indexes
-) -> list[Call]:
-    """Return the calls that have the results of a query, or none if its cursor was not read to the end."""
-    pages = [first]
-    if isinstance(search, Search) or not search.cursor_rows:
-        return pages
-    for call in calls[calls.index(first) + 1 :]:
-        if call.exchange.words[0] != b"FT.CURSOR":
-            break
-        pages.append(call)
-    cursor, reply = cursor_in(pages[-1].reply), pages[-1].reply or b""
-    is_lost = reply.startswith(b"-Cursor not found") and indexes.may_change_during(first, pages[-1])
-    if cursor is None and not is_lost:
-        raise WrongReply(f"client {first.connection.client}: FT.CURSOR returned {reply!r}")
-    return pages if cursor == 0 else []
+class _Query(NamedTuple):
+    """What a successful query may have read."""
+
+    action: Action
+    pages: list[Call]
+    """The query's call, and those that have read its cursor."""
+    definitions: list[CreateIndex]
+    """Those that the index may have had. The reply must fit one of them."""
+    covered: list[bytes]
+    """The keys under the prefixes of any of the definitions."""
+    changing: set[bytes]
+    """The covered keys that may have changed while the query ran."""
 
 
-def _changing(history: RoundHistory, writes: list[Action], names: set[bytes]) -> set[bytes]:
-    """Return the names of the keys that some writes may change, or that may expire during the round."""
-    changing = {
-        key[1]
-        for key, stored in history.before.items()
-        if 0 < stored.first_expiry_ms <= history.rules.latest_ms
-    }
-    for connection in history.connections:
-        for exchange in connection.exchanges:
-            if b"%d" % SHORT_TTL_MS in exchange.words:
-                changing |= names.intersection(exchange.words)
-    for write in writes:
-        used = write.names(names)
-        changing |= names if used is None or b"DD" in write.exchange.words else used
-    return changing
+class _Round:
+    """The actions of one round, with its indexes and keys."""
 
+    def __init__(self, history: RoundHistory, actions: list[Action]) -> None:
+        self._history = history
+        self._calls = {
+            each: Call(each.connection, each.exchange, each.request, each.reply) for each in actions
+        }
+        self._indexes = Indexes(
+            history.searches, list(self._calls.values()), has_keyspaces=bool(history.rules.keyspaces)
+        )
+        self._names = {name for database, name in (*history.before, *history.after) if database > LIBRARIES}
+        """The name of every key that may exist during the round, in any database."""
+        self._names.update(key for action in actions for key in action.named_keys())
 
-def _scans(
-    history: RoundHistory,
-    action: Action,
-    pages: list[Call],
-    indexes: list[CreateIndex],
-    names: set[bytes],
-    changing: set[bytes],
-) -> Iterator[Action]:
-    """Yield an action for each set of keys that a query reads at one instant."""
-    search, database = history.searches.searches[tuple(action.exchange.words)], action.request.database
-    covered = sorted(
-        name for name in names if any(name.decode("latin-1").startswith(each.prefixes) for each in indexes)
-    )
-    replies, apart = [each.reply or b"" for each in pages], set()
-    scan: FullScan
-    if isinstance(search, Search):
-        is_one_read = history.causes.isdisjoint({allowed.SHARDS, allowed.MIGRATION})
-        scan = SearchScan(search, indexes, replies[0], is_one_read or changing.isdisjoint(covered))
-    else:
-        scan = AggregateScan(search, indexes, replies)
-        if history.searches.has_small_batches:
-            apart = changing.intersection(covered)
-            if len(apart) > MAX_KEYS_APART and not scan.shows_all_hits:
-                return
-            action = replace(
-                action, exchange=replace(action.exchange, replied_ns=pages[-1].exchange.replied_ns)
+    def expanded(self) -> Iterator[Action]:
+        """Do the work of `with_scans`. Other commands on indexes touch no key, and `Indexes` checks them."""
+        if fault := self._indexes.mismatch():
+            raise WrongReply(fault)
+        for action in self._calls:
+            words = action.exchange.words
+            step = self._history.searches.searches.get(tuple(words))
+            if not is_on_indexes(words):
+                yield action
+            elif step and action.reply and not action.reply.startswith(b"-"):
+                yield from self._scans(action, step)
+            elif (words[0], words[2:]) == (b"FT.DROPINDEX", [b"DD"]) and action.reply in (None, resp.OK):
+                yield from self._deletions(action)
+
+    def _definitions(self, action: Action) -> list[CreateIndex]:
+        call = self._calls[action]
+        return list(filter(None, self._indexes.possible(call.index_key, call)))
+
+    def _covered_by(self, definitions: Sequence[CreateIndex]) -> list[bytes]:
+        prefixes = tuple(prefix for each in definitions for prefix in each.prefixes)
+        return sorted(name for name in self._names if name.decode("latin-1").startswith(prefixes))
+
+    def _deletions(self, action: Action) -> Iterator[Action]:
+        """DD deletes exactly the documents of the index, but in steps. So each covered key gets an action,
+        which deletes it if it is a document at that instant.
+
+        Allowed: a document that is written meanwhile remains. After an unknown outcome, any document may.
+        """
+        dropped = tuple(self._definitions(action))
+        for name in self._covered_by(dropped):
+            yield replace(action, request=Request([[b"DEL", name]], action.request.database, dropped=dropped))
+
+    # -- queries
+
+    def _scans(self, action: Action, step: Search | Aggregate) -> Iterator[Action]:
+        """Yield an action for each set of keys that a successful query reads at one instant."""
+        pages = self._pages(self._calls[action], step)
+        if not pages:
+            return
+        # A definition that lacks a field of the query would have given an error.
+        definitions = [each for each in self._definitions(action) if each.knows(step.query)]
+        covered = self._covered_by(definitions)
+        changing = (self._expiring() | self._written_during(pages[0], pages[-1])).intersection(covered)
+        query = _Query(action, pages, definitions, covered, changing)
+        yield from self._search(query, step) if isinstance(step, Search) else self._aggregation(query, step)
+
+    def _search(self, query: _Query, step: Search) -> Iterator[Action]:
+        """With several groups, a search reads the statistics for its scores before it reads its hits. The
+        scores are then checked only if no document can have changed in between.
+        """
+        is_one_read = self._history.causes.isdisjoint({allowed.SHARDS, allowed.MIGRATION})
+        is_steady = is_one_read or not query.changing
+        scan = SearchScan(step, query.definitions, query.action.reply or b"", is_steady)
+        return self._reads(query.action, scan, query.covered)
+
+    def _aggregation(self, query: _Query, step: Aggregate) -> Iterator[Action]:
+        """A round's few documents normally fit the first batch, so the query reads them before its reply.
+
+        With small batches, it reads until the last page. Keys that do not change meanwhile give the same rows
+        at any instant, so only the others need an instant of their own.
+        """
+        action = query.action
+        scan = AggregateScan(step, query.definitions, [page.reply or b"" for page in query.pages])
+        if not self._history.searches.has_small_batches:
+            yield from self._reads(action, scan, query.covered)
+        elif len(query.changing) <= MAX_KEYS_APART or scan.shows_all_hits:
+            until_last_page = replace(action.exchange, replied_ns=query.pages[-1].exchange.replied_ns)
+            yield from self._reads(
+                replace(action, exchange=until_last_page), scan, query.covered, query.changing
             )
-    parts: dict[Hashable, list[bytes]] = {}
-    for name in covered:
-        parts.setdefault(name if name in apart else history.shard_of((database, name)), []).append(name)
-    for keys in list(parts.values()) or [[]]:
-        request = Request(scan.reads(keys), database, is_transaction=True)
-        yield replace(action, request=request, kind=Kind.SCAN, scan=scan)
+
+    def _reads(
+        self, action: Action, scan: FullScan, keys: list[bytes], apart: Collection[bytes] = ()
+    ) -> Iterator[Action]:
+        """Yield an atomic read for each key in `apart`, and one for the other keys of each shard."""
+        database = action.request.database
+        parts: dict[Hashable, list[bytes]] = {}
+        for name in keys:
+            parts.setdefault(name if name in apart else self._history.shard_of((database, name)), []).append(
+                name
+            )
+        for part in list(parts.values()) or [[]]:  # Without any key, the reply must still be compared.
+            request = Request(scan.reads(part), database, is_transaction=True)
+            yield replace(action, request=request, kind=Kind.SCAN, scan=scan)
+
+    def _pages(self, first: Call, step: Search | Aggregate) -> list[Call]:
+        """Return the calls that have the results of a query, or none if its cursor was not read to the end.
+
+        A client reads a cursor right after its query. A read may fail only because the cursor has ended with
+        a change of its index.
+        """
+        if isinstance(step, Search) or not step.cursor_rows:
+            return [first]
+        calls = list(self._calls.values())
+        later = calls[calls.index(first) + 1 :]
+        pages = [first, *takewhile(lambda call: call.exchange.words[0] == b"FT.CURSOR", later)]
+        cursor, reply = cursor_in(pages[-1].reply), pages[-1].reply or b""
+        may_be_lost = reply.startswith(b"-Cursor not found") and self._indexes.may_change_during(
+            first, pages[-1]
+        )
+        if cursor is None and not may_be_lost:
+            raise WrongReply(f"client {first.connection.client}: FT.CURSOR returned {reply!r}")
+        return pages if cursor == 0 else []
+
+    # -- changing keys. A key too many only weakens the check, but a missing one can cause a false alarm.
+
+    def _expiring(self) -> set[bytes]:
+        """Return the keys that may expire during the round, or have a field that may.
+
+        Such a key has had its TTL before the round, or is in a command with the workload's short TTL.
+        """
+        history = self._history
+        found = {
+            name
+            for (_, name), stored in history.before.items()
+            if 0 < stored.first_expiry_ms <= history.rules.latest_ms
+        }
+        for connection in history.connections:
+            for exchange in connection.exchanges:
+                if b"%d" % SHORT_TTL_MS in exchange.words:
+                    found |= self._names.intersection(exchange.words)
+        return found
+
+    def _written_during(self, first: Call, last: Call) -> set[bytes]:
+        """Return the keys of the writes that may take effect between the start and the end of some calls."""
+        found: set[bytes] = set()
+        for action, call in self._calls.items():
+            if action.may_write and not (call.precedes(first) or last.precedes(call)):
+                used = action.names(self._names)
+                found |= self._names if used is None or b"DD" in action.exchange.words else used
+        return found
