@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from comity.replica import NEVER
 from comity.simulator.sim_profiles import NAME
@@ -17,6 +17,8 @@ CAUSE, EFFECT = PREFIX + "{pair}cause", PREFIX + "{pair}effect"
 """Two keys of one shard. A pipeline writes them in this order, and other clients read them in reverse."""
 FIELDS = ("a", "b", "c")
 READS = ("GET", "HGET", "SISMEMBER", "PEXPIRETIME")
+"""The reads of a single value."""
+SIBLINGS = "COMITY.SIBLINGS"
 CLOCK_SKEW_NS = 300 * MILLISECOND_NS
 """The most by which the clocks of two nodes differ."""
 
@@ -24,6 +26,13 @@ CLOCK_SKEW_NS = 300 * MILLISECOND_NS
 def registers_of(level: str) -> list[str]:
     """Return the keys that only the clients of one level write, and that its history checker follows."""
     return [f"{PREFIX}{level}{number}" for number in range(3)]
+
+
+class Expiry(NamedTuple):
+    """The earliest and the latest time at which a value expires at some node."""
+
+    earliest_ns: int
+    latest_ns: int
 
 
 @dataclass(eq=False)
@@ -53,13 +62,38 @@ class Call:
         return self.words[1]
 
     @property
-    def expiry_ns(self) -> tuple[int, int]:
-        """The earliest and the latest time at which the value of this write expires at some node."""
+    def arguments(self) -> tuple[str, ...]:
+        """The words after the key."""
+        return self.words[2:]
+
+    @property
+    def element(self) -> str | None:
+        """For a command on a hash or a set, its field or member. None for a command with only a key."""
+        return self.arguments[0] if self.arguments else None
+
+    @property
+    def written_value(self) -> str | int | None:
+        """What a read gets after this write, with None for an absent key or element."""
+        match self.words:
+            case ("SET", _, value, *_) | ("HSET", _, _, value):
+                return value
+            case ("SADD", *_):
+                return 1
+        return None
+
+    @property
+    def written_expiry_ms(self) -> int | None:
+        """What PEXPIRETIME returns after this PEXPIREAT. None for any other call."""
+        return int(self.arguments[0]) if self.name == "PEXPIREAT" else None
+
+    @property
+    def expiry(self) -> Expiry:
+        """When the value of this write expires. Its TTL starts between the call and the acknowledgement."""
         if self.words[3:4] != ("PX",):
-            return NEVER, NEVER
+            return Expiry(NEVER, NEVER)
         ttl_ns = int(self.words[4]) * MILLISECOND_NS
         latest_ns = self.replied_ns + ttl_ns + CLOCK_SKEW_NS if self.outcome == "ok" else NEVER
-        return self.sent_ns + ttl_ns - CLOCK_SKEW_NS, latest_ns
+        return Expiry(self.sent_ns + ttl_ns - CLOCK_SKEW_NS, latest_ns)
 
     def __str__(self) -> str:
         reply = "no reply" if self.replied_ns == NEVER else str(self.reply).rstrip(".")

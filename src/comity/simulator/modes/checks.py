@@ -1,195 +1,193 @@
-"""Checks the replies of a run against the guarantees of its keyspace.
+"""Checks the reply of each read against the guarantees of its keyspace, as `Ledger.precedes` expresses them.
 
-One relation serves every mode and level: a call *precedes* another if the later one must have seen it. A read
-may not return a write that precedes another write, which in turn precedes the read.
+The checks look at one read at a time. `histories` checks that one order explains many reads, and the
+simulation that the replicas converge. The replies of writes are not checked here, apart from those of INCR.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-
-from comity.checkers import Recorder
-from comity.replica import EVENTUAL, LINEARIZABLE, Guarantees
+from comity.replica import EVENTUAL, LINEARIZABLE
 from comity.simulator.errors import ViolationFound
-from comity.simulator.modes.calls import CAUSE, COUNTER, EFFECT, PREFIX, READS, Call
+from comity.simulator.modes.calls import CAUSE, COUNTER, EFFECT, PREFIX, READS, SIBLINGS, Call
+from comity.simulator.modes.ledger import Ledger
 
-SIBLINGS = "COMITY.SIBLINGS"
+_ABSENT_REPLIES = (None, 0, -1, -2)
+"""No value; not a member; no TTL; no key. A missing TTL and a missing key are not told apart."""
 
 
-@dataclass
-class Ledger:
-    """All calls of a run, and what is known about their order."""
+def check_reads(ledger: Ledger) -> None:
+    """Raise `ViolationFound` for the first read whose reply breaks a guarantee."""
+    by_key: dict[str, list[Call]] = {}
+    for call in ledger.calls:
+        if call.outcome != "fail":  # A rejected write must have no effect, so it explains no reply.
+            by_key.setdefault(call.key, []).append(call)
+    for read in ledger.calls:
+        is_checked = read.outcome == "ok" and read.name in (*READS, SIBLINGS, "INCR")
+        if is_checked and (problem := _ReadCheck(ledger, read, by_key[read.key]).problem()):
+            raise ViolationFound("data", f"{read} {problem}", read.node)
 
-    max_siblings: int
-    """The number of concurrent writes that a key keeps, or 0 if the last writer wins."""
-    calls: list[Call] = field(default_factory=list)
-    rests_ns: list[int] = field(default_factory=list)
-    """The times by which all replicas must have had all acknowledged writes."""
-    copies_ns: list[int] = field(default_factory=list)
-    """The starts of migrations whose copies a replica may miss, so that it is stale until the next rest."""
-    stale_levels: set[str] = field(default_factory=set)
-    has_log: bool = False
-    """Whether the keyspace has had a log. Its keys expire by the log's clock, which a stale replica lacks."""
 
-    def allow(self, guarantees: Guarantees) -> None:
-        """Allow the stale reads of a mode that the keyspace has at some time."""
-        self.stale_levels.update(level for level in guarantees.levels if guarantees.at(level).stale)
+class _ReadCheck:
+    """The checks of one read. Each describes what is wrong with the reply, or returns ""."""
 
-    def check(self) -> None:
-        """Raise `ViolationFound` for the first read whose reply breaks a guarantee."""
-        by_key: dict[str, list[Call]] = {}
-        for call in self.calls:
-            if call.outcome != "fail":
-                by_key.setdefault(call.key, []).append(call)
-        for read in self.calls:
-            if read.outcome != "ok" or read.name not in (*READS, SIBLINGS, "INCR"):
-                continue
-            calls = [call for call in by_key[read.key] if call.sent_ns < read.replied_ns]
-            writes = [
-                call for call in calls if self._affects(call, read, calls) and not self._precedes(read, call)
-            ]
-            if read.name == SIBLINGS:
-                problem = self._lost_sibling(read, writes, calls)
-            elif read.key.startswith(COUNTER) and read.name != "PEXPIRETIME":
-                problem = self._wrong_count(read, writes)
-            elif read.key.startswith(PREFIX + LINEARIZABLE):
-                continue  # The linearizability checker has these keys.
-            else:
-                problem = self._wrong_value(read, writes, calls)
-            if problem:
-                raise ViolationFound("data", f"{read} {problem}", read.node)
+    def __init__(self, ledger: Ledger, read: Call, calls_on_key: list[Call]) -> None:
+        self._ledger, self._precedes, self._read = ledger, ledger.precedes, read
+        self._calls = [call for call in calls_on_key if call.sent_ns < read.replied_ns]
+        """The calls on the read's key that were sent before its reply."""
+        self._writes = [
+            call for call in self._calls if self._affects_read(call) and not self._precedes(read, call)
+        ]
+        """The writes that the read may have seen, including those with an unknown outcome."""
 
-    def _affects(self, call: Call, read: Call, calls: list[Call]) -> bool:
+    def problem(self) -> str:
+        """Run the check for the kind of read."""
+        read = self._read
+        if read.name == SIBLINGS:
+            return self._lost_sibling()
+        if read.key.startswith(COUNTER) and read.name != "PEXPIRETIME":
+            return self._wrong_count()
+        if read.key.startswith(PREFIX + LINEARIZABLE):
+            # These keys also get APPEND and GETSET, which only the linearizability checker follows. It leaves
+            # out the reads at weaker levels, so those need only agree with each other at a rest.
+            return ""
+        return self._wrong_value()
+
+    def _affects_read(self, call: Call) -> bool:
+        """Return whether a call writes what the read asks for: the value, one element, or the TTL."""
+        read = self._read
         if call.name in (*READS, SIBLINGS):
             return False
-        if call.name == "PEXPIREAT":
+        if call.name == "DEL":
+            return True
+        if call.name == "PEXPIREAT":  # It returns 0 if it finds no key, and has then set nothing.
             return read.name == "PEXPIRETIME" and call.reply != 0
-        if read.name == "PEXPIRETIME":
-            return call.name == "DEL" or (call.name == "HSET" and self._creates_key(call, calls))
-        return call.name == "DEL" or read.words[2:] in ((), call.words[2:3])
+        if read.name == "PEXPIRETIME":  # A new key has no TTL, and other writes keep the TTL.
+            return call.name == "HSET" and self._creates_hash(call)
+        return read.element in (None, call.element)
 
-    def _creates_key(self, write: Call, calls: list[Call]) -> bool:
-        """Return whether an HSET must have found no key, so that the hash has no TTL."""
-        deletes = [call for call in calls if call.name == "DEL" and self._precedes(call, write)]
-        others = [call for call in calls if call.name == "HSET" and call is not write]
+    def _creates_hash(self, write: Call) -> bool:
+        """Return whether an HSET must have found no key, because it follows the deletion of every other."""
+        deletes = [call for call in self._calls if call.name == "DEL" and self._precedes(call, write)]
+        others = [call for call in self._calls if call.name == "HSET" and call is not write]
         return all(any(self._precedes(other, delete) for delete in deletes) for other in others)
 
-    def _precedes(self, first: Call, second: Call) -> bool:
-        if first.outcome != "ok":
-            return False
-        if first.session == second.session and first.level != EVENTUAL:
-            return first.number < second.number
-        may_be_disjoint = first.quorum or second.quorum  # EXPLAIN describes only the keyspace's quorums.
-        is_fresh = self.stale_levels.isdisjoint((first.level, second.level)) and not may_be_disjoint
-        if is_fresh and (second.name in READS or not self.max_siblings):
-            return first.replied_ns < second.sent_ns
-        is_local = second.name in READS and second.level in self.stale_levels
-        copies_ns = [each for each in self.copies_ns if each < second.sent_ns and is_local]
-        written_ns = max([first.replied_ns, *copies_ns])
-        return any(written_ns < rest_ns <= second.sent_ns for rest_ns in self.rests_ns)
+    # -- values, elements and TTLs
 
-    def _wrong_value(self, read: Call, writes: list[Call], calls: list[Call]) -> str:
-        seen = [write for write in writes if self._precedes(write, read)]
-        if read.key == CAUSE:
-            effects = self._effects_seen_before(read)
-            seen += [write for write in writes if any(self._precedes(write, each) for each in effects)]
-        if read.name in ("GET", "HGET") and read.level != EVENTUAL:  # These values are unique.
-            values = {
-                call.reply
-                for call in calls
-                if call.words == read.words and call.level == read.level and self._precedes(call, read)
-            }
-            seen += [write for write in writes if _value_of(write) in values - {None}]
-        value = None if read.reply in (0, -1, -2) else read.reply
-        if value is None and not seen:
+    def _wrong_value(self) -> str:
+        """A read returns what some write has left, and never what it knows to have been overwritten.
+
+        So the reply needs a *source*: a write that leaves this reply, and that no known write replaces. A
+        read that knows no write may also find the initial absence.
+
+        Allowed: any winner among concurrent writes, and a source whose outcome is unknown.
+        """
+        value = None if self._read.reply in _ABSENT_REPLIES else self._read.reply
+        known = self._known_writes()
+        if value is None and not known:
             return ""
-        missed = seen if value is None else []
-        clock_ns = read.sent_ns
-        if self.has_log and read.level in self.stale_levels:
-            clock_ns = max(rest_ns for rest_ns in self.rests_ns if rest_ns <= read.sent_ns)
-        for source in (write for write in writes if _may_show(write, read, value, clock_ns)):
-            missed = [write for write in seen if self._replaces(write, source, calls)]
-            if not missed:
-                return ""
+        missed = known if value is None else []
+        for source in self._writes:
+            if self._may_leave(source, value):
+                missed = [write for write in known if self._replaces(write, source)]
+                if not missed:
+                    return ""
         return f"misses {missed[-1]}" if missed else "returns an expired or unwritten value"
 
-    def _effects_seen_before(self, read: Call) -> list[Call]:
-        calls = [call for call in self.calls if call.key == EFFECT]
-        values = {call.reply for call in calls if call.name == "GET" and self._precedes(call, read)}
-        return [call for call in calls if call.name == "SET" and _value_of(call) in values]
+    def _known_writes(self) -> list[Call]:
+        """Return the writes that the read must have seen."""
+        preceding = [write for write in self._writes if self._precedes(write, self._read)]
+        return [*preceding, *self._causes_of_seen_effects(), *self._writes_read_before()]
 
-    def _replaces(self, write: Call, earlier: Call, calls: list[Call]) -> bool:
-        """Return whether `write` must hide `earlier` from a read.
+    def _causes_of_seen_effects(self) -> list[Call]:
+        """Whoever has seen a write also sees those that precede it. Only one pair of keys tests this."""
+        if self._read.key != CAUSE:
+            return []
+        calls = [call for call in self._ledger.calls if call.key == EFFECT]
+        values = {call.reply for call in calls if call.name == "GET" and self._precedes(call, self._read)}
+        effects = [call for call in calls if call.name == "SET" and call.written_value in values]
+        return [write for write in self._writes if any(self._precedes(write, each) for each in effects)]
 
-        With siblings, a session's context may be as old as its first call. What that has missed remains, and
-        shows again when the newer values are deleted.
+    def _writes_read_before(self) -> list[Call]:
+        """Above `eventual`, reads are monotonic: a read knows what a preceding one at its level returned.
+
+        Each SET and HSET writes a new value, which thus identifies it. An absence or a membership does not.
         """
-        if self.max_siblings:
-            write = next(call for call in calls if call.session == write.session)
+        read = self._read
+        if read.name not in ("GET", "HGET") or read.level == EVENTUAL:
+            return []
+        values = {
+            call.reply
+            for call in self._calls
+            if call.words == read.words and call.level == read.level and self._precedes(call, read)
+        }
+        return [write for write in self._writes if write.written_value in values - {None}]
+
+    def _may_leave(self, write: Call, value: object) -> bool:
+        """Return whether the read may find `value`, or nothing for None, if it sees `write` last.
+
+        Allowed: both the value and its absence, while the clocks may disagree on whether it has expired.
+        """
+        if self._read.name == "PEXPIRETIME":
+            return value == write.written_expiry_ms
+        if value is None and write.expiry.earliest_ns <= self._read.replied_ns:
+            return True
+        may_be_live = self._ledger.earliest_clock_ns(self._read) <= write.expiry.latest_ns
+        return value == write.written_value and may_be_live
+
+    def _replaces(self, write: Call, earlier: Call) -> bool:
+        """Return whether `write` must hide `earlier`.
+
+        With siblings, a write supersedes only what is in its session's causal context, which may be as old as
+        the session's first call on the key. Anything else shows again when the newer values are deleted.
+        """
+        if self._ledger.max_siblings:
+            write = next(call for call in self._calls if call.session == write.session)
         return self._precedes(earlier, write)
 
-    def _wrong_count(self, read: Call, writes: list[Call]) -> str:
-        least = sum(write is read or self._precedes(write, read) for write in writes)
-        return "" if least <= int(read.reply or 0) <= len(writes) else f"must be {least} to {len(writes)}"
+    # -- counters
 
-    def _lost_sibling(self, read: Call, writes: list[Call], calls: list[Call]) -> str:
-        for write in writes if len(writes) <= self.max_siblings else ():
-            is_missing = self._precedes(write, read) and _value_of(write) not in read.reply
-            if is_missing and not any(_may_have_seen(other, write, calls) for other in writes):
+    def _wrong_count(self) -> str:
+        """No INCR is lost or counted twice. A counter is never deleted, so it holds at least the increments
+        that precede the read, and at most all that the read may have seen. An INCR counts itself.
+
+        Allowed: two concurrent INCRs with the same reply, which gossip gives.
+        """
+        read, most = self._read, len(self._writes)
+        least = sum(write is read or self._precedes(write, read) for write in self._writes)
+        return "" if least <= int(read.reply or 0) <= most else f"must be {least} to {most}"
+
+    # -- siblings
+
+    def _lost_sibling(self) -> str:
+        """A write supersedes only the siblings that its client has seen. So COMITY.SIBLINGS lists each write
+        that precedes it, unless some other writer may have seen that write.
+
+        Allowed: a superseded value that is still listed, and any loss once the key has had more writes than
+        it keeps siblings.
+        """
+        if len(self._writes) > self._ledger.max_siblings:
+            return ""
+        for write in self._writes:
+            is_missing = self._precedes(write, self._read) and write.written_value not in self._read.reply
+            if is_missing and not any(self._may_supersede(other, write) for other in self._writes):
                 return f"lacks {write}, which no other writer had read"
         return ""
 
+    def _may_supersede(self, write: Call, sibling: Call) -> bool:
+        """Return whether `sibling` can be in the causal context of `write`.
 
-def _may_have_seen(write: Call, other: Call, calls: list[Call]) -> bool:
-    """Return whether `other` can be in the context of `write`. Without a read, that is the replica's."""
-    if write.connection == other.connection:
-        return other.number < write.number
-    reads = [
-        call
-        for call in calls
-        if call.connection == write.connection
-        and call.number < write.number
-        and (call.name, call.outcome) == ("GET", "ok")
-    ]
-    return not reads or any(read.reply == _value_of(other) for read in reads)
-
-
-def _may_show(write: Call, read: Call, value: object, clock_ns: int) -> bool:
-    """Return whether `read` can return `value` if it sees `write` last, at `clock_ns` or later."""
-    if read.name == "PEXPIRETIME":
-        return value == (int(write.words[2]) if write.name == "PEXPIREAT" else None)
-    earliest_ns, latest_ns = write.expiry_ns
-    if value is None and earliest_ns <= read.replied_ns:
+        A connection's context has its own writes and the values that it has read. One that has not read the
+        key takes the replica's context.
+        """
+        if write.connection == sibling.connection:
+            return sibling.number < write.number
+        reads = [
+            call
+            for call in self._calls
+            if call.connection == write.connection
+            and call.number < write.number
+            and (call.name, call.outcome) == ("GET", "ok")
+        ]
+        if reads:
+            return any(read.reply == sibling.written_value for read in reads)
         return True
-    return value == _value_of(write) and clock_ns <= latest_ns
-
-
-def _value_of(write: Call) -> object:
-    """Return what a read gets after a write, with None for an absent key or element."""
-    return write.words[2] if write.name == "SET" else {"HSET": write.words[-1], "SADD": 1}.get(write.name)
-
-
-def record_history(recorder: Recorder, calls: Sequence[Call]) -> None:
-    """Record calls of one level for its history checker."""
-    processes: dict[Call, int] = {}
-    events = [(call.sent_ns, True, call) for call in calls] + [
-        (call.replied_ns, False, call) for call in calls
-    ]
-    sent_together = Counter((call.session, call.sent_ns) for call in calls)
-    # A process has one call at a time, so pipelined and indeterminate calls each get their own.
-    for time_ns, begins, call in sorted(events, key=lambda event: event[:2]):
-        is_strict, is_read = call.level == LINEARIZABLE, call.name == "GET"
-        if call.outcome == "fail" or (is_read and call.outcome == "info"):
-            continue
-        if begins:
-            is_alone = is_strict or call.outcome == "info" or sent_together[call.session, call.sent_ns] > 1
-            process = processes[call] = recorder.process_of(call if is_alone else call.session)
-            name = call.name if is_strict else "read" if is_read else "write"
-            value = None if is_read else call.words[2:] if is_strict else call.words[2]
-            recorder.invoke(process, name, call.key, value, time_ns=time_ns)
-        elif call.outcome == "ok":
-            recorder.ok(
-                processes[call], call.reply if is_strict or is_read else call.words[2], time_ns=time_ns
-            )

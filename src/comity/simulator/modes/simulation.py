@@ -25,9 +25,11 @@ from comity.simulator.byzantine_simulation import ByzantineSimulation
 from comity.simulator.commands.steps import Command, Pipeline, Step, command, wire
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.modes.availability import Shard, serves_alone, shard_of, sides_of
-from comity.simulator.modes.calls import CART, CLOCK_SKEW_NS, PREFIX, Call, registers_of
-from comity.simulator.modes.checks import SIBLINGS, Ledger, record_history
+from comity.simulator.modes.calls import CART, CLOCK_SKEW_NS, PREFIX, SIBLINGS, Call, registers_of
+from comity.simulator.modes.checks import check_reads
 from comity.simulator.modes.client import SessionClient
+from comity.simulator.modes.histories import record_history
+from comity.simulator.modes.ledger import Ledger
 from comity.simulator.modes.plan import LASTING_MS, REMOVALS, ROUND_MS
 from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.runtime.network import LINK_TIMEOUT_NS
@@ -299,13 +301,13 @@ class ModeSimulation(Simulation):
                 command(SIBLINGS, key) for key in carts if node in shard_of(self.cluster, key).holders
             ]
             calls += self._ask([Probe(node, self._stream.pick(levels), Pipeline((*siblings, *reads)))])
-        self.ledger.check()
+        check_reads(self.ledger)
         _require_success(calls)
         # Between two reads a value may expire.
         unsettled = {
             call.key
             for call in self.ledger.calls
-            if (call.expiry_ns[0] <= self.world.now_ns and calls[0].sent_ns <= call.expiry_ns[1])
+            if (call.expiry.earliest_ns <= self.world.now_ns and calls[0].sent_ns <= call.expiry.latest_ns)
         }
         first: dict[tuple[str, ...], Call] = {}
         for call in calls:
@@ -315,7 +317,7 @@ class ModeSimulation(Simulation):
     # -- the verdict
 
     def _check_histories(self) -> int:
-        self.ledger.check()
+        check_reads(self.ledger)
         # Weaker levels order the keys of one shard, so a history has the keys that were always together.
         histories: dict[Recorder, list[Call]] = {}
         for call in self.ledger.calls:
