@@ -177,7 +177,7 @@ class _ReadCheck:
         """Return whether `sibling` can be in the causal context of `write`.
 
         A connection's context has its own writes and the values that it has read. One that has not read the
-        key takes the replica's context.
+        key takes the replica's context, which cannot have a write that is sent after the acknowledgement.
         """
         if write.connection == sibling.connection:
             return sibling.number < write.number
@@ -190,4 +190,4 @@ class _ReadCheck:
         ]
         if reads:
             return any(read.reply == sibling.written_value for read in reads)
-        return True
+        return write.outcome != "ok" or sibling.sent_ns <= write.replied_ns

@@ -90,3 +90,4 @@ def test_sibling_is_superseded_only_by_a_writer_that_may_have_seen_it() -> None:
     assert not may_lose_first(first, (2, f"GET {CART}", None), second)
     assert may_lose_first(first, second)
     assert may_lose_first((2, f"SET {CART} b", UNKNOWN), first)
+    assert not may_lose_first(second, first)
