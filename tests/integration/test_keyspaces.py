@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import redis
-from tests.shared_clusters import STABLE_LEADER_OPTIONS
+from tests.shared_clusters import STABLE_LEADER
 from tests.support.cli_output import run_in_process
 from tests.support.real_nodes import Nodes, running_cluster
 from tests.support.waiting import until
@@ -20,7 +20,7 @@ from comity.protocols import load
 pytestmark = pytest.mark.stable_leader
 
 KINDS: dict[str, tuple[str, dict[str, str]]] = {
-    "raft": ("raft", {}),
+    "raft": ("raft", STABLE_LEADER),
     "paxos": ("paxos", {}),
     "sync": ("primary-backup", {"mode": "sync"}),
     "async": ("primary-backup", {"mode": "async", "loss_entries": "100"}),
@@ -35,8 +35,6 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with running_cluster(tmp_path_factory.mktemp("keyspaces"), 3) as cluster:
         for name, (replication, options) in KINDS.items():
             words = [word for option in options.items() for word in ("OPTION", *option)]
-            if replication == "raft":
-                words += STABLE_LEADER_OPTIONS
             assert cluster.change("KEYSPACE", "CREATE", name, "REPLICATION", replication, *words) == b"OK"
         yield cluster
 
