@@ -105,7 +105,9 @@ class Request(Protocol):
 
 
 class Connection(msgspec.Struct, eq=False):
-    """One client, or one internal sender of commands. Only this module assigns its fields."""
+    """One client, or one internal sender of commands. Only this module assigns its fields or changes its
+    queue.
+    """
 
     # Identifies the connection on this node. It is negative for internal connections, which have no socket.
     number: int
@@ -330,6 +332,25 @@ class Connection(msgspec.Struct, eq=False):
             self.queue_bytes, self.serial_reads = 0, False
         self.queue.extend(commands)
         self.queue_bytes += size
+
+    def take(self) -> list[bytes]:
+        """Dequeue the first command. If it becomes part of a request, `on_dequeued` must follow."""
+        return self.queue.popleft()
+
+    def take_many(self, count: int) -> list[list[bytes]]:
+        """Dequeue the first `count` commands, like `take`."""
+        queue = self.queue
+        return self.take_all() if count == len(queue) else [queue.popleft() for _ in range(count)]
+
+    def take_all(self) -> list[list[bytes]]:
+        """Dequeue all commands, like `take`."""
+        commands = list(self.queue)
+        self.queue.clear()
+        return commands
+
+    def rewrite_queue(self, rewrite: Callable[[list[bytes]], list[bytes]]) -> None:
+        """Replace each queued command with what `rewrite` returns for it."""
+        self.queue.extend(map(rewrite, self.take_all()))
 
     def take_alone(self) -> list[bytes]:
         """Dequeue a command behind which nothing may be pipelined."""

@@ -217,14 +217,16 @@ class ClientManager:
 
         The commands that set the connection's state still run, so a transaction among them aborts.
         """
-        connection.uncover_reads()
-        for _ in range(len(connection.queue)):
-            args = connection.queue.popleft()
+
+        def skipped(args: list[bytes]) -> list[bytes]:
             info = self.command_index.find(args[0])
             if info.accesses_data(args) if info else self.command_index.unsupported_reason(args[0]):
                 is_uncertain = connection.may_have_executed(args)
-                args = SkippedRequest(INDETERMINATE if is_uncertain else error, args[0])
-            connection.queue.append(args)
+                return SkippedRequest(INDETERMINATE if is_uncertain else error, args[0])
+            return args
+
+        connection.uncover_reads()
+        connection.rewrite_queue(skipped)
 
     def _refuse(self, connection: Connection, args: list[bytes], error: bytes) -> None:
         self.on_refused(connection, args, error)
@@ -763,7 +765,7 @@ class ClientManager:
                     args, flush = connection.queue[0], connection.partial_flush
                     if flush is not None and flush[0] is args and args[0].upper() == b"FLUSHALL":
                         break  # It covers the same groups as before, and knows which it has emptied.
-                    connection.queue.popleft()
+                    connection.take()
                     self.answer(connection, INDETERMINATE)
 
     def on_replica_retired(self, group_id: int, replica: RetiredReplica) -> None:

@@ -51,7 +51,7 @@ class ParkedClients:
         if since_ns <= self.context.deadlines.late_ns():
             del self._waiting[connection.number]
             connection.resume()
-            args = connection.queue.popleft()
+            args = connection.take()
             if connection.multi.commands is not None:
                 connection.multi.discard()  # The rejected command is its EXEC.
             self.refuse(connection, args, PARK_TIMEOUT)

@@ -147,14 +147,14 @@ class Databases(Commands):
         if connection.outstanding:
             return None
         queue, total = connection.queue, len(connection.queue)
-        commands = [queue.popleft()]
+        commands = [connection.take()]
         info.calls += 1
         while queue and len(commands) < self.context.bounds.batch_commands:
             following = self.admission.batchable_command(connection, queue[0])
             if following is None or following.kind != READ:
                 break
             following.calls += 1
-            commands.append(queue.popleft())
+            commands.append(connection.take())
         now_ns = self.context.now_ns
         request = ClientRequest(connection, self, info, READ, "", commands, now_ns, count=len(commands))
         connection.on_dequeued(request, total)

@@ -108,7 +108,7 @@ class DirectDispatch:
         request = ClientRequest(
             connection, group, info, info.kind, level, commands, self.context.now_ns, 0, count
         )
-        connection.queue.clear()
+        connection.take_all()
         connection.on_dequeued(request, count)
         self.submit_admitted(request)
         return True

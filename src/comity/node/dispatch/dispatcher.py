@@ -1,8 +1,17 @@
 """The dispatcher: checks each queued client command and chooses its executor.
 
-It checks the command's name and arity, the client's permissions, and that the command's group accepts it at
-the requested consistency level. Consecutive commands for one group are combined into one `ClientRequest`. The
-commands that `DirectDispatch` accepts are not queued, and so bypass the dispatcher.
+`next_request` asks four questions about the first command in a connection's queue:
+
+1. `_rejection`: may this client run the command now?
+2. `_executor_for`: does it need a special executor, as a script does?
+3. `_route`: if not, which group owns its keys?
+4. `_admit_to_group`: does that group accept it?
+
+Replies must leave in request order, so a command that cannot join the outstanding ones stays queued, as does
+one that would fail. It is checked again from the start once they are answered.
+
+Consecutive commands for one group are combined into one `ClientRequest`. The commands that `DirectDispatch`
+accepts are not queued, and so bypass the dispatcher.
 """
 
 from __future__ import annotations
@@ -49,6 +58,11 @@ from comity.store.commands.databases import names_database
 MIN_FAST_PATH_COMMANDS = 4
 """The minimum queue length at which the dispatcher checks whether all queued commands have the same name, in
 which case it dequeues them without checking each.
+"""
+
+Outcome = ClientRequest | bytes | None
+"""What becomes of the first queued command: a request that has taken it from the queue, an error for
+`_reject`, or None if it waits in the queue.
 """
 
 _name = itemgetter(0)
@@ -102,149 +116,80 @@ class Dispatcher:
         if connection.covered_reads:
             return None if connection.outstanding else self._dequeue_covered_reads(connection)
         queue = connection.queue
-        table, databases = self.router.tables[connection.database], self.executors.databases
         while queue:
             if self.clients.outage.is_active:
                 if connection.held_commands:
                     return None
                 connection.set_checkpoint()
                 note_request_id(connection, queue[0])
+            # The gate may itself reject commands, and so empty the queue.
             if self.command_index.format != self.context.format and (
                 self.gate.holds(connection) or not queue
             ):
                 return None
             args = queue[0]
             info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
-            error: bytes | None
+            outcome: Outcome
             if connection.proxied_group == REROUTED:
-                error = MOVED
+                outcome = MOVED
             elif info is None or not info.min_args <= len(args) <= info.max_args:
-                if connection.outstanding:
-                    return None
-                error = self._syntax_error(connection, info, args)
-            elif (
-                connection.login.needs_acl_check
-                and (denied := self.access.denial(connection, info, args)) is not None
-            ):
-                if connection.outstanding:
-                    return None
-                if denied is AWAITS_LEASE:
-                    self.clients.parked.park(connection)
-                    return None
-                note_own_client(connection, args)
-                connection.note_command(info.name)
-                where = "toplevel" if connection.multi.commands is None else "multi"
-                error = self.access.reject(connection, info, args, denied, where)
-                connection.multi.on_rejected()
-            elif connection.session.awaited_index and self._needs_newer_routes(connection, info, args):
-                error = HELD
-            elif not table.exists and databases.needs_database(connection, info, args):
-                if connection.outstanding:
-                    return None  # The earlier command may be the one that defines the database.
-                error = databases.creation_rejection(connection.database) or HELD
-                if error is not HELD and connection.multi.commands is not None:
-                    connection.multi.discard()
-            elif connection.has_waited and self._needs_stalled_group(connection, info, args):
-                error = NO_QUORUM
-                connection.multi.on_rejected()
-            elif connection.multi.commands is not None:
-                return self._dequeue_alone(connection, self.executors.multi, info)
-            elif connection.subscriber.subscriptions and connection.protocol == 2:
-                return self._dequeue_alone(connection, self.executors.subscribed, info)
+                outcome = None if connection.outstanding else self._syntax_error(connection, info, args)
+            elif error := self._rejection(connection, info, args):
+                outcome = error
             elif (
                 len(queue) > 2
                 and (info.runs_script or info.name == "multi" or connection.last_command == "publish")
-                and (request := self.executors.dequeue_pipeline(connection)) is not None
+                and connection.multi.commands is None
+                and (pipeline := self.executors.dequeue_pipeline(connection))
             ):
-                return request
-            elif info.runs_script:
-                return self._dequeue_alone(connection, self.executors.scripts, info)
-            elif info.may_block and connection.proxied_group == NO_GROUP and info.blocks_with(args):
-                return self._dequeue_alone(connection, self.executors.blocking, info)
-            elif (info.kind == LOCAL and not self.admission.is_valid_client_once(info, args)) or (
-                info.node_subcommands and info.is_node_subcommand(args)
-            ):
-                if connection.proxied_group == NO_GROUP:
-                    return self._dequeue_alone(connection, self.executors.local, info)
-                error = MALFORMED_RELAY
-            elif (info.is_flush or info.kind == LOCAL) and self.executors.flushes.executes(
-                connection, info, args
-            ):
-                return self._dequeue_alone(connection, self.executors.flushes, info)
-            elif info.may_name_database and names_database(args, connection.database):
-                return self._dequeue_alone(connection, self.executors.cross_shard, info)
-            elif not table.exists:
-                return databases.dequeue_reads(connection, info)
+                return pipeline
+            elif (executor := self._executor_for(connection, info, args)) is None:
+                outcome = self._route(connection, info, args)
+            elif connection.proxied_group != NO_GROUP and executor is self.executors.local:
+                outcome = MALFORMED_RELAY
             else:
-                if info.kind == LOCAL:
-                    info = self.command_index.counted_as(info, args)
-                # A pipeline that spans several groups can run in all of them in parallel.
-                if len(queue) > 1 and table.sole_owner is None and not connection.outstanding:
-                    request = self.executors.scatter_gather.parallel_request(connection)
-                    if request is not None:
-                        return request
-                group = table.sole_owner or self.owning_group(connection, info, args)
-                if connection.outstanding and not (
-                    connection.can_pipeline(group.number, info.kind) and group.can_pipeline(info.kind)
-                ):
-                    return None  # Wait for the outstanding commands, so that replies stay in request order.
-                if (
-                    group is self.router.multi_group_placeholder
-                    and (info.first_key or (info.kind == LOCAL and connection.proxied_group == NO_GROUP))
-                    and self.context.format >= WITH_TRANSACTIONS
-                    and connection.session.ticket is None
-                ):
-                    return self._dequeue_alone(connection, self.executors.cross_shard, info)
-                level = connection.session.level or group.level
-                error = self.admission.command_rejection(group, info, level, args)
-                # A proxied command is never proxied again. Its sender has to find the right replica.
-                if connection.proxied_group not in (NO_GROUP, group.key):
-                    error = MOVED
-                elif error is STOPPING and connection.proxied_group != NO_GROUP:
-                    error = MOVED  # The proxying node keeps its client waiting and retries.
-                if error is None and group.has_locks and level != EVENTUAL and group.is_blocked(args):
-                    error = MOVED if connection.session.is_shared else HELD
-                    self.context.lock_contended = True
-                    self.context.timers.invalidate(TimerId.TRANSACTIONS)
-                if error is None:
-                    pacing, limit = self.clients.pacing, self.context.bounds.batch_commands
-                    is_paced = (
-                        not pacing.is_light(connection)
-                        and group.is_paced(info.kind, level)
-                        and (group.has_log or level != LINEARIZABLE or not is_serial(connection))
-                    )
-                    if is_paced and not (limit := min(limit, pacing.allowance(connection, group.key))):
-                        return None
-                    now_ns = self.context.now_ns
-                    request = ClientRequest(connection, group, info, info.kind or LOG, level, [args], now_ns)
-                    error = group.check_command(request, info, args) if group.validates_commands else None
-                    if error is None:
-                        if len(queue) > 1:
-                            self._extend_request(request, group, limit)
-                        else:
-                            queue.clear()
-                            info.calls += 1
-                            connection.on_dequeued(request, 1)
-                        if is_paced:
-                            pacing.on_admitted(request, group.key)
-                        return request
-            # An error must not overtake earlier replies. The command is checked again after them.
+                return self._dequeue_alone(connection, executor, info)
+            if not isinstance(outcome, bytes):
+                return outcome
             if connection.outstanding:
-                return None
-            if error is HELD:
+                return None  # An error must not overtake earlier replies.
+            if outcome is HELD:
                 self.clients.parked.park(connection)
                 return None
-            queue.popleft()
-            # If the command was proxied before, another node may have executed it, so a definite error would
-            # be wrong.
-            uncertain = connection.proxied_group == NO_GROUP and is_proxied_write(args)
-            if error.startswith(TRANSIENT_PREFIXES):
-                self.clients.on_refused(connection, args, error)
-            self.clients.answer(connection, INDETERMINATE if uncertain else error, info, args)
-            if error is MOVED:
-                self._reject_queued_as_moved(connection)
-            elif error is DISK_STALLED and connection.address:
-                self.clients.close(connection)  # A Sentinel client looks for the leader when it reconnects.
+            self._reject(connection, info, outcome)
+        return None
+
+    # -- rejecting
+
+    def _rejection(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Return the error for a well-formed command that this client cannot run, `HELD` if the command must
+        be checked again later, or None.
+        """
+        if (
+            connection.login.needs_acl_check
+            and (denied := self.access.denial(connection, info, args)) is not None
+        ):
+            if connection.outstanding or denied is AWAITS_LEASE:
+                return HELD
+            note_own_client(connection, args)
+            connection.note_command(info.name)
+            where = "toplevel" if connection.multi.commands is None else "multi"
+            error = self.access.reject(connection, info, args, denied, where)
+            connection.multi.on_rejected()
+            return error
+        if connection.session.awaited_index and self._needs_newer_routes(connection, info, args):
+            return HELD
+        table = self.router.tables[connection.database]
+        if not table.exists and self.executors.databases.needs_database(connection, info, args):
+            if connection.outstanding:
+                return HELD  # The earlier command may be the one that defines the database.
+            error = self.executors.databases.creation_rejection(connection.database) or HELD
+            if error is not HELD and connection.multi.commands is not None:
+                connection.multi.discard()
+            return error
+        if connection.has_waited and self._needs_stalled_group(connection, info, args):
+            connection.multi.on_rejected()
+            return NO_QUORUM
         return None
 
     def _needs_newer_routes(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
@@ -281,14 +226,64 @@ class Dispatcher:
             for group in groups
         )
 
-    def _reject_queued_as_moved(self, connection: Connection) -> None:
-        """After a proxied command was rejected as misrouted, reject all commands queued behind it too, so
-        that the proxying node retries them in order.
-        """
-        rest = len(connection.queue)
-        connection.queue.clear()
-        for _ in range(rest):
-            self.clients.answer(connection, MOVED)
+    def _syntax_error(self, connection: Connection, info: CommandInfo | None, args: list[bytes]) -> bytes:
+        """Return the error for an unknown, malformed or oversized command, and fail an open transaction."""
+        if info is not None:
+            error = wrong_arity(info.command)
+        else:
+            connection.note_command("NULL")  # As in Redis, so that no real command is counted as failed.
+            if isinstance(args, SkippedRequest):
+                error = args.error
+            else:
+                reason = self.command_index.unsupported_reason(args[0])
+                error = resp.error(reason) if reason else unknown_command(args)
+        connection.multi.on_rejected()
+        if info is not None and info.name == "exec":
+            connection.multi.discard()
+            error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
+        return error
+
+    def _reject(self, connection: Connection, info: CommandInfo | None, error: bytes) -> None:
+        """Dequeue the first command, and answer it with an error."""
+        args = connection.take()
+        # If the command was proxied before, another node may have executed it, so a definite error would be
+        # wrong.
+        uncertain = connection.proxied_group == NO_GROUP and is_proxied_write(args)
+        if error.startswith(TRANSIENT_PREFIXES):
+            self.clients.on_refused(connection, args, error)
+        self.clients.answer(connection, INDETERMINATE if uncertain else error, info, args)
+        if error is MOVED:
+            # Reject the commands behind it too, so that the proxying node retries all in order.
+            for _ in connection.take_all():
+                self.clients.answer(connection, MOVED)
+        elif error is DISK_STALLED and connection.address:
+            self.clients.close(connection)  # A Sentinel client looks for the leader when it reconnects.
+
+    # -- choosing the executor
+
+    def _executor_for(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Executor | None:
+        """Return the executor of a command that runs alone, or None if its keys decide where it runs."""
+        if connection.multi.commands is not None:
+            return self.executors.multi
+        if connection.subscriber.subscriptions and connection.protocol == 2:
+            return self.executors.subscribed
+        if info.runs_script:
+            return self.executors.scripts
+        if info.may_block and connection.proxied_group == NO_GROUP and info.blocks_with(args):
+            return self.executors.blocking
+        # Testing the name first saves a call for PING and the like.
+        if info.kind == LOCAL and not (
+            info.name == "client" and self.admission.is_valid_client_once(info, args)
+        ):
+            return self.executors.local
+        if info.node_subcommands and info.is_node_subcommand(args):
+            return self.executors.local
+        # The only local command that comes this far is CLIENT ONCE, which may wrap a flush.
+        if (info.is_flush or info.kind == LOCAL) and self.executors.flushes.executes(connection, info, args):
+            return self.executors.flushes
+        if info.may_name_database and names_database(args, connection.database):
+            return self.executors.cross_shard
+        return None
 
     def _dequeue_alone(
         self, connection: Connection, executor: Executor, info: CommandInfo
@@ -301,6 +296,80 @@ class Dispatcher:
             info = self.command_index.counted_as(info, args)
         info.calls += 1
         return ClientRequest(connection, executor, info, LOG, "", [args], self.context.now_ns)
+
+    def _route(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Outcome:
+        """Make a request for the group or groups that own the keys of the first command."""
+        table = self.router.tables[connection.database]
+        if not table.exists:
+            return self.executors.databases.dequeue_reads(connection, info)
+        if info.kind == LOCAL:
+            info = self.command_index.counted_as(info, args)
+        if (group := table.sole_owner) is None:
+            # A pipeline that spans several groups can run in all of them in parallel.
+            if (
+                len(connection.queue) > 1
+                and not connection.outstanding
+                and (request := self.executors.scatter_gather.parallel_request(connection)) is not None
+            ):
+                return request
+            group = self.owning_group(connection, info, args)
+            if group is self.router.multi_group_placeholder and self._can_run_across_groups(connection, info):
+                return self._dequeue_alone(connection, self.executors.cross_shard, info)
+        return self._admit_to_group(connection, group, info, args)
+
+    def _can_run_across_groups(self, connection: Connection, info: CommandInfo) -> bool:
+        """Return whether a command whose keys are in several groups can run as a transaction."""
+        return (
+            bool(info.first_key or (info.kind == LOCAL and connection.proxied_group == NO_GROUP))
+            and self.context.format >= WITH_TRANSACTIONS
+            and connection.session.ticket is None
+        )
+
+    def _admit_to_group(
+        self, connection: Connection, group: GroupHandle, info: CommandInfo, args: list[bytes]
+    ) -> Outcome:
+        """Make a request for `group` from the first command and as many of the next as can join it."""
+        if connection.outstanding and not (
+            connection.can_pipeline(group.number, info.kind) and group.can_pipeline(info.kind)
+        ):
+            return None
+
+        level = connection.session.level or group.level
+        error = self.admission.command_rejection(group, info, level, args)
+        # A proxied command is never proxied again. Its sender keeps the client waiting, and retries at the
+        # right replica, or at one that is not stopping.
+        if connection.proxied_group != NO_GROUP and (
+            connection.proxied_group != group.key or error is STOPPING
+        ):
+            return MOVED
+        if error is not None:
+            return error
+        if group.has_locks and level != EVENTUAL and group.is_blocked(args):
+            self.context.lock_contended = True
+            self.context.timers.invalidate(TimerId.TRANSACTIONS)
+            return MOVED if connection.session.is_shared else HELD
+
+        pacing, limit = self.clients.pacing, self.context.bounds.batch_commands
+        is_paced = (
+            not pacing.is_light(connection)
+            and group.is_paced(info.kind, level)
+            and (group.has_log or level != LINEARIZABLE or not is_serial(connection))
+        )
+        if is_paced and not (limit := min(limit, pacing.allowance(connection, group.key))):
+            return None
+
+        request = ClientRequest(connection, group, info, info.kind or LOG, level, [args], self.context.now_ns)
+        if group.validates_commands and (error := group.check_command(request, info, args)) is not None:
+            return error
+        if len(connection.queue) > 1:
+            self._extend_request(request, group, limit)
+        else:
+            connection.take()
+            info.calls += 1
+            connection.on_dequeued(request, 1)
+        if is_paced:
+            pacing.on_admitted(request, group.key)
+        return request
 
     # -- batching
 
@@ -324,22 +393,15 @@ class Dispatcher:
         if total > limit and plain and _all_same_command(leading, info):
             leading = list(islice(queue, limit))
         if plain and len(leading) >= MIN_FAST_PATH_COMMANDS and _all_same_command(leading, info):
-            commands[:] = leading
-            if total <= limit:
-                queue.clear()
-            else:
-                for _ in commands:
-                    queue.popleft()
+            commands[:] = connection.take_many(len(leading))
             info.calls += len(commands)
             request.is_uniform = True
         else:
             if not group.has_log and request.level == LINEARIZABLE:
                 limit = batch_limit(connection, limit)
-            queue.popleft()
             info.calls += 1
             reads = 0
-            while queue and len(commands) < limit:
-                args = queue[0]
+            for args in islice(queue, 1, limit):
                 following = self._joinable_command(connection, group, args)
                 if following is None or (
                     group.check_command(request, following, args) is not None
@@ -348,8 +410,9 @@ class Dispatcher:
                 ):
                     break
                 following.calls += 1
-                commands.append(queue.popleft())
+                commands.append(args)
                 reads = reads + 1 if following.kind == READ else 0
+            connection.take_many(len(commands))
             if reads and request.mode == LOG and not group.validates_commands:
                 connection.cover_reads(commands[-reads:], self.clients.cover_epoch)
                 del commands[-reads:]
@@ -376,9 +439,8 @@ class Dispatcher:
         was_reset = connection.cover_epoch != self.clients.cover_epoch
         if uncertain or was_reset or self.admission.rejection(group, write=False) is not None:
             return self.next_request(connection)
-        queue = connection.queue
-        total = len(queue)
-        commands = [queue.popleft() for _ in range(count)]
+        total = len(connection.queue)
+        commands = connection.take_many(count)
         info = self.command_index.by_name[b"GET"]  # Any read will do: each was checked along with the write.
         request = ClientRequest(
             connection, group, info, READ, APPLIED, commands, self.context.now_ns, count=count
@@ -386,7 +448,7 @@ class Dispatcher:
         connection.on_dequeued(request, total)
         return request
 
-    # -- routing and validation
+    # -- routing
 
     def owning_group(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Return the replication group that owns a command's keys. If they span several groups, return the
@@ -423,23 +485,6 @@ class Dispatcher:
         group = self.router.owner_by_schedule_key(connection.proxied_group)
         is_swapped = self.router.database_of(group.number) != connection.database
         return self.router.unknown_placeholder if is_swapped else group
-
-    def _syntax_error(self, connection: Connection, info: CommandInfo | None, args: list[bytes]) -> bytes:
-        """Return the error for an unknown, malformed or oversized command, and fail an open transaction."""
-        if info is not None:
-            error = wrong_arity(info.command)
-        else:
-            connection.note_command("NULL")  # As in Redis, so that no real command is counted as failed.
-            if isinstance(args, SkippedRequest):
-                error = args.error
-            else:
-                reason = self.command_index.unsupported_reason(args[0])
-                error = resp.error(reason) if reason else unknown_command(args)
-        connection.multi.on_rejected()
-        if info is not None and info.name == "exec":
-            connection.multi.discard()
-            error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
-        return error
 
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:

@@ -65,7 +65,7 @@ class FirstFormatGate:
             if error is None and context.now_ns - since_ns < context.request_timeout_ns:
                 clients.parked.park(connection)
                 return True
-            args = connection.queue.popleft()
+            args = connection.take()
             error = error or (resp.error(LOADING_ERROR) if has_format else NOT_NEGOTIATED)
             clients.on_refused(connection, args, error)
             if args[0].upper() == b"EXEC" or is_exec_once(args):

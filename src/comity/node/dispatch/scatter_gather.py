@@ -211,7 +211,6 @@ class ScatterGather(GroupHandle):
 
         Return None if the pipeline does not start with such commands.
         """
-        queue = connection.queue
         if (
             connection.proxied_group != NO_GROUP
             or connection.is_subrequest
@@ -227,7 +226,7 @@ class ScatterGather(GroupHandle):
             return None
         leading += routes
         count, mode = len(leading), READ if all(info.kind == READ for info, _ in leading) else LOG
-        total, commands = len(queue), [queue.popleft() for _ in range(count)]
+        total, commands = len(connection.queue), connection.take_many(count)
         self.clients.stats.add_calls(commands, 1)
         request = ClientRequest(
             connection, self, leading[0][0], mode, "", commands, self.context.now_ns, 0, count
@@ -409,7 +408,7 @@ class ScatterGather(GroupHandle):
         for part in fan_out.parts:
             part.replies += [RETRY_LATER] * (part.count - len(part.replies))
             part.connection.close_internal()
-            part.connection.queue.clear()
+            part.connection.take_all()
         self.buffered_bytes -= fan_out.shared_bytes
         self._finish(fan_out)
 

@@ -1,4 +1,4 @@
-"""Only its owner assigns a connection's state, and replication groups see nothing but requests."""
+"""Only its owner changes a connection's state, and replication groups see nothing but requests."""
 
 from __future__ import annotations
 
@@ -28,14 +28,65 @@ OWNERS = {
 """The modules that may assign the fields of each part of a connection."""
 FAST_PATH = {("dispatch/direct.py", name) for name in ("last_input_ns", "last_command", "received_bytes")}
 """Statistics for which a call would add to the cost of every SET and GET."""
+QUEUE_MUTATORS = {
+    *("append", "appendleft", "extend", "extendleft", "insert"),
+    *("pop", "popleft", "remove", "clear", "reverse", "rotate"),
+}
 
 
-def forbidden_assignments(module: str, source: str) -> Iterator[str]:
-    """Yield the assignments to a connection, or to a part of one that the module does not own."""
+def connection_names(source: str) -> set[str]:
+    """Return the names that a module gives to connections."""
     names = {"connection", "_connection", *re.findall(r"(\w+): Connection\b", source)}
     names.update(
         re.findall(r"(\w+) = (?:[\w.]+\.connection$|Connection\(|\w+_session\()", source, re.MULTILINE)
     )
+    return names
+
+
+def queue_changes(source: str) -> set[str]:
+    """Return the expressions that change a connection's queue, directly or through a local variable."""
+    if ".queue" not in source:
+        return set()
+    queues, found = {f"{name}.queue" for name in connection_names(source)}, set()
+
+    def is_queue(node: ast.AST) -> bool:
+        return isinstance(node, ast.Attribute) and ".".join(ast.unparse(node).split(".")[-2:]) in queues
+
+    for function in ast.walk(ast.parse(source)):
+        if not isinstance(function, ast.FunctionDef):
+            continue
+        nodes = list(ast.walk(function))
+        aliases = {ast.unparse(target) for target, value in assignments(nodes) if is_queue(value)}
+        for node in nodes:
+            if isinstance(node, ast.AugAssign):
+                changed = node.target
+            elif (isinstance(node, ast.Attribute) and node.attr in QUEUE_MUTATORS) or (
+                isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load)
+            ):
+                changed = node.value
+            else:
+                continue
+            if is_queue(changed) or ast.unparse(changed) in aliases:
+                found.add(ast.unparse(node))
+    return found
+
+
+def assignments(nodes: list[ast.AST]) -> Iterator[tuple[ast.expr, ast.expr]]:
+    """Yield the (target, value) of each assignment. `a, b = c, d` counts as two."""
+    for node in nodes:
+        if isinstance(node, ast.NamedExpr):
+            yield node.target, node.value
+        elif isinstance(node, ast.Assign):
+            target, value = node.targets[0], node.value
+            if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
+                yield from zip(target.elts, value.elts, strict=False)
+            else:
+                yield target, value
+
+
+def forbidden_assignments(module: str, source: str) -> Iterator[str]:
+    """Yield the assignments to a connection, or to a part of one that the module does not own."""
+    names = connection_names(source)
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
             holder = ast.unparse(node.value).rpartition(".")[2]
@@ -75,6 +126,32 @@ def test_only_owners_assign_the_state_of_a_connection() -> None:
 )
 def test_outside_assignment_is_detected(code: str) -> None:
     assert len(list(forbidden_assignments("dispatch/blocking.py", code))) == 1
+
+
+def test_only_a_connection_changes_its_queue() -> None:
+    assert not [
+        f"{module}: {change}"
+        for module, source in sources().items()
+        if module != "clients/connection.py"
+        for change in queue_changes(source)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("code", "count"),
+    [
+        ("part.connection.queue.clear()", 1),
+        ("reader.queue.appendleft(args)", 1),
+        ("waiting, total = connection.queue, 1; take = waiting.popleft", 1),
+        ("if queue := connection.queue: queue += commands", 1),
+        ("del connection.queue[0]", 1),
+        ("connection.queue[0] = args", 1),
+        ("queue = connection.queue; queue.index(queue[-1])", 0),
+        ("queue = stream.queue; queue.popleft()", 0),
+    ],
+)
+def test_outside_change_of_a_queue_is_detected(code: str, count: int) -> None:
+    assert len(queue_changes(f"def f(reader: Connection):\n    {code}")) == count
 
 
 def test_groups_know_nothing_of_connections() -> None:

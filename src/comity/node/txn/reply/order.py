@@ -150,7 +150,7 @@ class ReplyOrder(Commands):
             info.calls += 1
             sampler.countdown -= 1
             connection.note_command(info.name)
-            yield info, queue.popleft()
+            yield info, connection.take()
 
     def peek_script(self, connection: Connection) -> tuple[CommandInfo, list[bytes]] | None:
         """Return a connection's next command if it is a script that may skip the dispatcher."""
@@ -169,7 +169,7 @@ class ReplyOrder(Commands):
 
     def take_script(self, connection: Connection, info: CommandInfo) -> Transaction:
         """Dequeue the script that `peek_script` has found."""
-        txn = self.open(connection, info, connection.queue.popleft())
+        txn = self.open(connection, info, connection.take())
         txn.request.size, txn.is_pipelined = sum(map(len, txn.command)), True
         txn.request.commands = [txn.command]
         connection.release_bytes(txn.request.size)

@@ -103,7 +103,7 @@ class PipelineCombiner(Commands):
             connection.run_one_by_one(pipeline.count)
             return None
         total, info = len(queue), pipeline.steps[0][-1][0]
-        commands = [queue.popleft() for _ in range(pipeline.count)]
+        commands = connection.take_many(pipeline.count)
         self.clients.stats.add_calls(commands, 1)
         request = ClientRequest(
             connection, self, info, LOG, "", commands, self.context.now_ns, 0, pipeline.count
