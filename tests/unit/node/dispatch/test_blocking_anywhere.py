@@ -176,6 +176,7 @@ def test_job_that_is_pushed_after_a_worker_has_left_stays(node, is_half_closed):
     node = node if node == GATEWAY else leader % 3 + 1
     cluster.withholds = lambda *message: message[0] == node and message[3] != messages.KIND_KEY_SUBSCRIPTION
     worker, client_input = cluster.worker(node, "BRPOP {a} 0"), cluster.hosts[node].client_input
+    cluster.hosts[node].set_time(cluster.now_ns, cluster.wall_ms)  # A driver does so before any event.
     if is_half_closed and client_input.on_half_close(worker.connection, has_backlog=False):
         client_input.on_last_request(worker.connection)
     else:
