@@ -28,8 +28,8 @@ WRITING_SCRIPT = "redis.pcall('set', KEYS[1], 'x'); return 1"
 MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
 
 
-def with_keyspaces(**definitions):
-    cluster = started()
+def with_keyspaces(fast_path=True, **definitions):
+    cluster = started(fast_path=fast_path)
     admin = Client(cluster, cluster.elect())
     for name, words in definitions.items():
         assert admin(f"KEYSPACE CREATE {name} {words}") == OK
@@ -116,7 +116,7 @@ def test_block_ends_open_transactions_and_blocked_consumers_but_not_expiry():
 @pytest.mark.parametrize("disconnects", [False, True])
 @pytest.mark.parametrize("write", ["SET slow:k 1", "MSET k 1 slow:k 1", ("FCALL", "f", 1, "slow:k")])
 def test_block_waits_for_a_write_in_flight(write, disconnects):
-    admin = with_keyspaces(slow="REPLICAS 3")
+    admin = with_keyspaces(fast_path=False, slow="REPLICAS 3")  # Only a turn calls `apply`.
     cluster, writer = admin.cluster, Client(admin.cluster, other_node(admin))
     assert admin(("FUNCTION", "LOAD", LIBRARY)) == b"l"
     assert writer("FCALL f 1 slow:other") == 1
