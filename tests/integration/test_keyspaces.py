@@ -137,6 +137,8 @@ def test_cli_creates_explains_alters_and_drops_keyspace(nodes: Nodes) -> None:
     code, out, _ = comity("explain", "carts", *node)
     assert code == 0
     assert out.startswith("keyspace carts: chain, linearizable, 2 replicas")
+    summary = out.partition("\n\n")[0]
+    assert comity("explain", "carts", "--details", *node)[1].startswith(f"{summary}\n\ndetails\n")
     assert comity("keyspace", "alter", "carts", "--consistency", "session", *node)[0] == 0
     code, out, _ = comity("explain", "carts", "--json", *node)
     assert json.loads(out)["level"] == "session"

@@ -49,7 +49,7 @@ def test_example_fails_only_with_its_mutant(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])
 def test_explain_describes_example_guarantees(name: str, capsys: Captured) -> None:
-    assert comity(f"explain --protocol {EXAMPLES / name}.py --replication {name}") == 0
+    assert comity(f"explain --protocol {EXAMPLES / name}.py --replication {name} --details") == 0
     assert "waits for a majority" in " ".join(capsys.readouterr().out.split())
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -19,6 +19,8 @@ from comity.cli.options import (
     Url,
 )
 from comity.ops.redis_connection import parse_options
+
+DETAILS_HINT = "Add --details for quorums, data loss, consistency levels and each command."
 
 
 def explain(
@@ -41,16 +43,21 @@ def explain(
         ),
     ] = 0,
     as_json: AsJson = False,
+    details: Annotated[
+        bool, typer.Option("--details", help="Print the details after the summary. JSON always has them.")
+    ] = False,
 ) -> None:
     """Show the guarantees of a keyspace.
 
-    Prints a summary, then the details: CAP and PACELC class, quorums, fault tolerance, round trips, possible
-    data loss and stale reads, behaviour during a partition, and supported commands. Pass KEYSPACE to query a
-    running cluster, or --replication to describe a configuration without a cluster.
+    Prints one line each on reads, durability, availability, partitions and commands, and any warnings.
+    --details adds the PACELC class, quorums, round trips, possible data loss, consistency levels and the
+    list of commands. Pass KEYSPACE to query a running cluster, or --replication to describe a configuration
+    without a cluster.
 
     \b
     Example:
       comity explain carts
+      comity explain carts --details
       comity explain --replication quorum --replicas 5 --option r=2 --option w=4
     """
     described = bool(replicas or voters or option or consistency or protocol)
@@ -63,16 +70,25 @@ def explain(
         )
     if not keyspace and not replication:
         fail("explain", "name a keyspace of a running cluster, or describe one with --replication", 2)
+    if keyspace and (details or as_json):
+        form = "JSON" if as_json else "TEXT"
+        answer = execute_or_exit("explain", url, "KEYSPACE", "EXPLAIN", keyspace, form)
+        typer.echo((answer if as_json else "\n".join(answer)).rstrip())
+        return
+    from comity.keyspaces.explain import as_summary, as_text
+
     if keyspace:
-        answer = execute_or_exit(
-            "explain", url, "KEYSPACE", "EXPLAIN", keyspace, "JSON" if as_json else "TEXT"
-        )
-        text = answer if as_json else "\n".join(answer)
+        explained = json.loads(execute_or_exit("explain", url, "KEYSPACE", "EXPLAIN", keyspace, "JSON"))
     else:
-        text = _explain_configuration(
-            replication.lower(), replicas, voters, option, consistency.lower(), as_json, protocol
+        explained = _explain_configuration(
+            replication.lower(), replicas, voters, option, consistency.lower(), protocol
         )
-    typer.echo(text.rstrip())
+    if as_json:
+        typer.echo(json.dumps(explained, indent=1))
+    elif details:
+        typer.echo(as_text(explained).rstrip())
+    else:
+        typer.echo(f"{as_summary(explained)}\n{DETAILS_HINT}")
 
 
 def _explain_configuration(
@@ -81,9 +97,8 @@ def _explain_configuration(
     voters: int,
     options: list[str] | None,
     level: str,
-    as_json: bool,
     sources: list[str] | None,
-) -> str:
+) -> dict[str, Any]:
     from comity.keyspaces import explain
     from comity.keyspaces import options as choices
     from comity.keyspaces.catalogue import KeyspaceError
@@ -109,4 +124,4 @@ def _explain_configuration(
                 explained = explain.with_backend_findings(explained, engine)
         except EngineError as error:
             explained = explain.with_backend_error(explained, error)
-    return json.dumps(explained, indent=1) if as_json else explain.as_text(explained)
+    return explained

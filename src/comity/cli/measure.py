@@ -86,7 +86,7 @@ def measure(
     """Measure the latency, availability and staleness of a replication mode in simulation.
 
     Runs a keyspace with and without a network partition, and compares the results with the guarantees that
-    `comity explain` prints.
+    `comity explain --details` prints.
 
     Exit status: 0 the results match; 1 they do not, or an invariant was violated; 2 usage error; 4 the
     protocol declares no guarantees; 70 some results are missing because a worker died.

@@ -164,14 +164,11 @@ def pacelc_classes(promise: Guarantees, level: str) -> tuple[str, str]:
 
 def as_text(explained: Mapping[str, Any]) -> str:
     """Format the result of `explain` in `WIDTH` columns: a summary of at most ten lines, then the details."""
-    level, replicas = explained["level"], explained["replicas"]
+    level = explained["level"]
     here = explained["at"][level]
-    title = f"keyspace {explained['name']}" if explained["name"] else "a keyspace"
     foreign = explained["replication"] == ENGINE
-    replicas_text = f"through {counted(replicas, 'node')}" if foreign else counted(replicas, "replica")
     lines = [
-        f"{title}: {explained['replication']}, {level}, {replicas_text}",
-        *_summary(explained, here),
+        *_summary(explained),
         "",
         "details",
         *_format_row("mode", explained["summary"]),
@@ -206,8 +203,7 @@ def as_text(explained: Mapping[str, Any]) -> str:
     if explained.get("trust"):
         lines += _format_row("trust", explained["trust"])
     lines += _format_row("ACLs", ACL_BEHAVIOUR[explained["cap"]])
-    for sentence in explained.get("ineffective_settings", ()):
-        lines += _format_row("warning", sentence)
+    lines += _warning_rows(explained)
     lines += [
         "",
         *_format_row(
@@ -225,11 +221,31 @@ def as_text(explained: Mapping[str, Any]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _summary(explained: Mapping[str, Any], here: Mapping[str, Any]) -> list[str]:
-    """Format the main guarantees, one line each. `here` has the details of the keyspace's default level."""
+def as_summary(explained: Mapping[str, Any]) -> str:
+    """Format only the summary of `as_text`, with the details that warn of something."""
+    lines = _summary(explained) + _warning_rows(explained)
+    if explained["replication"] == ENGINE:
+        lines += _format_row("data loss", _data_loss_text(explained))
+        for remark in explained.get("engine", {}).get("remarks", ()):
+            lines += _format_row("note", remark)
+    return "\n".join(lines) + "\n"
+
+
+def _warning_rows(explained: Mapping[str, Any]) -> list[str]:
+    warnings = explained.get("ineffective_settings", ())
+    return [line for sentence in warnings for line in _format_row("warning", sentence)]
+
+
+def _summary(explained: Mapping[str, Any]) -> list[str]:
+    """Format a title and the main guarantees at the keyspace's default level, one line each."""
+    level, replicas = explained["level"], explained["replicas"]
+    here = explained["at"][level]
+    title = f"keyspace {explained['name']}" if explained["name"] else "a keyspace"
     foreign = explained["replication"] == ENGINE
+    replicas_text = f"through {counted(replicas, 'node')}" if foreign else counted(replicas, "replica")
+    lines = [f"{title}: {explained['replication']}, {level}, {replicas_text}"]
     stale = here["stale"] and explained["replicas"] > 1
-    lines = _format_row("reads", "may be stale" if stale else "always see the latest acknowledged write")
+    lines += _format_row("reads", "may be stale" if stale else "always see the latest acknowledged write")
     if foreign:
         lines += _format_row("durability", "depends on the external backend")
         lines += _format_row("availability", "any node that can reach the backend serves requests")

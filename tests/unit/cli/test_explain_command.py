@@ -10,6 +10,7 @@ import pytest
 
 from comity.cli.main import main
 from comity.ops.redis_connection import parse_options
+from comity.protocols.engine.contract import EngineError
 
 
 class Done(NamedTuple):
@@ -44,6 +45,7 @@ def test_hypothetical_keyspace_is_explained_without_cluster(run: Run) -> None:
         "reads=confirm",
         "--consistency",
         "session",
+        "--details",
     )
     assert done.exit_code == 0
     assert done.output.startswith("a keyspace: chain, session, 5 replicas")
@@ -51,10 +53,31 @@ def test_hypothetical_keyspace_is_explained_without_cluster(run: Run) -> None:
 
 
 @pytest.mark.parametrize("mode", ["raft", "gossip", "byzantine"])
-def test_the_output_starts_with_a_short_summary(run: Run, mode: str) -> None:
-    summary = run("explain", "--replication", mode).output.partition("\n\n")[0].splitlines()
-    labels = [line.split()[0] for line in summary[1:]]
+def test_five_lines_are_printed_and_the_rest_on_request(run: Run, mode: str) -> None:
+    summary, hint = run("explain", "--replication", mode).output.split("\n\n")
+    labels = [line.split()[0] for line in summary.splitlines()[1:]]
     assert labels == ["reads", "durability", "availability", "partition", "commands"]
+    assert hint.startswith("Add --details")
+    assert hint.count("\n") == 1
+    assert run("explain", "--replication", mode, "--details").output.startswith(f"{summary}\n\ndetails\n")
+
+
+def test_summary_of_a_keyspace_keeps_its_warnings(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    explained = json.loads(run("explain", "--replication", "raft", "--json").output)
+    explained |= {"name": "carts", "ineffective_settings": ["maxmemory has no effect"]}
+    monkeypatch.setattr("comity.cli.explain.execute_or_exit", lambda *_: json.dumps(explained))
+    assert "\nwarning        maxmemory has no effect\n" in run("explain", "carts").output
+
+
+def test_summary_says_that_a_backend_could_not_be_inspected(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect(url: str) -> None:
+        raise EngineError("no reply")
+
+    monkeypatch.setattr("comity.server.external.connect", connect)
+    done = run("explain", "--replication", "engine", "--option", "url=etcd://backend.invalid:2379")
+    assert "could not be inspected: no reply" in " ".join(done.output.split())
 
 
 def test_json_output_reflects_options(run: Run) -> None:
