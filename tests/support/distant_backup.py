@@ -39,14 +39,10 @@ class SpreadCluster(Cluster):
 
     def turned(self, node: int, turn: Turn) -> None:
         for peer, envelopes in turn.frames:
-            self.after((node, peer), self.delay_ms(node, peer), partial(self._deliver, node, peer, envelopes))
+            self.after(
+                (node, peer), self.delay_ms(node, peer), partial(self.deliver_frame, node, peer, envelopes)
+            )
         turn.frames = []
-
-    def _deliver(self, sender: int, peer: int, envelopes: Any) -> None:
-        if peer in self.hosts and (sender, peer) not in self.cut:
-            self.hosts[peer].set_time(self.now_ns, self.wall_ms)
-            self.hosts[peer].peer_input.on_frame(sender, envelopes)
-            self.turn(peer)
 
     def run(self, milliseconds: int) -> None:
         for _ in range(milliseconds):
