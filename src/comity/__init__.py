@@ -1,8 +1,8 @@
 """comity: a replicated key-value store that speaks the Redis protocol.
 
 Each keyspace chooses its own guarantees. `comity.open(path)` embeds a node in this process, `comity up`
-starts a cluster, and `comity.Client` connects to one. `comity simulate`, `comity chaos` and `comity check`
-test the guarantees.
+starts a cluster, and `comity.connect()` returns a client for it. `comity simulate`, `comity chaos` and
+`comity check` test the guarantees.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from comity.version import __version__
 if TYPE_CHECKING:
     from comity.changes import BadCursorError
     from comity.client import AsyncClient, Client, NotDoneError, UnknownOutcomeError
+    from comity.ops.connecting import async_connect, connect
     from comity.server.embedded import Embedded, open  # noqa: A004 - `comity.open` is its name
     from comity.server.embedded_txn import ConflictError
 
@@ -27,10 +28,16 @@ __all__ = [
     "NotDoneError",
     "UnknownOutcomeError",
     "__version__",
+    "async_connect",
+    "connect",
     "open",
 ]
 
 _aliases.install()
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
 
 
 def __getattr__(name: str) -> object:
@@ -43,6 +50,10 @@ def __getattr__(name: str) -> object:
         from comity import client
 
         return getattr(client, name)
+    if name in ("async_connect", "connect"):
+        from comity.ops import connecting
+
+        return getattr(connecting, name)
     if name == "BadCursorError":
         from comity import changes
 

@@ -103,6 +103,7 @@ class Terminal:
         self.directory = directory
         (directory / "examples").symlink_to(ROOT / "examples")
         self.offset = free_base() - 7001
+        self.prelude = PRELUDE
 
     def redirect(self, text: str) -> str:
         text = text.replace("old-host:6379", f"127.0.0.1:{SOURCE_PORT}").replace("new-host", "127.0.0.1")
@@ -113,7 +114,7 @@ class Terminal:
 
         def succeeds() -> bool:
             done = subprocess.run(
-                ["bash", "-c", self.redirect(PRELUDE + command)],
+                ["bash", "-c", self.redirect(self.prelude + command)],
                 cwd=self.directory,
                 env=os.environ | {"COMITY_URL": url, "COLUMNS": "160", "no_proxy": "127.0.0.1"},
                 stdin=subprocess.DEVNULL,
@@ -137,8 +138,8 @@ class Terminal:
 
 
 @contextmanager
-def terminal_in(directory: Path) -> Iterator[Terminal]:
-    if not (shutil.which("redis-cli") and shutil.which("redis-server")):
+def terminal_in(directory: Path, *, has_redis: bool = True) -> Iterator[Terminal]:
+    if has_redis and not (shutil.which("redis-cli") and shutil.which("redis-server")):
         pytest.skip("needs redis-cli and redis-server")
     terminal = Terminal(directory)
     try:
@@ -157,7 +158,8 @@ def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
 
 
 def test_quick_start(tmp_path: Path) -> None:
-    with terminal_in(tmp_path) as terminal:
+    with terminal_in(tmp_path, has_redis=False) as terminal:
+        terminal.prelude += "unset COMITY_URL; redis-cli() { return 127; }\n"
         terminal.follow(QUICK_START)
         assert not supervisor_pid(tmp_path / "comity-data")
 

@@ -14,12 +14,13 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Config, Url
 from comity.node import NodeLimits
+from comity.ops.cluster_lookup import DEFAULT_NODES
 from comity.ops.doctor import cluster, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.doctor.integrity import check_integrity
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
-from comity.ops.redis_connection import DEFAULT_NODES, explain_error, resolve_url
+from comity.ops.redis_connection import explain_error, resolve_url
 from comity.server.config import ServerConfig, load
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError

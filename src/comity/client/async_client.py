@@ -14,13 +14,14 @@ from redis.asyncio.retry import Retry
 
 from comity.changes import AsyncChanges
 from comity.client import adapter
+from comity.client.arguments import advice_for_unknown_keywords, checked_keywords
 from comity.client.async_connections import FAILOVER_CLASSES, AsyncConnectionPool
 from comity.client.changes import aexecute, reader_for
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin, with_pipelines_of
-from comity.client.urls import keywords_from_url, with_port_from_host
+from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
 
 
@@ -30,13 +31,16 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     It accepts the same address and keywords as `comity.Client`.
     """
 
-    def __init__(self, host: str | None = None, **given: Any) -> None:
+    def __init__(self, host: str | None = None, port: int | None = None, **given: Any) -> None:
         adapter.check()
         if host is not None:
             given["host"] = host
+        if port is not None:
+            given["port"] = port
         with apply_trust_options(self, given, Retry):
             options = Options.extract(given)
-            super().__init__(**adapter.with_redis_py_8_defaults(with_port_from_host(given), Retry))
+            with advice_for_unknown_keywords(given, redis.asyncio.Redis):
+                super().__init__(**adapter.with_redis_py_8_defaults(checked_keywords(given, options), Retry))
         plain = self.connection_pool
         if given.get("connection_pool") is None and plain.connection_class in FAILOVER_CLASSES:
             self.connection_pool = AsyncConnectionPool(plain, options)
@@ -53,7 +57,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         For example: `redis://user:password@one:7001,two:7002/0`. `valkey://` means the same, and
         `rediss://` or `valkeys://` selects TLS. The query takes the constructor's keywords, as in
         `?socket_timeout=2&level=session`; an unknown one raises `ValueError`. Other keywords go to the
-        constructor. If both give the same option, the URL takes precedence.
+        constructor. If both give the same option, the URL takes precedence, with a warning.
         """
         return cls(**keywords_from_url(url, given, redis.asyncio.Redis, parse_url))
 

@@ -14,6 +14,7 @@ from redis.retry import Retry
 
 from comity.changes import Changes
 from comity.client import adapter
+from comity.client.arguments import advice_for_unknown_keywords, checked_keywords
 from comity.client.blocking import run_blocking
 from comity.client.changes import execute, reader_for
 from comity.client.connections import FAILOVER_CLASSES, ConnectionPool
@@ -21,15 +22,16 @@ from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin, with_pipelines_of
-from comity.client.urls import keywords_from_url, with_port_from_host
+from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
 
 
 class Client(ExecutorMixin, redis.Redis):
     """A `redis.Redis` that discovers all nodes of a cluster, fails over, and retries writes safely.
 
-    The first argument, `host`, may include a port, as in "one:7001" or "[::1]:7001". It accepts the other
-    keywords of `redis.Redis`, and these:
+    The first argument, `host`, may include a port, as in "one:7001" or "[::1]:7001". The default is
+    localhost:6379, as in redis-py; `comity.connect()` finds the cluster of `comity up` or COMITY_URL instead.
+    The client accepts the other keywords of `redis.Redis`, and these:
 
     nodes: seed addresses as "host:port". One is enough to discover the others.
     call_s: deadline for one call in seconds, including all retries (default 5).
@@ -50,8 +52,9 @@ class Client(ExecutorMixin, redis.Redis):
         adapter.check()
         with apply_trust_options(self, given, Retry):
             options = Options.extract(given)
-            keywords = with_port_from_host(_as_keywords(args, given))
-            super().__init__(**adapter.with_redis_py_8_defaults(keywords, Retry))
+            with advice_for_unknown_keywords(given, redis.Redis):
+                keywords = checked_keywords(_as_keywords(args, given), options)
+                super().__init__(**adapter.with_redis_py_8_defaults(keywords, Retry))
         plain = self.connection_pool
         if (
             given.get("connection_pool") is None
@@ -74,7 +77,7 @@ class Client(ExecutorMixin, redis.Redis):
         For example: `redis://user:password@one:7001,two:7002/0`. `valkey://` means the same, and
         `rediss://` or `valkeys://` selects TLS. The query takes the constructor's keywords, as in
         `?socket_timeout=2&level=session`; an unknown one raises `ValueError`. Other keywords go to the
-        constructor. If both give the same option, the URL takes precedence.
+        constructor. If both give the same option, the URL takes precedence, with a warning.
         """
         return cls(**keywords_from_url(url, given, redis.Redis, parse_url))
 

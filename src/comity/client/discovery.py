@@ -12,6 +12,7 @@ from redis.exceptions import NoPermissionError
 
 from comity.client.commands import CommandRouter
 from comity.client.errors import reply_code
+from comity.client.server_check import server_check_in
 from comity.client.topology import ClusterTopology, Member
 
 REFRESH_INTERVAL_S = 10.0
@@ -50,7 +51,7 @@ class TopologyRefresher:
         self._connection_class: Any = redis.SSLConnection if secure else redis.Connection
         self._options = {
             name: like[name] for name in like if name in LOGIN_OPTIONS or name.startswith("ssl_")
-        }
+        } | {"redis_connect_func": server_check_in(like)}
         self._polls_latency = loads
         self._lock = threading.Lock()
         self._closed = threading.Event()

@@ -24,6 +24,7 @@ from comity.client.pool import Pool, PoolWaiter
 from comity.client.retry import REPEAT_AFTER_S, RetryBudget, RetryState
 from comity.client.sessions import SESSION_COMMAND, TOKENLESS_LEVELS, Session, Tokens
 from comity.client.topology import ClusterTopology, Member, parse_address
+from comity.parsing.addresses import is_loopback
 
 POLL_INTERVAL_S = 0.002
 """How often a call checks whether the first topology refresh has finished, or whether a node's limit on
@@ -44,6 +45,11 @@ POOLED_SELECT_ERROR = (
 """The error message for SELECT on a pooled connection."""
 QUEUED_SELECT_ERROR = "SELECT was not sent; use pipeline() for a transaction over several databases"
 """The error message for SELECT inside MULTI on a dedicated connection."""
+LOCAL_CLUSTER_ADVICE = (
+    "To use the cluster of `comity up` or COMITY_URL, call comity.connect() or comity.async_connect(), "
+    "in the directory where `comity up` is running"
+)
+"""Added to the error of a client for this machine that has never reached a node."""
 NO_REPLY_ERRORS = (redis.ConnectionError, redis.TimeoutError)
 
 Parse = Callable[[Any], Awaitable[Any]]
@@ -84,6 +90,8 @@ class CommandExecutor:
         """The pool of the near cache's single connection."""
         self._waiter_class = waiter_class
         self._retry_budget = RetryBudget()
+        self._advice = LOCAL_CLUSTER_ADVICE if all(is_loopback(host) for host, _ in seeds) else ""
+        """What to add to a connection error, until a connection has been opened."""
 
     def close(self, in_use: bool) -> None:
         """Stop the topology refresher and close the idle connections, or all connections with `in_use`.
@@ -105,12 +113,18 @@ class CommandExecutor:
         while not self.refresher.ready:
             self.refresher.start()
             if retry_state.remaining_s() <= 0:
-                raise NotDoneError(
+                error = NotDoneError(
                     f"no node responded within {self.options.call_s:g} s, so the command was not sent; "
                     "check the addresses and that the cluster is running"
                 )
+                raise self._with_advice(error)
             await self._waiter_class().wait(POLL_INTERVAL_S)
         return retry_state
+
+    def _with_advice(self, error: Exception) -> Exception:
+        if self._advice and reply_code(error) is None:
+            error.args = (f"{str(error).rstrip('.')}. {self._advice}",)
+        return error
 
     def acquire(self, member: Member, retry_state: RetryState) -> Awaitable[FailoverMixin]:
         """Acquire a pooled connection, which the caller must release."""
@@ -237,7 +251,7 @@ class CommandExecutor:
             while (error := await self._attempt(call, connection, retry_state, bound)) is not None:
                 pause_s = retry_state.next_backoff_s()
                 if pause_s is None:
-                    raise call.failure(error)
+                    raise call.failure(self._with_advice(error))
                 await self._waiter_class().wait(pause_s)
         except BaseException:
             connection.drop()  # Replies may still arrive, and the next call would mistake them for its own.
@@ -314,6 +328,7 @@ class CommandExecutor:
             await self._waiter_class().wait(POLL_INTERVAL_S)
         try:
             await connection.open(retry_state)
+            self._advice = ""
         finally:
             permits.release()
 

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from typing import Any
 
+from redis.utils import str_if_bytes
+
 from comity.parsing.fields import parse_field
 from comity.parsing.scalars import InvalidValueError
 
@@ -48,11 +50,9 @@ class Options:
         found: dict[str, Any] = {name: given.pop(name) for name in own & given.keys()} | shared
         for name in found.keys() & _NUMBER_TYPES.keys():
             found[name] = _parse_number(name, found[name])
-        nodes = found.get("nodes", ())
-        nodes = tuple(nodes.split(",") if isinstance(nodes, str) else nodes)
-        if not all(isinstance(node, str) for node in nodes):
-            raise ValueError(f"invalid nodes {nodes}; pass each address as a 'host:port' string")
-        return cls(**{**found, "nodes": nodes})
+        if found.get("level"):
+            _check_level(found["level"])
+        return cls(**{**found, "nodes": _parse_nodes(found.get("nodes") or ())})
 
     def require_defaults(self) -> None:
         """Raise `ValueError` if any cluster option is set, because it would be ignored."""
@@ -61,6 +61,25 @@ class Options:
                 "cluster options cannot be combined with connection_pool, a Unix socket or redis-py's cache; "
                 "for client-side caching with failover, use near_cache"
             )
+
+
+def _parse_nodes(given: Any) -> tuple[str, ...]:
+    listed = given.split(",") if isinstance(given, str) else given
+    nodes = tuple(listed) if isinstance(listed, Iterable) else (listed,)
+    if any("://" in str(node) for node in nodes):  # It may contain a password, so the error omits it.
+        raise ValueError(
+            "nodes must be 'host:port' strings; for a URL, use from_url('redis://one:7001,two:7001')"
+        )
+    if not all(isinstance(node, str) for node in nodes):
+        raise ValueError(f"invalid nodes {nodes}; pass each address as a 'host:port' string")
+    return tuple(node.strip() for node in nodes)
+
+
+def _check_level(level: Any) -> None:
+    from comity.keyspaces.options import LEVELS  # Imported late, because most clients set no level.
+
+    if str(str_if_bytes(level)).lower() not in (*LEVELS, "default"):
+        raise ValueError(f"unknown level {level!r}; use one of: {', '.join(LEVELS)}")
 
 
 def _parse_number(name: str, value: Any) -> Any:

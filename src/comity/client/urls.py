@@ -97,7 +97,15 @@ def keywords_from_url(
     keywords = {**given, **options, **found}
     with _warn_instead():
         require_tls_for(options, secure=bool(keywords.get("ssl")))
-    return keywords
+    for name in given:
+        if given[name] is not None and given[name] != keywords[name]:
+            warnings.warn(f"the client ignores {name}, because the URL sets it too", stacklevel=1)
+    if keywords.get("ssl"):
+        return keywords
+    # The constructor would warn of these a second time.
+    return {
+        name: value for name, value in keywords.items() if not (name.startswith("ssl_") and name in options)
+    }
 
 
 @contextmanager

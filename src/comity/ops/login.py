@@ -113,26 +113,26 @@ def use(login: Login) -> None:
     _current = login
 
 
-def login_in(url: str) -> tuple[Login, str]:
+def login_in(url: str, ca: str = "") -> tuple[Login, str]:
     """Split a Redis URL into its credentials and its HOST:PORT,... part. Raise `ValueError` if it
-    is invalid.
+    is invalid. `ca` takes the place of COMITY_CA.
     """
     found = parse_url_option(url)
-    ca = found.options.get("ssl_ca_certs") or os.environ.get("COMITY_CA", "")
+    ca = found.options.get("ssl_ca_certs") or ca or os.environ.get("COMITY_CA", "")
     if ca and not os.path.exists(ca):
         raise ValueError(f"COMITY_CA names the file {ca}, which does not exist")
     login = Login(found.secure, found.user, found.password, ca, tuple(found.options.items()))
     return login, ",".join(found.addresses)
 
 
-def parse_url_option(url: str) -> RedisUrl:
+def parse_url_option(url: str, source: str = "--url") -> RedisUrl:
     """Parse the value of --url. Raise `ValueError` if it is invalid or has an unsupported option."""
     try:
         found = parse_url(url, (*TLS_OPTIONS, *CONNECTION_OPTIONS))
         _check_options(found.options)
     except UrlError as error:
         engine = "; pass an external backend as --option url=..." * url.startswith(("etcd", "postgres"))
-        raise ValueError(f"--url is {redact_url(url)!r}; {error}{engine}") from None
+        raise ValueError(f"{source} is {redact_url(url)!r}; {error}{engine}") from None
     return found
 
 

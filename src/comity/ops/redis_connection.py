@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import Any
 
 from comity.ops import admin_http
 from comity.ops.admin_http import ADMIN_SCHEME
+from comity.ops.cluster_lookup import DEFAULT_NODES, find_cluster
 from comity.ops.errors import CommandError
 from comity.ops.login import current, login_in, parse_url_option, use
 from comity.parsing.urls import reject_bare_number
 from comity.security.redaction import redact_url
 from comity.version import TOOL_LIBRARY
 
-DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
-"""The default Redis addresses of `comity up`."""
-DEFAULT_DATA_DIR = Path("comity-data")
-"""The default --data of `comity up`."""
 CONNECT_TIMEOUT_S = 2.0
 REPLY_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
@@ -48,18 +44,19 @@ def url_argument(url: str) -> str:
 def resolve_url(url: str) -> list[str]:
     """Return the HOST:PORT addresses in a --url, and use its credentials for later connections.
 
-    An empty URL means the local cluster of `comity up`. A URL that begins with `ADMIN_SCHEME` lists admin
+    `find_cluster` says what an empty URL means. A URL that begins with `ADMIN_SCHEME` lists admin
     ports, which are asked for their nodes' Redis addresses. Raise `ValueError` if the URL is invalid, or if
     those ports yield no address.
     """
-    url = url.strip() or _local_url()
-    if not url:
-        return list(DEFAULT_NODES)
+    url = url.strip()
     if url.startswith(ADMIN_SCHEME):
         return _resolve_admin_addresses(url.removeprefix(ADMIN_SCHEME))
-    login, hosts = login_in(url)
-    use(login)
-    return hosts.split(",")
+    addresses, login, _ = find_cluster(url)
+    if login is not None:
+        use(login)
+        if not url and login.secure:  # For the URLs that commands derive, and for their child processes.
+            os.environ["COMITY_CA"] = login.ca
+    return addresses
 
 
 def database_in(url: str) -> int:
@@ -77,17 +74,6 @@ def reject_connection_options(url: str) -> None:
 
 def _is_redis_url(url: str) -> bool:
     return bool(url.strip()) and not url.strip().startswith(ADMIN_SCHEME)
-
-
-def _local_url() -> str:
-    """Return the URL of a `comity up` that is running in the default data directory, or "" if there
-    is none.
-    """
-    if not os.path.exists(DEFAULT_DATA_DIR):
-        return ""
-    from comity.ops.local.data_dir import supervisor_pid, url_of
-
-    return url_of(DEFAULT_DATA_DIR) if supervisor_pid(DEFAULT_DATA_DIR) else ""
 
 
 def _resolve_admin_addresses(admins: str) -> list[str]:

@@ -12,7 +12,7 @@ from typing import Any
 
 import redis
 
-from comity.client.adapter import socket_of
+from comity.client.server_check import ServerCheck
 from comity.ops.login import Login
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -22,7 +22,7 @@ def identity_check(login: Login) -> dict[str, Any]:
     """Return the keyword arguments for `redis.Redis` that accept only servers of the login's own CA."""
     if not login.secure or not login.ca or login.has_chosen_checks:
         return {}
-    return {"redis_connect_func": partial(_check_and_log_in, login)}
+    return {"redis_connect_func": ServerCheck(partial(_verify, login))}
 
 
 def is_node(certificate: Any) -> bool:
@@ -34,24 +34,22 @@ def is_node(certificate: Any) -> bool:
     return identity is not None and identity.kind == NODE
 
 
-def _check_and_log_in(login: Login, connection: Any) -> None:
-    certificate = socket_of(connection).getpeercert()
-    if not is_node(certificate) and certificate != _certificate_of_own_ca(login, connection):
+def _verify(login: Login, certificate: Any, host: str, port: int) -> None:
+    if not is_node(certificate) and certificate != _certificate_of_own_ca(login, host, port):
         raise redis.ConnectionError(
             f"the server's certificate is not from {login.ca}; if it is from a public authority, "
             "add ssl_check_hostname=true to the URL"
         )
-    connection.on_connect()
 
 
-def _certificate_of_own_ca(login: Login, connection: Any) -> object:
+def _certificate_of_own_ca(login: Login, host: str, port: int) -> object:
     """Return the server's certificate if the login's CA alone verifies it, as it may for a proxy."""
     context = login.context
     assert context is not None
     try:
         with (
-            socket.create_connection((connection.host, connection.port), HANDSHAKE_TIMEOUT_S) as plain,
-            context.wrap_socket(plain, server_hostname=connection.host) as secure,
+            socket.create_connection((host, port), HANDSHAKE_TIMEOUT_S) as plain,
+            context.wrap_socket(plain, server_hostname=host) as secure,
         ):
             return secure.getpeercert()
     except OSError:

@@ -8,9 +8,10 @@ import pytest
 
 from comity.cli import status
 from comity.cli.main import main
+from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.ops.local.data_dir import register_supervisor
 from comity.ops.node_status import NodeStatus
-from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES, resolve_url
+from comity.ops.redis_connection import resolve_url
 
 URL = "redis://127.0.0.1:8001,127.0.0.1:8002"
 

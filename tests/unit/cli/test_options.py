@@ -15,7 +15,8 @@ from typer.main import get_command
 
 from comity.cli.deprecated_options import RENAMED_OPTIONS, rewrite_arguments
 from comity.cli.main import COMMANDS, SECTIONS, application
-from comity.ops.redis_connection import DEFAULT_NODES, resolve_url, url_argument
+from comity.ops.cluster_lookup import DEFAULT_NODES
+from comity.ops.redis_connection import resolve_url, url_argument
 
 GONE = ("--level", "--node", "--admin")
 """Option names that only `comity serve` may still have."""

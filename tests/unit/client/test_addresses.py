@@ -1,9 +1,13 @@
-"""Both clients take an address as their first argument. No test connects."""
+"""Both clients honor their arguments, or say at once what is wrong. No test connects."""
+
+from datetime import timedelta
 
 import pytest
+import redis
 
 from comity import AsyncClient, Client
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
 
@@ -51,3 +55,97 @@ def test_positional_arguments_of_redis_py_still_work():
     assert target(Client("::1", 7001, 2)) == ("::1", 7001, 2)
     with pytest.raises(TypeError, match="host"):
         Client("localhost", host="localhost")
+
+
+def seeds(client):
+    return [member.name for member in client.caller.members.seeds]
+
+
+@both_clients
+@pytest.mark.parametrize(
+    ("args", "given", "expected"),
+    [
+        ((), {}, ["localhost:6379"]),
+        (("one", 7001), {}, ["one:7001"]),
+        (("one", "7001"), {}, ["one:7001"]),
+        (("0",), {}, ["0:6379"]),
+        ((), {"port": 7001, "db": "2", "socket_timeout": None}, ["localhost:7001"]),
+        ((), {"nodes": "one:1, two:2", "level": "SESSION"}, ["one:1", "two:2"]),
+        ((), {"nodes": None, "db": None, "level": "default", "ssl_ca_certs": None}, ["localhost:6379"]),
+        (("one", 1), {"nodes": ["one:1", "two:70000"]}, ["one:1", "two:70000"]),
+    ],
+)
+def test_usual_arguments_work_without_a_warning(kind, args, given, expected):
+    assert seeds(kind(*args, **given)) == expected
+
+
+@both_clients
+def test_keywords_of_redis_py_reach_the_connections(kind):
+    given = {"db": 2, "username": "ada", "password": "secret", "decode_responses": True, "socket_timeout": 2}
+    for client in (kind("one", ssl=True, **given), kind.from_url("rediss://one:1,two:2", **given)):
+        assert given.items() <= client.connection_pool.connection_kwargs.items()
+        assert "SSL" in client.connection_pool.connection_class.__name__
+
+
+@both_clients
+@pytest.mark.parametrize(
+    ("given", "advice"),
+    [
+        ({"host": 7001}, "'localhost:7001'"),
+        ({"host": "7001"}, "'localhost:7001'"),
+        ({"host": ["one:7001", "redis://:secret@two"]}, "nodes="),
+        ({"host": ("localhost", 7001)}, "'localhost:7001'"),
+        ({"host": "one,two"}, "nodes="),
+        ({"host": ""}, "'localhost:7001'"),
+        ({"host": "/run/comity.sock"}, "unix_socket_path="),
+        ({"port": 70001}, "port=7001"),
+        ({"port": "http"}, "port=7001"),
+        ({"nodes": 7001}, "'host:port'"),
+        ({"nodes": [("one", 7001)]}, "'host:port'"),
+        ({"nodes": ["one:70001"]}, "65535"),
+        ({"nodes": "redis://:secret@one:7001"}, "from_url"),
+        ({"db": "carts"}, "db=1"),
+        ({"db": -1}, "db=1"),
+        ({"socket_timeout": "5"}, "socket_timeout=2.5"),
+        ({"socket_connect_timeout": timedelta(seconds=5)}, "number of seconds"),
+        ({"level": "strong"}, "linearizable"),
+        ({"url": "redis://:secret@one"}, "from_url"),
+        ({"startup_nodes": []}, "nodes="),
+        ({"timeout": 5}, "call_s="),
+        ({"decode_response": True}, "did you mean 'decode_responses'"),
+        ({"colour": "red"}, "python-api"),
+    ],
+)
+def test_argument_that_cannot_work_is_rejected_with_the_right_form(kind, given, advice):
+    with pytest.raises((ValueError, TypeError), match=advice) as raised:
+        kind(**given)
+    assert "secret" not in str(raised.value)
+
+
+@both_clients
+@pytest.mark.parametrize(
+    ("given", "ignored"),
+    [
+        ({"nodes": ["one", "two"], "port": 7001}, "port"),
+        ({"nodes": ["one:1"], "host": "two"}, "host"),
+        ({"ssl_ca_certs": "ca.crt"}, "ssl_ca_certs"),
+        ({"unix_socket_path": "comity.sock", "port": 7001, "ssl": True}, "port, ssl"),
+    ],
+)
+def test_argument_without_effect_causes_a_warning(kind, given, ignored):
+    with pytest.warns(UserWarning, match=f"ignores {ignored}, because"):
+        kind(**given)
+
+
+@both_clients
+def test_keyword_that_a_url_overrides_causes_a_warning(kind):
+    assert target(kind.from_url("redis://one:1/2", db=2)) == ("one", 1, 2)
+    with pytest.warns(UserWarning, match="ignores db, because the URL"):
+        assert target(kind.from_url("redis://one:1/2", db=3)) == ("one", 1, 2)
+
+
+def test_keyword_that_a_pool_overrides_causes_a_warning():
+    pool = redis.ConnectionPool(db=2)
+    Client(connection_pool=pool, db=2)
+    with pytest.warns(UserWarning, match="ignores decode_responses, ssl, because"):
+        Client(connection_pool=pool, decode_responses=True, ssl=True)

@@ -62,6 +62,11 @@ def test_every_parameter_of_a_client_is_listed(cls):
     assert missing({*named, *options, *byzantine} - {"ssl", "ssl_ca_certs"}, "Parameters") == []
 
 
+@pytest.mark.parametrize("function", [comity.connect, comity.async_connect])
+def test_the_functions_that_find_the_cluster_are_listed(function):
+    assert f"`{signature(f'comity.{function.__name__}', function)}`" in SECTIONS["connect and async_connect"]
+
+
 def test_open_and_the_lease_functions_are_listed():
     assert f"`{signature('comity.open', comity.open)}`" in SECTIONS["Embedded"]
     assert missing(inspect.signature(comity.Embedded).parameters, "Embedded") == []

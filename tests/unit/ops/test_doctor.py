@@ -12,9 +12,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from comity.ops.cluster_lookup import DEFAULT_NODES
 from comity.ops.doctor import cluster, machine
 from comity.ops.node_status import NodeStatus
-from comity.ops.redis_connection import DEFAULT_NODES, unreachable_message
+from comity.ops.redis_connection import unreachable_message
 
 
 @pytest.mark.slow

@@ -86,7 +86,8 @@ def test_part_that_redis_py_ignores_is_rejected_by_commands_and_warned_of_by_cli
 
 @CLIENTS
 def test_client_reads_typed_options_from_a_valkey_url(client):
-    made = client.from_url("valkeys://me:pw@a:1,b:2/3?decode_responses=False&socket_timeout=250ms", db=1)
+    with pytest.warns(UserWarning, match="ignores db"):
+        made = client.from_url("valkeys://me:pw@a:1,b:2/3?decode_responses=False&socket_timeout=250ms", db=1)
     options = made.connection_pool.connection_kwargs
     assert "SSL" in made.connection_pool.connection_class.__name__
     assert (options["db"], options["username"], options["password"]) == (3, "me", "pw")

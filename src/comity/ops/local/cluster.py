@@ -13,12 +13,12 @@ from typing import Any
 
 from comity.keyspaces.progress import MISSING
 from comity.ops.admin_http import ask, post_json
+from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.ops.local.child import Child, Parent, interruptible_sleep
 from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, register_supervisor
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
-from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.ops.settled import POLL_S, Statuses, cancellations, refused_keyspaces, unsettled_reasons
 from comity.parsing.addresses import host_in, join_address
 

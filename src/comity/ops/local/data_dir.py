@@ -78,14 +78,22 @@ def url_of(data: Path) -> str:
     """Return the URL of the local cluster in `data`, or "" if there is none. For a TLS cluster, also set
     COMITY_CA.
     """
+    url, ca = url_and_ca_of(data)
+    if ca:
+        os.environ["COMITY_CA"] = ca
+    return url
+
+
+def url_and_ca_of(data: Path) -> tuple[str, str]:
+    """Return the URL of the local cluster in `data` and the path of its CA certificate, or "" for none."""
     from comity.server import pki_dir, tls
 
     try:
         url = (data / URL).read_text(encoding="utf-8")
         if not url.startswith("rediss://"):
-            return url
+            return url, ""
         password = read_password(data / "secrets" / pki_dir.ADMIN_PASSWORD_FILE)
     except (OSError, ValueError):
-        return ""
-    os.environ["COMITY_CA"] = str(data / "secrets" / tls.CA_CERTIFICATE_FILE)
-    return Login(True, pki_dir.ADMIN, password).url(url.removeprefix("rediss://"))
+        return "", ""
+    ca = (data / "secrets" / tls.CA_CERTIFICATE_FILE).absolute()  # A client reads it for each connection.
+    return Login(True, pki_dir.ADMIN, password).url(url.removeprefix("rediss://")), str(ca)

@@ -1,0 +1,88 @@
+"""`comity.connect` finds the same cluster as the command line. No test connects."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+import comity
+from comity.ops import login
+from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
+from comity.ops.local.data_dir import register_supervisor
+from comity.ops.redis_connection import resolve_url
+from comity.server import pki_dir, tls
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
+
+@pytest.fixture(params=[comity.connect, comity.async_connect])
+def connect(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COMITY_CA", "")
+    monkeypatch.setattr(login, "_current", login.Login())
+    (DEFAULT_DATA_DIR / "secrets").mkdir(parents=True)
+    return request.param
+
+
+def seeds(client):
+    return [member.name for member in client.caller.members.seeds]
+
+
+def settings(client, *names):
+    return [client.connection_pool.connection_kwargs.get(name) for name in names]
+
+
+def test_url_comes_before_the_variable_the_local_cluster_and_the_default(connect, monkeypatch):
+    assert seeds(connect()) == list(DEFAULT_NODES)
+    with register_supervisor(DEFAULT_DATA_DIR, "redis://local:1,local:2"):
+        assert seeds(connect()) == ["local:1", "local:2"]
+        monkeypatch.setenv("COMITY_URL", "redis://variable:1")
+        assert seeds(connect()) == ["variable:1"]
+        assert seeds(connect("given:1")) == ["given:1"]
+
+
+def test_secure_local_cluster_is_found_without_changing_the_process(connect, tmp_path):
+    secrets = tmp_path / DEFAULT_DATA_DIR / "secrets"
+    (secrets / pki_dir.ADMIN_PASSWORD_FILE).write_text("s3cret/@")
+    (ca := secrets / tls.CA_CERTIFICATE_FILE).touch()
+    with register_supervisor(DEFAULT_DATA_DIR, "rediss://local:1"):
+        assert settings(connect(), "username", "password") == ["admin", "s3cret/@"]
+        assert (os.environ["COMITY_CA"], login.current()) == ("", login.Login())
+        assert resolve_url("") == seeds(connect())
+    assert os.environ["COMITY_CA"] == login.current().ca == str(ca)
+
+
+def test_keywords_override_what_was_found(connect, monkeypatch):
+    Path("ca.crt").touch()
+    monkeypatch.setenv("COMITY_CA", "ca.crt")
+    monkeypatch.setenv("COMITY_URL", "rediss://ada:secret@one:1/2?socket_timeout=3")
+    names = ("username", "password", "db", "socket_timeout", "ssl_ca_certs")
+    assert settings(connect(), *names) == ["ada", "secret", 2, 3, "ca.crt"]
+    assert settings(connect(password="other", db=0, socket_timeout=1), *names) == [
+        None,
+        "other",
+        0,
+        1,
+        "ca.crt",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("given", "advice"),
+    [
+        ({"url": 7001}, "'localhost:7001'"),
+        ({"url": "7001"}, "the URL is '7001'.*127.0.0.1:7001"),
+        ({"port": 7001}, "pass a URL"),
+        ({"ssl": True}, "rediss://"),
+        ({}, "^COMITY_URL is"),
+    ],
+)
+def test_mistake_is_rejected_with_the_right_form(connect, monkeypatch, given, advice):
+    monkeypatch.setenv("COMITY_URL", "http://ada:secret@one")
+    with pytest.raises(ValueError, match=advice) as raised:
+        connect(**given)
+    assert "secret" not in str(raised.value)
+
+
+def test_dir_shows_the_names_that_are_imported_on_demand():
+    assert {"Client", "open", "connect", *comity.__all__} <= set(dir(comity))
