@@ -131,6 +131,15 @@ def simulate(
             show_default=False,
         ),
     ] = None,
+    crowd: Annotated[
+        bool | None,
+        typer.Option(
+            "--crowd/--no-crowd",
+            help="Run only the workload in which many clients send at once while faults strike, or leave "
+            "it out (default: each seed of raft, chain and primary-backup runs it).",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -171,7 +180,10 @@ def simulate(
     if load and (generated or mixed):
         simulations.usage_error("--load cannot be combined with --generated or --mixed")
     simulations.load = False if load is None and (generated is not None or mixed) else load
-    only = "--load" if load else "--generated" if generated else ""
+    if crowd and (generated or load or mixed):
+        simulations.usage_error("--crowd cannot be combined with --generated, --load or --mixed")
+    simulations.crowd = False if crowd is None and (generated is not None or mixed) else crowd
+    only = "--load" if load else "--crowd" if crowd else "--generated" if generated else ""
     if only and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
         simulations.usage_error(f"{only} cannot be combined with --all, --mutants, --replay or two-phase")
     if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):
@@ -207,7 +219,9 @@ def simulate(
     plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_byzantine_nodes(plan, byzantine, tuple(filter(None, lies.split(","))))
     if only and not plan.can_generate:
-        modes = "raft, chain or primary-backup" if load or change_feed or search else "a built-in mode"
+        modes = (
+            "raft, chain or primary-backup" if load or crowd or change_feed or search else "a built-in mode"
+        )
         simulations.usage_error(
             f"{only} requires {modes}, and cannot be combined with --mutant, "
             "--byzantine, --topology or --schedule"

@@ -88,6 +88,8 @@ class Simulations:
         """True for --generated, False for --no-generated, and None if both parts of each seed run."""
         self.load: bool | None = None
         """The same for the load workload."""
+        self.crowd: bool | None = None
+        """The same for the crowd workload."""
         self.feeds = False
         """Whether --change-feed was passed."""
         self.searches = False
@@ -171,6 +173,7 @@ class Simulations:
             mixed=self.mixed,
             generated="also" if self.generated is None else "only" if self.generated else "no",
             load="also" if self.load is None else "only" if self.load else "no",
+            crowd="also" if self.crowd is None else "only" if self.crowd else "no",
             feeds=self.feeds,
             searches=self.searches,
         )
@@ -598,6 +601,8 @@ def _rerun_arguments(plan: Plan, seed: int) -> str:
         words.append("--mixed")
     if plan.load == "only":
         words.append("--load")
+    elif plan.crowd == "only":
+        words.append("--crowd")
     elif plan.feeds or plan.searches:
         words += ["--change-feed"] * plan.feeds + ["--search"] * plan.searches
     elif plan.generated != "also":

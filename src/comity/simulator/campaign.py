@@ -12,6 +12,7 @@ import msgspec
 
 from comity.replica import SeededRng
 from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
+from comity.simulator.crowds.plan import crowd_case
 from comity.simulator.errors import Violation
 from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
@@ -76,12 +77,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The same for search indexes and searches."""
     load: Literal["no", "also", "only"] = "no"
     """Whether some seeds also run the load workload, or all seeds run nothing else; see `load`."""
+    crowd: Literal["no", "also", "only"] = "no"
+    """Whether a seed also runs the crowd workload, or nothing else; see `crowds`."""
 
     @property
     def can_generate(self) -> bool:
-        """Whether the generated and the load workload suit the protocol and the other parameters."""
+        """Whether the generated, crowd and load workloads suit the protocol and the other parameters."""
         is_fixed = self.source or self.mutant or self.liars or self.choice.story or self.choice.topology
-        needs_log = self.feeds or self.searches or self.load == "only"
+        needs_log = self.feeds or self.searches or "only" in (self.load, self.crowd)
         return self.protocol in (PROTOCOLS if needs_log else PROTOCOLS + MODES) and not is_fixed
 
     @property
@@ -96,6 +99,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         include(self.source)
         if self.load == "only":
             return self.load_case(seed)
+        if self.crowd == "only":
+            return self.crowd_case(seed)
         if self.generated == "only":
             return self.generated_case(seed)
         if not self.mutant:
@@ -128,6 +133,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the load part of `seed`."""
         return self._with_allowed_faults(load_case(seed, self.protocol))
 
+    def crowd_case(self, seed: int) -> Case:
+        """Return the crowd part of `seed`. It has a cluster of its own size."""
+        return self._with_allowed_faults(crowd_case(seed, self.protocol, self.duration_ms))
+
     def _with_allowed_faults(self, case: Case) -> Case:
         """Remove the faults that the user's choice excludes, but add none."""
         kinds, allowed = (
@@ -139,10 +148,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     def further_cases(self, seed: int) -> Iterator[Case]:
         """Yield the parts of `seed` that run after `case`."""
-        if not self.can_generate or self.protocol in MODES or self.load == "only":
+        if not self.can_generate or self.protocol in MODES or "only" in (self.load, self.crowd):
             return
         if self.generated == "also":
             yield self.generated_case(seed)
+        if self.crowd == "also":
+            yield self.crowd_case(seed)
         if self.load == "also" and seed % LOAD_EVERY_SEEDS == LOAD_EVERY_SEEDS - 1:
             yield self.load_case(seed)
 
@@ -150,6 +161,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the case of `seed` in which `run_seed` has found a violation."""
         if violation.is_load and not self.mutant:
             return self.load_case(seed)
+        if violation.is_crowd and not self.mutant:
+            return self.crowd_case(seed)
         return self.generated_case(seed) if violation.is_generated and not self.mutant else self.case(seed)
 
 

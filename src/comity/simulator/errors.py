@@ -37,6 +37,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - liveness: the cluster did not recover after the faults ended.
     - election, unavailable, backlog, resends, clean-up, starved, catch-up: see `load.progress`.
     - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.
+      Or a key that no client wrote has changed.
     - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
     - mutant-crash: a mutant crashed instead of breaking a rule.
@@ -56,6 +57,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the generated part of the seed found it."""
     is_load: bool = False
     """Whether its load part found it."""
+    is_crowd: bool = False
+    """Whether its crowd part found it."""
 
 
 class ViolationFound(Exception):

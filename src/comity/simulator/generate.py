@@ -12,6 +12,8 @@ from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
 from comity.simulator.byzantine.charters import IDEAL_SIGNATURE_PATCHES
 from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
 from comity.simulator.byzantine_simulation import ByzantineSimulation, as_byzantine_case
+from comity.simulator.crowds.plan import crowd_case
+from comity.simulator.crowds.simulation import CrowdSimulation
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
 from comity.simulator.faults.lost_disk import with_lost_disk
@@ -146,6 +148,8 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     if mutant.load:
         return msgspec.structs.replace(load_case(seed, mutant.protocol, mutant.load), mutant=mutant.name)
+    if mutant.crowd:
+        return msgspec.structs.replace(crowd_case(seed, mutant.protocol), mutant=mutant.name)
     if mutant.generated and mutant.protocol in MODES:
         return msgspec.structs.replace(mode_case(seed, mutant.protocol), mutant=mutant.name)
     if mutant.generated:
@@ -178,6 +182,8 @@ def _simulation_type(case: Case) -> type[Simulation]:
         return ByzantineModeSimulation if case.rounds else ByzantineSimulation
     if case.rounds:
         return ModeSimulation if case.protocol in MODES else RoundsSimulation
+    if case.crowd:
+        return CrowdSimulation
     return LoadSimulation if case.load else Simulation
 
 

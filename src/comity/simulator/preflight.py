@@ -32,7 +32,7 @@ def startup_failure(case: Case) -> str | None:
     """Return why the protocol of a case cannot be started, or None if it starts or needs no check."""
     include(case.source)
     trial = trial_of(case.protocol)
-    if not trial.prefix or trial.chartered or case.rounds:
+    if not trial.prefix or trial.chartered or case.rounds or case.crowd:
         return None  # Only built-in protocols serve these keyspaces, and the case itself sets them up.
     settings = replace(case.settings, loss=0.0, duplicate=0.0, reorder=0.0, earlier=())
     cluster = Cluster(replace(case, settings=settings, faults=(), delays=(), mutant="", liars=(), lies=()))

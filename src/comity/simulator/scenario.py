@@ -33,6 +33,7 @@ FAMILIES = {
         "one-way",
         "freeze-links",
         "flap",
+        "reset-links",
         "banish",
         "depose",
     ),
@@ -40,7 +41,7 @@ FAMILIES = {
     "disk": ("slow-disk", HUNG_DISK, "full-disk", "rot", EMPTY_DISK, "torn", "misdirect"),
     "damage": DAMAGE_KINDS,
     "clock": ("jump", "drift", *CLOCK_KINDS),
-    "membership": ("transfer", "remove", "replace"),
+    "membership": ("transfer", "remove", "replace", "scatter-leaders"),
     "reshape": ("reshape", "found", "alter"),
     "upgrade": UPGRADE_FAULTS,
 }

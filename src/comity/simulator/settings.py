@@ -98,6 +98,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     fast_path: float = 0.0
     """Probability that an event is offered to the node's `FastPath`, which handles it without delay."""
+    collect_us: int = 0
+    """If not 0, a node collects its clients' input for this long and handles it together, as a server does
+    in one iteration of its event loop.
+    """
     database: int = 0
     """The database that the workload's clients select. Only the `raft` profile with one keyspace supports
     another than 0, and the background clients do not.
@@ -186,6 +190,8 @@ class Client(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Probability of moving to another node, with the session token, after each reply."""
     doubts: bool = False
     """Whether this is a BFT client, which trusts no single node; see `byzantine.clients`."""
+    user: str = ""
+    """In the crowd workload, the ACL user. It may not use the stored keys."""
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -249,6 +255,14 @@ class Load(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the cluster has ACL users, so that a node serves clients only while it holds its ACL lease."""
 
 
+class Crowd(msgspec.Struct, frozen=True, kw_only=True):
+    """The keyspace on which the `operations` of the crowd workload run."""
+
+    shards: int = 1
+    stored_keys: int = 0
+    """The number of keys that are stored first, and that no client uses."""
+
+
 class Case(msgspec.Struct, frozen=True, kw_only=True):
     """All inputs of a simulation. The same case always produces the same run."""
 
@@ -276,6 +290,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     rounds: tuple[Round, ...] = ()
     """The generated workload. A case has either these, or a `load`, or `clients` and `operations`."""
     load: Load | None = None
+    crowd: Crowd | None = None
     format: int = FORMAT
 
     @property

@@ -14,6 +14,7 @@ from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue, DesiredState, ShardRange
 from comity.keyspaces.creation import KeyspaceSpec, begin_if_ready, desired_state_of
 from comity.placement import HASH
+from comity.protocols.raft import RaftCore
 from comity.replica import (
     AddMember,
     Operation,
@@ -315,6 +316,19 @@ class Nemesis:
         a, b = fault.nodes
         return self.cluster.network.cut_all([(a, b), (b, a)])
 
+    def _reset_links(self, fault: Fault) -> Callable[[], None]:
+        """Lose all frames to a node, and then reset those connections. Its requests arrive unanswered."""
+        network = self.cluster.network
+        pairs = [pair for pair in network.links if pair[1] == fault.nodes[0]]
+        reconnect = network.cut_all(pairs)
+
+        def reset() -> None:
+            reconnect()
+            for pair in pairs:
+                network.reset(network.links[pair])
+
+        return reset
+
     def _slow_disk(self, fault: Fault) -> Callable[[], None]:
         disk = self.cluster.processes[fault.nodes[0]].disk
         disk.slowdown_factor = fault.amount
@@ -394,6 +408,18 @@ class Nemesis:
     def _transfer(self, fault: Fault) -> None:
         """Request a leadership transfer in the `default` group."""
         self._administer(TransferLeadership(fault.nodes[0]))
+
+    def _scatter_leaders(self, fault: Fault) -> None:
+        """Transfer the leadership of Raft shards to different nodes. The fault's node selects which."""
+        for process in self.cluster.processes.values():
+            if (host := process.host) is None or process.paused:
+                continue
+            for group in host.router.log_replicas():
+                is_served = host.router.by_name.get(group.name.encode()) is group
+                if group.number and is_served and isinstance(group.core, RaftCore) and group.is_leader:
+                    voters = sorted(group.core.members.voters)
+                    transfer = TransferLeadership(voters[(fault.nodes[0] + group.number) % len(voters)])
+                    process.deliver(process.generation, host.administer, group.name, transfer, _ignore)
 
     def _remove(self, fault: Fault) -> None:
         """Remove a voter, then add it as a learner and promote it."""

@@ -4,7 +4,7 @@ A guarantee counts as verified when thousands of seeds pass and every mutant is 
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
 are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
 cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`,
-`change_feed`, `expiry`, `promises` and `search`.
+`change_feed`, `expiry`, `promises` and `search`. The crowd workload finds those in `shortcuts`.
 """
 
 from comity.simulator.mutants import (
@@ -34,6 +34,7 @@ from comity.simulator.mutants import (
     search,
     shared_reads,
     shared_rules,
+    shortcuts,
     transactions,
     values,
     versions,
@@ -45,6 +46,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *quiet.MUTANTS,
     *shared_rules.MUTANTS,
     *shared_reads.MUTANTS,
+    *shortcuts.MUTANTS,
     *node.MUTANTS,
     *clocks.MUTANTS,
     *versions.MUTANTS,

@@ -57,6 +57,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it runs with search indexes."""
     load: str = ""
     """The theme of the load workload whose progress checks have to find the bug; see `load.plan`."""
+    crowd: bool = False
+    """Whether the crowd part of the default seeds has to find the bug."""
 
 
 def always(value: Any) -> Callable[..., Any]:

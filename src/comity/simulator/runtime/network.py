@@ -327,6 +327,12 @@ class Network:
         reverse = self.links[link.target, link.source]
         if generation != link.generation or not link.up or not (link.cuts or reverse.cuts):
             return
+        self.reset(link)
+
+    def reset(self, link: Link) -> None:
+        """Break a link's connection, if it has one. Its source notices at once, and connects again."""
+        if not link.up:
+            return
         self._close_connection(link)
         source = self.processes[link.source]
         source.link_lost(source.generation, link.target, False)

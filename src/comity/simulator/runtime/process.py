@@ -132,6 +132,8 @@ class Process:
         self.faulty_node: FaultyNode | None = None
         """What tampers with the node's output, if the node is Byzantine."""
         self._events_while_paused: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
+        self._collected: dict[int, bytes] = {}
+        """The input that waits for the end of `Settings.collect_us`, by connection."""
         self._turn_due = False
         self._wake_ns = -1
         """The virtual time for which a wake-up timer is set, or -1."""
@@ -273,6 +275,7 @@ class Process:
         self.paused = False
         self.crash_in_turn = False
         self._events_while_paused.clear()
+        self._collected.clear()
         self._turn_due = False
         settings = self.case.settings
         misdirect = settings.misdirect > 0 and self.stream.chance(settings.misdirect)
@@ -392,17 +395,30 @@ class Process:
                 self.deliver(generation, self.host.peer_input.on_frame, source, envelopes)
 
     def client_bytes_arrived(self, generation: int, connection: int, data: bytes) -> None:
+        if not (collect_us := self.case.settings.collect_us):
+            self._pass_client_input(generation, {connection: data})
+        elif generation == self.generation:
+            if not self._collected:
+                self.world.after(collect_us * MICROSECOND_NS, self._pass_collected, generation)
+            self._collected[connection] = self._collected.get(connection, b"") + data
+
+    def _pass_collected(self, generation: int) -> None:
+        if generation == self.generation:
+            chunks, self._collected = self._collected, {}
+            self._pass_client_input(generation, chunks)
+
+    def _pass_client_input(self, generation: int, chunks: dict[int, bytes]) -> None:
         host = self.host
         assert host is not None
 
         def on_input() -> None:
-            host.client_input.on_data(connection, data)
+            host.client_input.on_chunks(chunks)
             host.fast_path.after_client_input()
 
         if self._offers_fast_path(generation):
             self._step(on_input)
         else:
-            self.deliver(generation, host.client_input.on_data, connection, data)
+            self.deliver(generation, host.client_input.on_chunks, chunks)
 
     def _offers_fast_path(self, generation: int) -> bool:
         """Decide whether to offer an event to the fast path."""

@@ -338,9 +338,9 @@ def only_failing_key(case: Case, result: Result) -> Iterator[Case]:
 def fewer_nodes(case: Case, result: Result) -> Iterator[Case]:
     """Reduce the cluster to a smaller odd size, preferring the nodes with the most operations.
 
-    Cases with Byzantine nodes or a topology keep their size.
+    Cases with Byzantine nodes, gateways or a topology keep their size.
     """
-    if case.liars or case.settings.latencies_us:
+    if case.liars or case.settings.gateways or case.settings.latencies_us:
         return
     asked = [operation.node for operation in case.operations]
     nodes = sorted(range(1, case.nodes + 1), key=lambda node: -asked.count(node))

@@ -217,6 +217,8 @@ class SimulatedClient(RespConnection):
         elif kind == "create":
             settings = self.cluster.case.settings
             words = self.cluster.trial.create_command(NAME, settings.options, settings.replicas)
+            if crowd := self.cluster.case.crowd:
+                words += ["SHARDS", str(crowd.shards)]
             self.send(Request(operation, process, [encode_command(*words)]))
         elif kind == "once" and not weak:
             name, sequence, key = self.once_numbering.next(key)
@@ -321,7 +323,7 @@ class SimulatedClient(RespConnection):
             if len(request.replies) == request.expected_replies:
                 self.in_flight.popleft()
                 self._on_complete(request)
-                if request.operation.kind == "select" and not self.connection:
+                if request.operation.kind in ("select", "login") and not self.connection:
                     return
         if self.plan.moves and not self.switching_node and not self.in_flight and self.connection:
             self._maybe_switch_node()

@@ -1,0 +1,83 @@
+"""Mutants of the shortcuts of a busy node. The crowd part of the default seeds has to find them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
+from comity.node.dispatch.direct import DirectDispatch
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.log.confirmations import Confirmations
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.proxy import GroupProxy
+from comity.replica import NodeId
+from comity.simulator.mutants.mutation import Mutant
+from comity.store.bulk import loading
+from comity.store.state.context import CommandContext
+
+mutant = partial(Mutant, crowd=True)
+"""Builds a `Mutant` with this module's defaults."""
+
+_submit_admitted, _on_report = DirectDispatch.submit_admitted, Confirmations.on_report
+_on_settled, _count_new = GroupProxy._on_settled, loading._count_new  # noqa: SLF001 - the mutants wrap them
+
+
+def read_batch_at_once(self: DirectDispatch, request: ClientRequest) -> None:
+    """Answer a part of a batched read, the only such request with a callback, from the local state."""
+    if request.finish is not None and isinstance(request.executor, LogReplica):
+        request.finish(request.executor.machine.read(request.commands, request.protocol))
+    else:
+        _submit_admitted(self, request)
+
+
+def confirm_by_first_answer(self: Confirmations, peer: NodeId, _: int, body: bytes | memoryview) -> None:
+    """End each confirmation that has an answer, however many nodes it needs."""
+    _on_report(self, peer, _, body)
+    for request_id in [number for number, each in self._inflight.items() if each.answers]:
+        self._on_answered(request_id)
+
+
+def resend_shared_request(
+    self: GroupProxy, request: int, group: GroupHandle, session: Session, results: list[bytes]
+) -> None:
+    """Send a shared request again, whatever the log has said about its last attempt."""
+    inflight = self.requests.get(request)
+    if inflight and len(inflight.members) > 1 and group is self and results[0][:1] == b"$":
+        self._resend(self._finish(request))
+    else:
+        _on_settled(self, request, group, session, results)
+
+
+def count_without_staged_ttls(ctx: CommandContext, keys: Sequence[bytes], times: list[int]) -> None:
+    """Ignore the TTLs of the keys that have bypassed the cache."""
+    _count_new(ctx, keys, [each * (key in ctx.dirty) for key, each in zip(keys, times, strict=True)])
+
+
+MUTANTS: tuple[Mutant, ...] = (
+    mutant(
+        name="batched-reads-unconfirmed",
+        wrong="a replica answers another node's batch of reads from its own state, without a confirmation",
+        rule="a linearizable read waits for a read index on every path (Raft thesis 6.4)",
+        replacements=((DirectDispatch, "submit_admitted", read_batch_at_once),),
+    ),
+    mutant(
+        name="shared-read-takes-first-answer",
+        wrong="the first peer's answer confirms a shard's reads, also on five nodes",
+        rule="a shared confirmation needs the answers of a quorum (Raft thesis 6.4)",
+        replacements=((Confirmations, "on_report", confirm_by_first_answer),),
+    ),
+    mutant(
+        name="staged-records-never-expire",
+        wrong="the staged records of a block do not enter the expiry index",
+        rule="loading a block has the effect of storing each of its keys",
+        replacements=((loading, "_count_new", count_without_staged_ttls),),
+    ),
+    mutant(
+        name="shared-request-sent-again",
+        wrong="a request that several clients share is sent again, although its outcome is known",
+        rule="a proxy repeats only the commands that were not executed",
+        replacements=((GroupProxy, "_on_settled", resend_shared_request),),
+    ),
+)

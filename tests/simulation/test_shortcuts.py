@@ -1,0 +1,154 @@
+"""The first default seeds reach every shortcut of a node, and find the bugs that are planted in them.
+
+A new shortcut needs a row in `SHORTCUTS`. If a row fails, widen the generator of its part.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple
+
+import pytest
+
+from comity.node.dispatch.batched_read_server import BatchedReadServer
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.direct import DirectDispatch
+from comity.node.fast_path.follower import Follower
+from comity.node.fast_path.leader import Leader
+from comity.node.groups.batched_reads import BatchedRead
+from comity.node.groups.log.confirmations import Confirmations
+from comity.node.groups.log.gathering import Gathering
+from comity.node.groups.log.linger import BatchLinger
+from comity.node.groups.log.shard_steps import ShardSteps
+from comity.node.groups.log.waves import Wave
+from comity.node.groups.proxy import GroupProxy
+from comity.node.groups.relay_pool import RelayPool
+from comity.node.groups.relay_queues import RelayQueue
+from comity.node.runtime.errors import MOVED
+from comity.simulator.campaign import Plan, hunt
+from comity.simulator.coverage import catching_seeds
+from comity.simulator.errors import Violation
+from comity.simulator.generate import run_case
+from comity.simulator.mutants.shortcuts import MUTANTS
+from comity.simulator.rounds.plan import PROTOCOLS
+from comity.simulator.settings import decode_case, encode_case
+from comity.store.state.write_back_cache import WriteBackCache
+
+SEEDS, MIN_REACHING_SEEDS = 30, 2
+DEFAULT = Plan(generated="also", crowd="also", load="also")
+PARTS = {"first": DEFAULT.case, "crowd": DEFAULT.crowd_case}
+
+
+def always(*_):
+    return True
+
+
+def succeeds(result, *_):
+    return result
+
+
+def has_members(voters, learners):
+    def fits(_, leader, *__):
+        return (len(leader.core.members.voters), len(leader.core.members.learners)) == (voters, learners)
+
+    return fits
+
+
+class Shortcut(NamedTuple):
+    """A part of a seed reaches it with a call of the method for which `when(result, *arguments)` is true."""
+
+    part: str
+    owner: type
+    method: str
+    when: Callable = succeeds
+
+
+SHORTCUTS = {
+    "direct dispatch of several clients": Shortcut(
+        "crowd", DirectDispatch, "_submit_alike", lambda *call: len(call[5]) > 1
+    ),
+    "direct dispatch of CLIENT ONCE": Shortcut("crowd", DirectDispatch, "_submit_once", always),
+    "direct dispatch with an ACL denial": Shortcut(
+        "crowd", DirectDispatch, "_is_permitted", lambda is_permitted, *_: not is_permitted
+    ),
+    "fast path of a forwarded batch": Shortcut("crowd", Leader, "on_forward"),
+    "fast path with four voters": Shortcut("first", Leader, "_commit", has_members(4, 0)),
+    "fast path with a learner": Shortcut("first", Leader, "_commit", has_members(4, 1)),
+    "fast path of a follower": Shortcut("crowd", Follower, "receive"),
+    "linger": Shortcut("crowd", BatchLinger, "is_lingering"),
+    "waves": Shortcut("crowd", Wave, "holds"),
+    "gathering": Shortcut("crowd", Gathering, "holds"),
+    "shard steps of a leader": Shortcut("crowd", ShardSteps, "append"),
+    "shard steps of a follower": Shortcut("crowd", ShardSteps, "receive"),
+    "relay holds": Shortcut("crowd", RelayQueue, "_hold", always),
+    "shared request whose reply was lost": Shortcut(
+        "crowd", GroupProxy, "_deliver", lambda _, __, sent, *___, **____: sent.is_lost and sent.members[1:]
+    ),
+    "shared request whose keys have moved": Shortcut(
+        "crowd", RelayPool, "deliver", lambda *call: MOVED in call[4]
+    ),
+    "batched reads": Shortcut("crowd", BatchedReadServer, "_submit"),
+    "batched reads that are given up": Shortcut(
+        "crowd", BatchedRead, "finish", lambda is_complete, *_: not is_complete
+    ),
+    "shared confirmation by two peers": Shortcut(
+        "crowd", Confirmations, "_pass_to_shards", lambda *call: len(call[2].answers) > 1
+    ),
+    "shared confirmation that is late": Shortcut("crowd", Confirmations, "_ask_others", always),
+    "record blocks in the cache": Shortcut("crowd", WriteBackCache, "store_new"),
+    "staged record blocks": Shortcut("crowd", WriteBackCache, "stage_new"),
+    "handoffs of a busy queue": Shortcut("crowd", BlockedClients, "_next_in_line"),
+    "arrivals at a busy queue": Shortcut("crowd", BlockedClients, "_block_if_empty"),
+}
+
+
+def noting(name, shortcut, reached):
+    original = getattr(shortcut.owner, shortcut.method)
+
+    def method(*arguments, **options):
+        result = original(*arguments, **options)
+        if shortcut.when(result, *arguments, **options):
+            reached.add(name)
+        return result
+
+    return method
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, part):
+    missing, reached = Counter(), set()
+    for name, shortcut in SHORTCUTS.items():
+        if shortcut.part == part:
+            missing[name] = MIN_REACHING_SEEDS
+            monkeypatch.setattr(shortcut.owner, shortcut.method, noting(name, shortcut, reached))
+    assert missing
+    for case in map(PARTS[part], range(SEEDS)):
+        if missing and (part != "first" or case.settings.fast_path):
+            result = run_case(case)
+            assert (result.violation, result.unknown_keys) == (None, 0), f"seed {case.seed}"
+            missing -= Counter(reached)
+            reached.clear()
+    assert not missing
+
+
+@pytest.mark.parametrize("name", [mutant.name for mutant in MUTANTS])
+def test_default_seeds_catch_the_mutant(name):
+    recorded, _ = catching_seeds()[name]
+    assert recorded < SEEDS
+    assert Plan(mutant=name, bug=False).case(recorded) in DEFAULT.further_cases(recorded)
+    # `test_mutants` runs the control without the bug.
+    searches = ((recorded, SEEDS - recorded), (0, recorded))
+    assert any(hunt(name, first=first, seeds=count, healthy=0).violation for first, count in searches)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_saved_crowd_case_passes_and_replays_exactly(protocol):
+    case = Plan(protocol=protocol).crowd_case(1)
+    result = run_case(case)
+    assert (result.violation, result.unknown_keys) == (None, 0)
+    assert result.operations["ok"] > 100
+    assert run_case(decode_case(encode_case(case))) == result
+
+
+def test_violation_in_a_crowd_leads_to_the_crowd_case():
+    violation = Violation(kind="data", detail="", is_crowd=True)
+    assert DEFAULT.failing_case(3, violation) == DEFAULT.crowd_case(3)
