@@ -4,6 +4,15 @@ The reasons are the keys under `dropped` in a node's status, so they are a relea
 change. Explanations may change in any release.
 """
 
+_AFTER_RECONFIGURATION = {
+    "it is from an earlier configuration": (
+        "an epoch that is over",
+        "an older view",
+        "of an older epoch",
+        "of an older view",
+    ),
+    "this replica has not adopted its configuration yet": ("an epoch not adopted yet", "of a newer epoch"),
+}
 _REASONS_BY_EXPLANATION = {
     "it belongs to another protocol": (
         "not a message of a chain",
@@ -36,13 +45,7 @@ _REASONS_BY_EXPLANATION = {
         "unknown kind of entry",
         "unreadable membership",
     ),
-    "it is from an earlier configuration": (
-        "an epoch that is over",
-        "an older view",
-        "of an older epoch",
-        "of an older view",
-    ),
-    "this replica has not adopted its configuration yet": ("an epoch not adopted yet", "of a newer epoch"),
+    **_AFTER_RECONFIGURATION,
     "its sender or receiver is not in the current configuration": (
         "an answer of a stranger",
         "not a member",
@@ -85,3 +88,5 @@ _REASONS_BY_EXPLANATION = {
 }
 
 DROP_EXPLANATIONS = {reason: text for text, reasons in _REASONS_BY_EXPLANATION.items() for reason in reasons}
+ROUTINE_DROP_REASONS = frozenset(reason for reasons in _AFTER_RECONFIGURATION.values() for reason in reasons)
+"""The reasons that every change of configuration causes, because the replicas adopt it at different times."""

@@ -263,6 +263,8 @@ class Connection(msgspec.Struct, eq=False):
     """Whether statistics, MONITOR and SLOWLOG leave out the connection's commands, because it runs a
     sub-request, belongs to the consistency probe, or carries a proxied access to one of the probe's keys.
     """
+    is_own: bool = False
+    """Whether the dashboard's figures leave out the connection: it serves the probe or the key browser."""
     last_command: str = ""
     """The name of the last dispatched command."""
     last_subcommand: bytes = b""
@@ -294,6 +296,7 @@ class Connection(msgspec.Struct, eq=False):
             or self.tracing.parent
             or self.session.awaited_index
             or self.is_uncounted
+            or self.is_own
             or self.on_output
             or self.deferred
             or self.input.paused
@@ -803,6 +806,7 @@ class Connection(msgspec.Struct, eq=False):
             has_waited=self.has_waited,
             dependents=lambda: [self],
             is_uncounted=True,
+            is_own=self.is_own,
         )
 
     def fork_pipeline(
@@ -836,7 +840,11 @@ class Connection(msgspec.Struct, eq=False):
 
     def count_traffic(self, is_counted: bool) -> None:
         """Include the connection in the statistics, or leave it out."""
-        self.is_uncounted, self.is_plain = not is_counted, False
+        self.is_uncounted, self.is_own, self.is_plain = not is_counted, not is_counted, False
+
+    def mark_as_own(self) -> None:
+        """Set `is_own`."""
+        self.is_own, self.is_plain = True, False
 
     @property
     def next_database(self) -> int:

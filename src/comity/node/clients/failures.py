@@ -21,7 +21,7 @@ class FailureLog:
     def __init__(self, context: NodeContext) -> None:
         self.context = context
         self.handshake_errors: Counter[str] = Counter()
-        """The number of rejected optional handshakes, by error code."""
+        """The number of rejected optional handshakes and commands of the key browser, by error code."""
         self._kinds: dict[tuple[str, str, str], tuple[int, int, str]] = {}
         """The count, last time and last client by (command, error, sender), least recent first."""
 
@@ -30,7 +30,7 @@ class FailureLog:
         if connection.number < 0:
             return  # The node that the client is connected to counts a proxied command.
         sender = sender_of(connection, args)
-        if sender == HANDSHAKE:
+        if sender == HANDSHAKE or connection.is_own:
             self.handshake_errors[error_code(reply)] += 1
         kind = describe_command(args, name), describe_error(reply), sender
         count = self._kinds.pop(kind, (0,))[0]

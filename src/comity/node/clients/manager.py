@@ -136,6 +136,10 @@ class ClientManager:
         found = self.connections.values() if client_ids is None else map(self.find, sorted(client_ids))
         return list(filterfalse(attrgetter("is_uncounted"), filter(None, found)))
 
+    def count_applications(self) -> int:
+        """Return the number of connections, without those of the consistency probe and the key browser."""
+        return sum([not each.is_own for each in self.connections.values()])
+
     def hide_probe(self, connection: Connection, greeting: list[bytes]) -> None:
         """Leave a connection of the consistency probe out of the statistics, including its first command."""
         connection.count_traffic(False)
@@ -430,11 +434,13 @@ class ClientManager:
         now, metrics = context.now_ns, context.metrics
         position = 0
         failed = has_error(replies)
-        if requests:
-            # Observe the whole batch once, with the latency of its oldest request.
-            group_histogram = metrics.group_histogram(requests[0].connection.group_id)
-            group_histogram.observe(now - requests[0].arrived_ns, len(replies))
-            group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
+        if not requests:
+            return
+        # Observe the whole batch once, with the latency of its oldest request.
+        group_id, batch_ns = requests[0].connection.group_id, now - requests[0].arrived_ns
+        group_histogram = metrics.group_histogram(group_id)
+        group_histogram.observe(batch_ns, len(replies))
+        group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
         if not failed and any(map(_is_plain, requests)):
             if len(requests) != len(replies):
                 deliver_plain(
@@ -454,6 +460,8 @@ class ClientManager:
         several = len(requests) > 1
         for request in requests:
             start, position = position, position + request.count
+            if request.connection.is_own:
+                metrics.observe_own(group_id, batch_ns, replies[start:position] if several else replies)
             if request.done:
                 continue
             request.done = True
@@ -498,7 +506,9 @@ class ClientManager:
                     histogram = metrics.histogram(info.label)
                     plain_get = info is self._get and not failed
                     inspects = failed or info.looks_up_keys or info.has_nested_replies
-                if request.count > 1:
+                if connection.is_own:
+                    self._count_replies(request, own_replies, failed)
+                elif request.count > 1:
                     if request.is_uniform:
                         histogram.observe(took_ns, request.count)
                     else:

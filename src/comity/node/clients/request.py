@@ -131,6 +131,11 @@ class ClientRequest(msgspec.Struct, eq=False):
         return self.connection.is_internal
 
     @property
+    def is_own(self) -> bool:
+        """Whether the consistency probe or the key browser has sent the commands."""
+        return self.connection.is_own
+
+    @property
     def is_from_tool(self) -> bool:
         """Whether one of comity's tools has sent the commands."""
         return acts_for_tool(self.connection)

@@ -13,6 +13,7 @@ from typing import Protocol
 from comity.clocks import HybridTime
 from comity.node.runtime.messages import KIND_TIME, Event, EventTime, encode
 from comity.node.runtime.turn import Envelope
+from comity.observe.drop_reasons import ROUTINE_DROP_REASONS
 from comity.observe.log import EventRateLimiter, level_of
 
 EVENT_BUFFER_SIZE = 1000
@@ -22,6 +23,15 @@ MAX_FIELDS, MAX_CHARACTERS = 16, 300
 MAX_AHEAD_NS = 10_000_000_000
 """A peer's time that is further ahead is ignored, so that one wrong clock does not drag all others along."""
 PEER_CLOCK_AHEAD = "the clock of a peer is far ahead"
+ROUTINE_EVENTS = frozenset(
+    {
+        *("catalogue adopted", "certificates taken up", "data keys taken up", "the cluster's key is known"),
+        *("raft.role", "view", "primary_backup.superseded", "gossip.transfer"),
+        *("member alive", "member suspect", "members of the settings are for a new node only"),
+        *("move sealed", "move switched", "move opened again", "leftover of a keyspace removed"),
+    }
+)
+"""The steps of normal operation, and the details of a change that another event reports."""
 
 
 class Clocks(Protocol):
@@ -92,6 +102,15 @@ class EventRecorder:
             return
         self.newest_time, self.unannounced = at_ns, True
         self._announced_time_by_peer[peer] = at_ns
+
+
+def is_routine(event: Event) -> bool:
+    """Return whether the dashboard shows an event only on request. A warning or an error is never routine."""
+    # Every node logs a leader when it hears of it, so only the winner's event stands for the election.
+    is_hearsay = event.name == "keyspace has a leader" and event.fields.get("leader") != event.node
+    is_stale = event.name.endswith(".dropped") and event.fields.get("reason") in ROUTINE_DROP_REASONS
+    is_planned = bool(event.fields.get("planned"))
+    return event.level == "info" and (event.name in ROUTINE_EVENTS or is_planned or is_hearsay or is_stale)
 
 
 def _events_after(events: deque[Event], time: int) -> Iterator[Event]:

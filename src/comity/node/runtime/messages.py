@@ -616,8 +616,8 @@ class GroupStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The status of one group on the reporting node.
 
     `lacks` is the replication lag in entries of each other node that is known to be behind. `waiting` counts
-    the queued commands, and `commands` all commands submitted to this replica. `trouble` is the reason why
-    this replica cannot serve requests.
+    the queued commands, and `commands` those submitted to this replica, except by the consistency probe and
+    the key browser. `trouble` is the reason why this replica cannot serve requests.
     """
 
     number: int = msgspec.field(name="number")
@@ -745,7 +745,7 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     counts resent batches. `spent_ns` is CPU time, and `lacked_ns` the time spent waiting for a CPU. `slow`
     are SLOWLOG entries, and `verdicts` results of the consistency probe. `keys` are the hot and large keys.
     `requests` are the latest traced requests, newest first. `failures` are the recent kinds of failed
-    commands, and `handshake_errors` the part of `errors` that client libraries expect and ignore.
+    commands, and `handshake_errors` the part of `errors` that client libraries and the key browser ignore.
     """
 
     node: int = msgspec.field(name="node")

@@ -111,6 +111,8 @@ class Metrics:
     """The time from arrival to reply, by command name."""
     groups: dict[int, Histogram] = field(default_factory=dict)
     """The time from arrival to reply, by group ID."""
+    own_groups: dict[int, Histogram] = field(default_factory=dict)
+    """The part of `groups` that the consistency probe and the key browser have caused."""
     errors: dict[str, int] = field(default_factory=dict)
     """The number of error replies, by error code."""
     wal_appends: BufferedHistogram = field(default_factory=BufferedHistogram)
@@ -154,8 +156,16 @@ class Metrics:
         if found is None:
             found = self.groups[number] = Histogram()
             if len(self.groups) > MAX_GROUPS:
-                del self.groups[next(iter(self.groups))]
+                oldest = next(iter(self.groups))
+                del self.groups[oldest]
+                self.own_groups.pop(oldest, None)
         return found
+
+    def observe_own(self, group: int, latency_ns: int, replies: list[bytes]) -> None:
+        """Record in `own_groups` some replies that the group's histogram has recorded."""
+        histogram = self.own_groups.setdefault(group, Histogram())
+        histogram.observe(latency_ns, len(replies))
+        histogram.failed += sum([reply[:1] == b"-" for reply in replies])
 
     def error(self, reply: bytes, times: int = 1) -> None:
         """Count an error reply under its error code. Beyond 64 codes, only comity's own are added."""

@@ -28,7 +28,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.alert_rules import RULES, VERDICT_MAX_AGE_S, parse_silences
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.event_log import EVENT_BUFFER_SIZE
+from comity.node.runtime.event_log import EVENT_BUFFER_SIZE, is_routine
 from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
 from comity.node.status.ineffective_settings import ineffective_settings
@@ -126,7 +126,7 @@ class ClusterStatus:
             uptime_s=(context.now_ns - context.started_ns) // 1_000_000_000,
             ready=ready,
             health=health,
-            clients=len(self.clients.connections),
+            clients=self.clients.count_applications(),
             linked=tuple(sorted(self.peers.up)),
             resent=metrics.resent_batches,
             errors=dict(metrics.errors),
@@ -353,6 +353,7 @@ def _event_json(event: Event) -> dict[str, Any]:
     return {
         "at": str(event.at),
         "message": message_of(event.name, event.fields),
+        "routine": is_routine(event),
         **{name: getattr(event, name) for name in ("node", "level", "name", "fields")},
     }
 
@@ -392,7 +393,7 @@ def _group_status(group: Replica, keys: int | None, is_exact: bool) -> GroupStat
         lacks={int(node): peer["lag"] for node, peer in status.get("peers", {}).items() if peer.get("lag")},
         waiting=int(status.get("waiting_commands", 0)),
         bytes=group.size_bytes(),
-        commands=group.submitted_commands,
+        commands=group.submitted_commands - group.own_commands,
         trouble=group.health(),
         ahead_ms=group.clock_lead_ms(),
         keys=keys,

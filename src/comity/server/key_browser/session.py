@@ -41,6 +41,7 @@ class Session:
         self._closed = connection is None or connection.login.permissions is not rights
         if connection is not None:
             connection.options.name, connection.options.library[b"LIB-NAME"] = CLIENT_NAME, TOOL_LIB_NAME
+            connection.mark_as_own()
             connection.call_on_close(lambda _: self._on_closed())
 
     def _receive(self, data: bytes) -> None:

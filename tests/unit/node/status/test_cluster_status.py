@@ -11,6 +11,9 @@ from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 
 from comity.node.runtime import messages
+from comity.node.runtime.event_log import ROUTINE_EVENTS
+from comity.observe.log import level_of
+from comity.observe.messages import MESSAGES
 
 VERDICT = {"keyspace": "a", "level": "causal", "holds": True, "operations": 1, "since_s": 1, "at_s": 1}
 
@@ -40,6 +43,33 @@ def test_repeated_poll_returns_all_nodes_and_only_new_events(cluster: Cluster) -
         cluster, 1, "COMITY.CLUSTER", str(second["heard"] + 1000)
     )  # A cursor beyond the end, as from before a restart of the node.
     assert len(whole["events"]) == second["heard"]
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "is_routine"),
+    [
+        ("catalogue adopted", {}, True),
+        ("keyspace has a leader", {"leader": 1}, False),
+        ("keyspace has a leader", {"leader": 2}, True),
+        ("keyspace has no leader", {}, False),
+        ("keyspace has no leader", {"planned": True}, True),
+        ("chain.dropped", {"reason": "of an older epoch"}, True),
+        ("chain.dropped", {"reason": "malformed batch"}, False),
+        ("link failed", {"planned": True}, False),
+        ("event of a plugin", {}, False),
+    ],
+)
+def test_event_says_whether_it_is_routine(
+    cluster: Cluster, name: str, fields: dict[str, Any], is_routine: bool
+) -> None:
+    cluster.hosts[1].context.log_event(name, **fields)
+    event = call_json(cluster, 1, "COMITY.CLUSTER")["events"][-1]
+    assert (event["name"], event["routine"]) == (name, is_routine)
+
+
+def test_routine_events_exist_and_are_no_warnings() -> None:
+    assert MESSAGES.keys() >= ROUTINE_EVENTS
+    assert set(map(level_of, ROUTINE_EVENTS)) == {"info"}
 
 
 def test_status_lists_keyspaces_with_their_shards(cluster: Cluster) -> None:

@@ -263,6 +263,8 @@ class KeyedReplica(KeyedReplicaBase):
     def submit(self, request: ClientRequest) -> None:
         """Start a batch of commands, or hold it until the node has capacity."""
         self.submitted_commands += request.count
+        if request.is_own:
+            self.own_commands += request.count
         if request.info.name in scan.LISTING_OR_COUNTING_COMMANDS:
             self.key_listings.begin(request)
             return

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from comity.keyspaces.catalogue import DEFAULT
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.event_log import is_routine
 from comity.node.runtime.history_messages import Marker, Sample, Traffic
 from comity.node.runtime.metrics import BUCKETS_NS
 from comity.node.status.cluster import ClusterStatus
@@ -34,7 +35,7 @@ class Counts(NamedTuple):
 
     def since(self, before: Counts) -> Counts:
         """Return the increase since an earlier reading, or since the counters were reset."""
-        buckets = [now - old for now, old in zip(self.buckets, before.buckets, strict=True)]
+        buckets = tuple(now - old for now, old in zip(self.buckets, before.buckets, strict=True))
         errors = self.errors - before.errors
         return Counts(buckets if min(buckets) >= 0 else self.buckets, errors if errors >= 0 else self.errors)
 
@@ -98,7 +99,7 @@ class Sampler:
             disk_free_bytes=resources.disk_free_bytes,
             data_bytes=sum(group.bytes for group in groups),
             keys=sum(group.keys or 0 for group in groups),
-            clients=len(self.cluster_status.clients.connections),
+            clients=self.cluster_status.clients.count_applications(),
             leaders=sum(group.role in LEADER_ROLES for group in groups),
             lag=lag,
             keyspaces=self._keyspace_traffic(seconds),
@@ -111,10 +112,12 @@ class Sampler:
     def _keyspace_traffic(self, seconds: float) -> dict[str, Traffic]:
         specs = self.cluster_status.metadata.catalogue.keyspaces.values()
         names = {0: DEFAULT, **{spec.number: spec.keyspace for spec in specs}}
-        before, histograms = self._groups, self.context.metrics.groups
+        before, metrics = self._groups, self.context.metrics
         self._groups = {
-            number: Counts(tuple(each.buckets), each.failed) for number, each in histograms.items()
+            number: Counts(tuple(each.buckets), each.failed) for number, each in metrics.groups.items()
         }
+        for number, own in metrics.own_groups.items():
+            self._groups[number] = self._groups[number].since(Counts(own.buckets, own.failed))
         changes: dict[str, list[Counts]] = defaultdict(list)
         for number, counts in self._groups.items():
             if number in names and counts != (old := before.get(number, Counts())):
@@ -124,9 +127,7 @@ class Sampler:
     def _new_markers(self) -> Iterable[Marker]:
         for event in self.context.events.events_since(self._newest_event):
             self._newest_event = event.at
-            # A node also logs a leader that it has only just heard of, so the winner marks an election.
-            is_hearsay = event.name == "keyspace has a leader" and event.fields["leader"] != event.node
-            if event.name in MARKED_EVENTS and not event.fields.get("planned") and not is_hearsay:
+            if event.name in MARKED_EVENTS and not is_routine(event):
                 fields = {
                     name: str(event.fields[name])[:MAX_FIELD_CHARACTERS]
                     for name in MARKED_FIELDS
