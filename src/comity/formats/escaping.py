@@ -65,5 +65,10 @@ def unescape_pattern(text: bytes) -> bytes:
     return _ESCAPE.sub(replace, text)
 
 
+def escape_pattern(data: bytes) -> str:
+    """Return the text form of a glob pattern that matches only `data`."""
+    return re.sub(r"[*?[\]]", r"\\\g<0>", escape(data))
+
+
 def _byte_of(sequence: bytes) -> bytes | None:
     return bytes.fromhex(sequence[2:].decode()) if len(sequence) == 4 else _BYTE_BY_ESCAPE.get(sequence)

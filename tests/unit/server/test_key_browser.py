@@ -1,8 +1,11 @@
-"""The key browser's text form of bytes, and its rules on which requests may read data."""
+"""The key browser's text form of bytes, its grouping, and its rules on which requests may read data."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from ipaddress import ip_address
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -10,7 +13,9 @@ from hypothesis import strategies as st
 
 from comity.formats.escaping import escape, unescape, unescape_pattern
 from comity.server.http import Request
+from comity.server.key_browser import queries
 from comity.server.key_browser.exposure import Exposure
+from comity.server.key_browser.session import Command, Session
 from comity.store.compat.glob import matcher
 
 HOME, NODE, OTHER = "127.0.0.1", "192.0.2.1", "192.0.2.9"
@@ -33,6 +38,61 @@ def test_escapes_in_a_pattern_match_literally() -> None:
     matches = matcher(unescape_pattern(rb"\xff\x2a\?\\*"))
     assert matches(b"\xff*?\\rest")
     assert not matches(b"\xffa?\\rest")
+
+
+class ListedKeys(Session):
+    """A session that scans a list of keys, and knows nothing else about them."""
+
+    def __init__(self, keys: list[bytes]) -> None:
+        self.keys = keys
+
+    async def call(self, *command: bytes) -> Any:
+        _, cursor, _, pattern, _, count = command
+        start, end = int(cursor), int(cursor) + int(count)
+        return b"%d" % (end if end < len(self.keys) else 0), [*filter(matcher(pattern), self.keys[start:end])]
+
+    async def call_optional(self, commands: Sequence[Command]) -> list[Any]:
+        return [None] * len(commands)
+
+
+def search(keys: list[bytes], match: str, by_prefix: bool = True) -> tuple[list[str], list[Any]]:
+    """Return the keys and the prefixes of a search that has only one page."""
+    pattern = unescape_pattern(match.encode())
+    assert len(pattern) <= queries.MAX_KEY_BYTES
+    page = asyncio.run(queries.search(ListedKeys(keys), pattern, "", b"", by_prefix=by_prefix))
+    assert page["cursor"] is None
+    return [row["key"]["text"] for row in page["keys"]], page["prefixes"]
+
+
+def test_one_page_counts_thousands_of_keys_by_prefix() -> None:
+    keys = [b"%b:%d" % (name, number) for name in (b"b", b"a:x") for number in range(2000)]
+    assert search([*keys, b"c:1", b"d", b"d"], "*") == (
+        ["c:1", "d"],
+        [{"prefix": "a:", "match": "a:*", "count": 2000}, {"prefix": "b:", "match": "b:*", "count": 2000}],
+    )
+    assert search(keys, "a:*") == ([], [{"prefix": "a:x:", "match": "a:x:*", "count": 2000}])
+
+
+@pytest.mark.parametrize(("match", "by_prefix"), [("*", False), ("?:*", True), ("*[12]", True)])
+def test_keys_are_grouped_only_on_request_and_for_a_prefix_pattern(match: str, by_prefix: bool) -> None:
+    assert search([b"a:b:1", b"a:b:2"], match, by_prefix) == (["a:b:1", "a:b:2"], [])
+
+
+KEY_PARTS = [b":", b"a:", b"*", b"?", b"[", b"]", b"\\", b"\xff", b"\n", b"x2a", b"*" * 600]
+
+
+@pytest.mark.slow
+@given(st.sets(st.lists(st.sampled_from(KEY_PARTS), max_size=3).map(b"".join), max_size=30))
+def test_following_the_prefixes_finds_each_key_once(keys: set[bytes]) -> None:
+    def reached(match: str) -> list[str]:
+        found, prefixes = search(sorted(keys), match)
+        for each in prefixes:
+            below = reached(each["match"])
+            assert len(below) == each["count"]
+            found += below
+        return found
+
+    assert sorted(reached("*")) == sorted(map(escape, keys))
 
 
 @pytest.mark.parametrize(

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from typing import Any
 
+from comity.formats.escaping import escape, escape_pattern
 from comity.server.key_browser.session import CommandFailed, Session
 from comity.store.types.previews import shown
 from comity.store.types.registry import TYPE_BY_NAME
 
 PAGE_KEYS = 50
-"""A search stops once it has this many keys. Its last SCAN may add more."""
+"""A search stops once it has this many keys or prefixes. Its last SCAN may add more."""
 MAX_DESCRIBED_KEYS = 200
 """Further keys of a page are listed by name only."""
 MAX_SCANS, MAX_SCAN_COUNT = 16, 1000
 """The limits on the SCAN commands of one page, and on the COUNT of each."""
 MAX_KEY_BYTES = 2048
 """A longer key is listed by its beginning and cannot be opened, because it may not fit into a URL."""
+MAX_PREFIX_BYTES = MAX_KEY_BYTES // 2 - 1
+"""The pattern for a longer prefix may exceed `MAX_KEY_BYTES`, because it escapes some bytes."""
 PAGE_ELEMENTS = 100
 PAGE_READ_BYTES = 1 << 20
 """A page has fewer elements if `PAGE_ELEMENTS` of average size would exceed this."""
@@ -23,35 +28,54 @@ PAGE_READ_BYTES = 1 << 20
 MISSING = "none"
 """The reply of TYPE for a key that does not exist."""
 
+_PREFIX_PATTERN = re.compile(rb"(?:[^*?[\\]|\\.)*\*", re.DOTALL)
+"""A pattern whose only wildcard is a final `*`."""
+
 Json = dict[str, Any]
 
 
-async def search(session: Session, pattern: bytes, type_name: str, cursor: bytes) -> Json:
+async def search(
+    session: Session, pattern: bytes, type_name: str, cursor: bytes, *, by_prefix: bool = False
+) -> Json:
     """Return a page of the keys that match, and the next cursor, which is None after the last page.
 
-    A page may be empty although more follow. Raises `CommandFailed`.
+    With `by_prefix` and a pattern such as `user:*`, keys that are equal up to the next colon are only
+    counted, in `prefixes`. A page may be empty although more follow. Raises `CommandFailed`.
     """
     options = (b"MATCH", pattern, *((b"TYPE", type_name.encode()) if type_name else ()))
-    keys: list[bytes] = []
+    is_grouped = by_prefix and _PREFIX_PATTERN.fullmatch(pattern)
+    start = len(re.sub(rb"(?s)\\(.)", rb"\1", pattern[:-1])) if is_grouped else MAX_PREFIX_BYTES
+    counts: Counter[bytes] = Counter()
+    key_by_row: dict[bytes, bytes] = {}
     count, cursor = PAGE_KEYS, cursor or b"0"
     finished = False
     for _ in range(MAX_SCANS):
         following, found = await session.call(b"SCAN", cursor, *options, b"COUNT", b"%d" % count)
-        if len(keys) + len(found) > MAX_DESCRIBED_KEYS and count > PAGE_KEYS:
+        rows = [key[: key.find(b":", start, MAX_PREFIX_BYTES) + 1] or key for key in found]
+        if len({*counts, *rows}) > MAX_DESCRIBED_KEYS and count > PAGE_KEYS:
             count = PAGE_KEYS  # The matches have become dense. Repeat this step with a smaller count.
             continue
-        keys += found
+        counts.update(rows)
+        key_by_row.update(zip(rows, found, strict=True))
         cursor, finished = following, following == b"0"
-        if finished or len(keys) >= PAGE_KEYS:
+        if finished or len(counts) >= PAGE_KEYS:
             break
         count = min(2 * count, MAX_SCAN_COUNT)
-    keys.sort()
+    # A row without a colon is a key, even if SCAN has returned it twice.
+    prefixes = {
+        row for row, total in counts.items() if total > 1 and row.find(b":", start, MAX_PREFIX_BYTES) >= 0
+    }
+    keys = sorted(key for row, key in key_by_row.items() if row not in prefixes)
     described = [key for key in keys if len(key) <= MAX_KEY_BYTES][:MAX_DESCRIBED_KEYS]
     types = await session.call_optional([(b"TYPE", key) for key in described])
     details = await _details(session, dict(zip(described, types, strict=True)))
-    rows = [{"key": shown(key, MAX_KEY_BYTES), **details.get(key, _NO_DETAILS)} for key in keys]
+    listed = [{"key": shown(key, MAX_KEY_BYTES), **details.get(key, _NO_DETAILS)} for key in keys]
     return {
-        "keys": [row for row in rows if row["type"] != MISSING],
+        "keys": [row for row in listed if row["type"] != MISSING],
+        "prefixes": [
+            {"prefix": escape(prefix), "match": escape_pattern(prefix) + "*", "count": counts[prefix]}
+            for prefix in sorted(prefixes)
+        ],
         "cursor": None if finished else cursor.decode(),
     }
 

@@ -54,8 +54,8 @@ class KeyBrowser:
         return self.exposure.refusal(request, anonymous=rights.user.nopass, allowed_hosts=self.allowed_hosts)
 
     async def keys(self, request: Request, rights: Permissions) -> Response:
-        """Respond with a page of the keys that match `?match=` and `?type=`."""
-        return await self._respond(request, rights, _search_query, ("match", "type"))
+        """Respond with a page of the keys that match `?match=` and `?type=`, by prefix with `?group=1`."""
+        return await self._respond(request, rights, _search_query, ("match", "type", "group"))
 
     async def key(self, request: Request, rights: Permissions) -> Response:
         """Respond with a page of the value of `?key=`."""
@@ -123,7 +123,10 @@ def _search_query(parameters: Parameters) -> Query:
         raise ValueError(f"the pattern exceeds {queries.MAX_KEY_BYTES} bytes")
     if type_name and type_name not in TYPE_BY_NAME:
         raise ValueError(f"type must be one of {', '.join(TYPE_BY_NAME)}")
-    return lambda session: queries.search(session, pattern, type_name, parameters.get("cursor", b""))
+    cursor, group = parameters.get("cursor", b""), parameters.get("group", b"0")
+    if group not in (b"0", b"1"):
+        raise ValueError("group must be 0 or 1")
+    return lambda session: queries.search(session, pattern, type_name, cursor, by_prefix=group == b"1")
 
 
 def _read_query(parameters: Parameters) -> Query:
