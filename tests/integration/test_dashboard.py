@@ -51,6 +51,16 @@ return [...document.querySelectorAll("body *")]
   .map((each) => each.textContent);
 """
 """A script that returns the texts with less contrast than the 4.5:1 of WCAG level AA."""
+MISPLACED_TEXTS = """
+const all = (selector) => [...document.querySelectorAll(selector)];
+const isBelow = (each, other) => each.getBoundingClientRect().top >= other.getBoundingClientRect().bottom;
+return [
+  ...all("header > *, .tiles > *").filter((each) => isBelow(each, each.parentElement.firstElementChild)),
+  ...all(".wide").filter((each) => each.scrollWidth > each.clientWidth),
+  ...all("tbody tr > :not(.prose) > span:not(:has(div))").filter((each) => each.offsetHeight > 30),
+].map((each) => each.textContent);
+"""
+"""A script that returns the texts of tiles in a second row, of tables that scroll, and of cells that wrap."""
 
 
 @pytest.fixture(scope="module")
@@ -127,6 +137,75 @@ def test_views_are_legible_on_a_narrow_screen(
             assert active.text.lower() == view.partition("/")[0]
     finally:
         browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+
+@pytest.mark.parametrize("width", [900, 1280])
+def test_tiles_share_a_row_and_tables_fit(cluster: Cluster, browser: webdriver.Chrome, width: int) -> None:
+    metrics = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+    try:
+        for view in VIEWS:
+            visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
+            wait_for_text(browser, "3 of 3 nodes healthy")
+            assert browser.execute_script(MISPLACED_TEXTS) == [], view
+    finally:
+        browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+
+def test_events_are_grouped_and_routine_ones_shown_on_request(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    markup = "<img src=x onerror=alert(3)>"
+    with cluster.node(1).client(5.0) as client:
+        client.eval("for _ = 1, 3 do redis.log(redis.LOG_WARNING, ARGV[1]) end", 0, markup)
+    visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#events")
+    wait_for_text(browser, "Script log message")
+    assert "Raft role changed" not in browser.find_element(By.ID, "view").text
+    browser.find_element(By.XPATH, "//button[. = 'Show routine events']").click()
+    wait_for_text(browser, "Raft role changed")
+    browser.find_element(By.CSS_SELECTOR, ".filters input").send_keys("onerror")
+    (details,) = browser.find_elements(By.CSS_SELECTOR, "#view tbody button")
+    details.click()
+    assert browser.find_element(By.CLASS_NAME, "members").text.count(markup) == 3
+    assert not browser.find_elements(By.CSS_SELECTOR, "main img")
+    browser.refresh()  # Reset the filters.
+
+
+def test_group_of_events_ends_at_a_pause_and_has_one_kind_and_level(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    logged = [(0, 1, "a1", "info"), (1, 2, "a1", "info"), (2, 1, "b1", "info"), (3, 1, "a1", "error")]
+    logged += [(4000, 1, "a2", "info"), (8000, 3, "a2", "info"), (14_000, 1, "a1", "info")]
+    events = [
+        {"atMs": at_ms, "node": node, "text": text, "kind": text[0], "level": level}
+        for at_ms, node, text, level in logged
+    ]
+    expression = "module.groupEvents(data).map((each) => [each.atMs, each.repeats, [...each.nodes]])"
+    groups = evaluate(cluster, browser, "event_groups.js", expression, events)
+    assert groups == [[0, 2, [1, 2, 3]], [2, 1, [1]], [3, 1, [1]], [14_000, 1, [1]]]
+
+
+def test_keys_are_grouped_by_prefix_and_browsing_is_not_counted(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    prefix = "<b>[*]\\:"
+    with cluster.node(1).client(5.0) as client:
+        client.mset({f"{prefix}{name}": "value" for name in ("one", "two:a", "two:b")})
+    visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#keys")
+    shown = prefix.replace("\\", "\\\\")
+    for link, result in (
+        ("…", "3 keys on this page"),
+        ("two:…", "2 keys on this page"),
+        ("two:a", "5 bytes"),
+    ):
+        wait_for_text(browser, shown + link)
+        assert not browser.find_elements(By.CSS_SELECTOR, ".keys b")
+        browser.find_element(By.LINK_TEXT, shown + link).click()
+        wait_for_text(browser, result)
+    with cluster.node(1).client(5.0) as client:
+        status = json.loads(client.execute_command("COMITY.CLUSTER"))["nodes"][0]["sight"]
+    assert "mset" in status["latency"]
+    assert not {"scan", "type", "pttl", "strlen"} & status["latency"].keys()
 
 
 def test_times_are_in_the_browsers_zone_or_in_utc(cluster: Cluster, browser: webdriver.Chrome) -> None:

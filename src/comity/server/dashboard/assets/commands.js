@@ -61,7 +61,7 @@ export function render({ cluster, clusterRates, redraw }) {
     table(
       [
         ["Command", ({ command }) => element("code", { class: "command" }, command)],
-        ["Error", ({ error, sender }) => styledText(sender ? "faint" : "bad", error)],
+        ["Error", ({ error, sender }) => styledText(sender ? "faint" : "bad", error), "prose"],
         ["Count", ({ count }) => formatCount(count), true],
         ["Latest", ({ at_ms: atMs }) => formatTime(atMs), true],
         ["Node", ({ node }) => `${node}`, true],
@@ -72,7 +72,7 @@ export function render({ cluster, clusterRates, redraw }) {
     element("h2", {}, "Hot and large keys"),
     table(
       [
-        ["Key", ({ key }) => element("code", {}, key)],
+        ["Key", ({ key }) => element("code", {}, key), "prose"],
         ["Database", ({ database }) => `${database ?? "–"}`, true],
         ["% of traffic", ({ node, share }) => (share ? `${Math.round(100 * share)} % on node ${node}` : "–"), true],
         ["Size", ({ bytes: size }) => formatBytes(size), true],
@@ -93,7 +93,7 @@ export function render({ cluster, clusterRates, redraw }) {
         ["Time", ({ at_s: at }) => formatDateTime(1000 * at)],
         ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
         ["Node", ({ node }) => `${node}`, true],
-        ["Command", ({ words: command }) => element("code", {}, commandName(command))],
+        ["Command", ({ words: command }) => element("code", {}, commandName(command)), "prose"],
         ["Client", ({ client }) => client],
       ],
       slow.filter(({ words, client, sender }) => (own || !sender) && isShown(commandName(words), client)).slice(0, 40),

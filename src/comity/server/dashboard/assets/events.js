@@ -1,48 +1,61 @@
-// The Events view: the recent log events of all nodes.
+// The Events view: the recent log events of all nodes, in groups.
 
-import { element, formatCount, formatDateTime, shownFields, styledText, table } from "./page.js";
+import { describe, groupColumns, groupEvents } from "./event_groups.js";
+import { Filters } from "./filters.js";
+import { element, formatCount, formatDateTime, formatTime, shownFields, styledText, table } from "./page.js";
 
-const filter = { text: "", level: false };
+const MAX_GROUPS = 300;
+const MAX_MEMBERS = 100;
+const filters = new Filters("Search events", { problems: "Warnings and errors only", routine: "Show routine events" });
+/** The groups whose members are shown, each named by its first event, because rows move as events arrive. */
+const expanded = new Set();
 
-function eventFilters(redraw) {
-  const change = (name, value) => {
-    filter[name] = value;
-    redraw();
-  };
-  const text = element("input", { type: "search", placeholder: "Search", "aria-label": "Search events" });
-  text.oninput = () => change("text", text.value);
-  const level = element("button", { type: "button", "aria-pressed": String(filter.level) }, "Warnings and errors only");
-  level.onclick = () => change("level", !filter.level);
-  return element("div", { class: "tools" }, text, level);
+/** Adds what `groupEvents` needs to an event. Its kind has no keyspace, so that a failover of many shards is one row. */
+function described(event) {
+  const { at, name, fields, message, node } = event;
+  return { ...event, atMs: at / 1e6, text: describe(name, fields, message, node), kind: describe(name, { ...fields, keyspace: "" }, message, node) };
 }
 
-/** Returns an event's displayed text, for searching. */
-const searchText = ({ at, node, name, message, fields }) =>
-  [formatDateTime(at / 1e6), `node ${node}`, message, name, ...shownFields(fields).flat()].join(" ").toLowerCase();
+const matches = ({ atMs, node, name, level, text, fields }) =>
+  (level !== "info" || !filters.isOn("problems")) && filters.matches(node, formatDateTime(atMs), `node ${node}`, text, name, ...shownFields(fields).flat());
 
-export function render({ events: allEvents, redraw }) {
-  const fields = ({ fields: eventFields }) =>
-    shownFields(eventFields).map(([name, value]) => element("span", {}, styledText("faint", `${name} `), `${value} `));
-  const matching = allEvents.filter(
-    (event) =>
-      (!filter.level || event.level !== "info") &&
-      searchText(event).includes(filter.text.toLowerCase()),
-  );
+const idOf = ({ members: [{ at, node }] }) => `${at} ${node}`;
+
+/** Shows why a warning, an error or an alert was logged. */
+function cause({ level, members: [{ name, fields }] }) {
+  const text = name === "alert" ? fields.text : level !== "info" && (fields.error ?? fields.reason);
+  return text && element("div", { class: "note" }, text);
+}
+
+function memberList({ members }) {
+  const item = ({ atMs, node, fields }) =>
+    element("li", {}, `${formatTime(atMs)} on node ${node}`, shownFields(fields).map(([name, value]) => [styledText("faint", ` · ${name} `), `${value}`]));
+  const omitted = members.length - MAX_MEMBERS;
+  return element("ul", { class: "members" }, members.slice(-MAX_MEMBERS).reverse().map(item), omitted > 0 && element("li", {}, `${formatCount(omitted)} earlier`));
+}
+
+export function render({ cluster, events, redraw }) {
+  const matching = events.map(described).filter(matches);
+  const shown = matching.filter(({ routine }) => !routine || filters.isOn("routine"));
+  const groups = groupEvents(shown);
+  const toggle = (group) => {
+    const [id, count] = [idOf(group), group.members.length];
+    const onclick = () => {
+      if (!expanded.delete(id)) expanded.add(id);
+      redraw();
+    };
+    return element("button", { type: "button", class: "link", "aria-expanded": String(expanded.has(id)), onclick }, `${formatCount(count)} ${count > 1 ? "events" : "event"}`);
+  };
+  const [time, [heading, summary, style], loggedBy] = groupColumns(({ atMs }) => element("time", {}, formatDateTime(atMs)));
+  const event = [heading, (group) => [summary(group), expanded.has(idOf(group)) ? memberList(group) : cause(group)], style];
+  const notes = [
+    `${formatCount(shown.length)} of ${formatCount(events.length)} recent events, newest first.`,
+    matching.length > shown.length && `Routine events hidden: ${formatCount(matching.length - shown.length)}.`,
+    groups.length > MAX_GROUPS && `Only the newest ${MAX_GROUPS} rows are listed.`,
+  ];
   return [
-    eventFilters(redraw),
-    element(
-      "p",
-      { class: "faint" },
-      `${formatCount(matching.length)} of ${formatCount(allEvents.length)} recent events. Newest first, in causal order.`,
-    ),
-    table(
-      [
-        ["Time", ({ at }) => element("time", {}, formatDateTime(at / 1e6))],
-        ["Node", ({ node }) => `${node}`, true],
-        ["Event", ({ level, message }) => styledText(level, message)],
-        ["Details", fields],
-      ],
-      matching.slice(-300).reverse(),
-    ),
+    filters.render(cluster, redraw),
+    element("p", { class: "faint" }, notes.filter(Boolean).join(" ")),
+    table([time, event, loggedBy, ["Details", toggle]], groups.slice(-MAX_GROUPS).reverse()),
   ];
 }

@@ -1,4 +1,4 @@
-// The filter bar of the Commands and Traces views: a search text, a node, and switches.
+// The filter bar of the Commands, Traces and Events views: a search text, a node, and switches.
 
 import { element } from "./page.js";
 

@@ -1,6 +1,7 @@
 // The History section of a view: the choice of a time range, the charts, and the events in that range.
 
 import { Chart } from "./charts.js";
+import { groupColumns } from "./event_groups.js";
 import { element, formatCount, formatDateTime, patchChildren, styledText, table, zoneName } from "./page.js";
 import { eventsIn, metricsFor, parseSamples, slotTimes, valueOf } from "./samples.js";
 
@@ -120,17 +121,12 @@ export class HistorySection {
       this.#showsAllEvents = !this.#showsAllEvents;
       this.#drawEvents(events);
     };
-    const columns = [
-      ["Time", time],
-      ["Event", ({ level, text, repeats }) => [styledText(level !== "info" && "bad", text), repeats > 1 && styledText("faint", ` and ${formatCount(repeats - 1)} more of this kind`)]],
-      ["Logged by", ({ nodes }) => `${nodes.size > 1 ? "nodes" : "node"} ${[...nodes].sort((a, b) => a - b).join(", ")}`],
-    ];
     const key = (kind, text) => element("span", {}, element("i", { class: `marker ${kind}` }), text);
     patchChildren(
       this.events,
       element("p", { class: "legend" }, key("problem", "Warning or error"), key("", "Other event"), element("span", {}, "A gap in a line means that no sample was taken, or no commands ran.")),
       element("h2", {}, "Events in this range"),
-      table(columns, events.slice(this.#showsAllEvents ? 0 : -SHOWN_EVENTS).reverse()),
+      table(groupColumns(time), events.slice(this.#showsAllEvents ? 0 : -SHOWN_EVENTS).reverse()),
       events.length > SHOWN_EVENTS &&
         element("div", { class: "tools" }, element("button", { type: "button", onclick: toggle }, this.#showsAllEvents ? "Show fewer" : `Show all ${formatCount(events.length)}`)),
     );

@@ -3,12 +3,13 @@
 // The URL holds the search, as in `#keys/db=0&match=user:*`, so links and the Back button work. The node sends keys and
 // values as escaped text, and this module puts them only into text nodes.
 
+import { sumOf } from "./cluster.js";
 import { element, formatBytes, formatCount, styledText, table } from "./page.js";
 import { TYPES } from "./types.js";
 
 /** Draws a cell, for each style of column that a data type can name. */
 const CELLS = { data, text: String, number: String, code: (text) => element("code", { class: "command" }, text), fields: (_, row) => entryFields(row) };
-const column = ([title, style]) => [title, (row) => CELLS[style](row[title === "Rank" ? "index" : title.toLowerCase()], row), style === "number"];
+const column = ([title, style]) => [title, (row) => CELLS[style](row[title === "Rank" ? "index" : title.toLowerCase()], row), style === "number" || (style !== "code" && "prose")];
 const SEARCH_FIELDS = ["db", "match", "type"];
 const UNAVAILABLE = "–";
 
@@ -27,7 +28,7 @@ export function load({ argument, redraw }) {
   const { db, match = "", type = "", cursor = "", key, at = "" } = parse(argument);
   const form = document.querySelector("form.key-search");
   if (form) for (const [name, value] of Object.entries({ db: db ?? "0", match, type })) form.elements[name].value = value;
-  const [path, query] = key === undefined ? ["keys", { match, type, cursor }] : ["key", { key, cursor: at }];
+  const [path, query] = key === undefined ? ["keys", { match, type, cursor, group: 1 }] : ["key", { key, cursor: at }];
   fetch(`${location.origin}/${path}?${new URLSearchParams({ db: db ?? "0", ...query })}`, { headers: { "X-Requested-With": "dashboard" } })
     .then(async (response) => {
       const body = await response.json();
@@ -106,11 +107,21 @@ function pager(parameters, name, next, summary) {
   );
 }
 
-function keyList(parameters, { keys, cursor }) {
+function prefixTable(parameters, prefixes) {
+  const link = ({ prefix, match }) => element("a", { href: linkTo({ ...parameters, match, cursor: "" }) }, data({ text: `${prefix}…` }));
+  return table([["Prefix", link, "prose"], ["Keys on this page", ({ count }) => formatCount(count), true]], prefixes);
+}
+
+function keyList(parameters, { keys, prefixes, cursor }) {
   const name = ({ key }) => (key.omitted_bytes ? data(key) : element("a", { href: linkTo({ ...parameters, key: key.text }) }, data(key)));
-  const count = `${formatCount(keys.length)} ${keys.length === 1 ? "key" : "keys"} on this page.`;
+  const total = keys.length + sumOf(prefixes, "count");
+  const count = `${formatCount(total)} ${total === 1 ? "key" : "keys"} on this page.`;
   const rest = cursor === null ? "The search is complete." : "More keys remain to be searched.";
-  return [pager(parameters, "cursor", cursor, `${count} ${rest}`), table([["Key", name], ...DETAILS], keys)];
+  return [
+    pager(parameters, "cursor", cursor, `${count} ${rest}`),
+    prefixes.length > 0 && prefixTable(parameters, prefixes),
+    (keys.length > 0 || !prefixes.length) && table([["Key", name, "prose"], ...DETAILS], keys),
+  ];
 }
 
 function keyValue(parameters, page) {

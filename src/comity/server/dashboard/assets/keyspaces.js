@@ -10,12 +10,11 @@ function guaranteeCell(cluster, { name, level }) {
   const verdict = latestVerdicts(cluster).get(name);
   if (!verdict) return [level, cluster.nodes.some(({ sight }) => sight) && styledText("faint", " (not probed)")];
   const [now, checked] = [cluster.at_ms / 1000, verdict.at_s];
-  if (!verdict.holds) return styledText("bad", `${verdict.level}: violated, see ${verdict.history}`);
-  const summary = `${verdict.level}: verified for ${formatDuration(now - verdict.since_s)}, ${formatCount(verdict.operations)} operations`;
+  if (!verdict.holds) return [styledText("bad", `${verdict.level}: violated`), element("div", { class: "note" }, `see ${verdict.history}`)];
   return [
-    styledText(now - checked < 60 ? "good" : "warn", summary),
-    styledText("faint", `, checked ${formatDuration(Math.max(0, now - checked))} ago`),
-    verdict.unavailable_ms ? styledText("warn", `, unavailable for ${formatMilliseconds(verdict.unavailable_ms)}`) : "",
+    styledText(now - checked < 60 ? "good" : "warn", `${verdict.level}: verified for ${formatDuration(now - verdict.since_s)}`),
+    element("div", { class: "note" }, `${formatCount(verdict.operations)} operations, checked ${formatDuration(Math.max(0, now - checked))} ago`),
+    verdict.unavailable_ms > 0 && element("div", { class: "note" }, styledText("warn", `unavailable for ${formatMilliseconds(verdict.unavailable_ms)}`)),
   ];
 }
 
@@ -26,7 +25,7 @@ function stateCell(cluster, { name, state, stage }) {
   if (!here) return change;
   return [
     styledText(here.reads && here.writes ? "good" : here.reads || here.writes ? "warn" : "bad", availabilityText(here)),
-    here.reason && element("div", { class: "faint" }, here.reason),
+    here.reason && element("div", { class: "note" }, here.reason),
     change !== "active" && element("div", { class: "warn" }, change),
   ];
 }
@@ -46,7 +45,7 @@ function actionButtons({ name, partition, replication, shards }, keyspaceActions
 function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
   const columns = [
     ["Keyspace", keyspaceLink],
-    ["Replication mode", ({ replication }) => replication],
+    ["Mode", ({ replication }) => replication],
     ["Guarantee", (row) => guaranteeCell(cluster, row)],
     [`State at node ${cluster.node}`, (row) => stateCell(cluster, row)],
     ["Shards", (row) => formatCount(row.shards.length), true],

@@ -47,7 +47,7 @@ export const historyScope = () => ({});
 export function renderBelowHistory({ cluster }) {
   const columns = [
     ["Time", ({ at_ms: at }) => formatDateTime(at)],
-    ["Action", ({ reason }) => shardName(reason)],
+    ["Action", ({ reason }) => shardName(reason), "prose"],
   ];
   return cluster.decisions.length > 0 && [element("h2", {}, "Automatic actions"), table(columns, cluster.decisions.slice(-8).reverse())];
 }

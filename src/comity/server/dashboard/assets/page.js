@@ -47,10 +47,11 @@ function patchNode(existing, desired) {
   return true;
 }
 
-/** Creates a table. Each column is [heading, function from row to cell, whether it is numeric]. */
+/** Creates a table. Each column is [heading, function from row to cell, style]. The style is true for numbers, or "prose"
+ * for text of any length. Only such text wraps. */
 export function table(columns, rows) {
-  const cell = (row, [heading, renderCell, numeric], isHeader) =>
-    element(isHeader ? "th" : "td", { "data-label": heading, class: numeric && "number" }, element("span", {}, renderCell(row)));
+  const cell = (row, [heading, renderCell, style], isHeader) =>
+    element(isHeader ? "th" : "td", { "data-label": heading, class: style === true ? "number" : style }, element("span", {}, renderCell(row)));
   return element(
     "div",
     { class: "wide" },
@@ -60,7 +61,7 @@ export function table(columns, rows) {
       element(
         "thead",
         {},
-        element("tr", {}, columns.map(([heading, , numeric]) => element("th", { class: numeric && "number" }, heading))),
+        element("tr", {}, columns.map(([heading, , style]) => element("th", { class: style === true && "number" }, heading))),
       ),
       element(
         "tbody",

@@ -1,9 +1,8 @@
 // Turns the document at /history into the series and the events that the charts show.
 
-import { formatBytes, formatCount, formatMilliseconds, shardName } from "./page.js";
+import { describe, groupEvents } from "./event_groups.js";
+import { formatBytes, formatCount, formatMilliseconds } from "./page.js";
 
-/** The same event counts as one if several nodes log it within this time. */
-const SAME_EVENT_MS = 5000;
 const WHOLE_STEPS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
 
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
@@ -70,19 +69,7 @@ export function slotTimes({ fine_since_s: fineSince, fine_s: fine, coarse_s: coa
 
 const keyspaceOf = (group) => group?.replace(/(?<=.):\d+$/, "");
 
-function describe(name, { peer, keyspace, leader, lost, alert }, message, node) {
-  const subject = [
-    name === "host started" && `node ${node}`,
-    peer && `node ${peer}`,
-    leader && `node ${leader}`,
-    lost && `node ${lost}`,
-    keyspace && `keyspace ${shardName(keyspace)}`,
-    alert,
-  ];
-  return [message, subject.filter(Boolean).join(", ")].filter(Boolean).join(": ");
-}
-
-/** Returns the events of a range that concern a scope, oldest first, each with the `nodes` that logged it. */
+/** Returns the groups of events in a range that concern a scope, oldest first. */
 export function eventsIn(history, samples, scope, [from, to]) {
   const logged = [...samples].flatMap(([node, timeline]) => [...timeline.values()].flatMap(({ markers }) => markers.map((marker) => ({ node, ...marker }))));
   const concernsScope = ({ node, name, fields, count: repeats, keyspaces }) => {
@@ -93,7 +80,7 @@ export function eventsIn(history, samples, scope, [from, to]) {
     // A repeated event without a list of keyspaces may concern any of them.
     return repeats > 1 ? !keyspaces?.length || keyspaces.includes(scope.keyspace) : keyspaceOf(fields.keyspace) === scope.keyspace;
   };
-  const [events, latestByText] = [[], new Map()];
+  const events = [];
   for (const marker of logged.filter(concernsScope).sort((a, b) => a.at_ms - b.at_ms)) {
     const { node, at_ms: atMs, name, fields, count: repeats } = marker;
     if (atMs < 1000 * from || atMs > 1000 * to) continue;
@@ -101,13 +88,7 @@ export function eventsIn(history, samples, scope, [from, to]) {
     // The fields are those of the first event, which may be of another keyspace.
     const isOfOther = scope.keyspace && marker.keyspaces?.length && keyspaceOf(fields.keyspace) !== scope.keyspace;
     const text = describe(name, isOfOther ? { keyspace: scope.keyspace, alert: fields.alert } : fields, message, node);
-    if (!(atMs - latestByText.get(text)?.atMs < SAME_EVENT_MS)) {
-      events.push({ atMs, text, level, repeats, nodes: new Set() });
-      latestByText.set(text, events.at(-1));
-    }
-    const event = latestByText.get(text);
-    event.nodes.add(node);
-    event.repeats = Math.max(event.repeats, repeats);
+    events.push({ atMs, node, text, level, repeats });
   }
-  return events;
+  return groupEvents(events);
 }

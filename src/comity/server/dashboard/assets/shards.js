@@ -33,7 +33,7 @@ export function shardTable(shards, clusterRates) {
         ["Size", ({ bytes }) => formatBytes(bytes), true],
         ["ops/s", (shard) => clusterRates.format(rate(shard)), true],
         ["Live", (shard) => (shard.isUnknown ? "–" : styledText(shard.isUnderReplicated && "warn", `${shard.live} of ${shard.replicas}`)), true],
-        ["Replicas", ({ copies }) => element("span", { class: "replicas" }, copies.map(replicaCell))],
+        ["Replicas", ({ copies }) => element("span", { class: "replicas" }, copies.map(replicaCell)), "prose"],
       ],
       shards.filter((shard) => shown.has(shard)),
     ),

@@ -43,7 +43,7 @@ function waterfall(spans) {
       ["Start", ({ began_us: startUs }) => formatMilliseconds((startUs - from) / 1000), true],
       ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
       ["Timeline", bar],
-      ["Details", (span) => element("span", { class: "faint" }, details(span))],
+      ["Details", (span) => element("span", { class: "faint" }, details(span)), "prose"],
     ],
     inTreeOrder(spans),
   );
@@ -130,7 +130,7 @@ export function render({ redraw, cluster, argument }) {
         ["Time", ({ began_us: startUs }) => formatTime(startUs / 1000)],
         ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
         ["Node", ({ node }) => `${node}`, true],
-        ["Error", (span) => element("span", { class: "bad" }, errorOf(span))],
+        ["Error", (span) => element("span", { class: "bad" }, errorOf(span)), "prose"],
         ["Client", ({ fields }) => fields.client],
       ],
       matching.slice(0, MAX_RECENT_TRACES),
