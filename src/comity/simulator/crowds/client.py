@@ -26,6 +26,9 @@ class CrowdClient(SimulatedClient):
         else:
             super()._start(operation)
 
+    def _timed_out(self, connection: int, request: Request) -> None:
+        """Keep waiting, so that the `liveness` check finds a request that a node has forgotten."""
+
     def received(self, connection: int, data: bytes) -> None:
         if data == _RESP3_NULL and self.plan.protocol == 2:
             raise ViolationFound(
