@@ -110,4 +110,4 @@ def test_tools_hide_foreign_data_and_work_without_a_quorum(
     until("the restart", lambda: "no node is reachable" not in run_cli(capsys, "status", "--url", url)[2])
     check_survivor()
     assert "user or password" in run_cli(capsys, "status", "--url", f"redis://ops:no@{hosts}")[2]
-    assert (Path(__file__).parents[2] / RUNBOOK).exists()
+    assert "comity recover" in run_cli(capsys, *RUNBOOK.strip("`").split()[1:])[1]
