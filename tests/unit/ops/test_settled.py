@@ -219,6 +219,19 @@ def test_configured_keyspace_is_awaited_unless_it_is_refused_or_dropped():
     assert list(refused_keyspaces(statuses_in(cluster))) == ["huge"]
 
 
+def test_dropped_keyspace_that_differed_from_its_declaration_is_not_refused():
+    cluster = started(1)
+    assert Client(cluster)("KEYSPACE CREATE k") == OK
+    cluster.kill(1)
+    cluster.wanted = {1: (KeyspaceSpec(name="k", replication="chain"),)}
+    cluster.start(1)
+    run_until_settled(cluster)
+    assert "not chain" in cluster.hosts[1].status()["catalogue"]["settings"]["k"]["error"]
+    assert Client(cluster)("KEYSPACE DROP k DELETE") == OK
+    run_until_settled(cluster)
+    assert not refused_keyspaces(statuses_in(cluster))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["CREATE other REPLICAS 1 NODES 3", "ALTER k NODES 3"])
 def test_changes_are_queried_from_a_node_of_an_earlier_release(change):

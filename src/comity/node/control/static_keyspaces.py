@@ -139,11 +139,12 @@ class StaticKeyspaces:
         for name in self.specs:
             catalogue = self.metadata.catalogue
             found = find(catalogue, name) if catalogue.has_keyspace(name) else None
+            was_dropped = found is None and name.encode() not in self.missing_keyspaces
             statuses[name] = {
                 "state": "missing" if found is None else state_of(catalogue, name),
                 "replication": found.replication if found is not None else "",
                 "level": found.level if found is not None else "",
-                "error": self.errors.get(name, ""),
+                "error": "" if was_dropped else self.errors.get(name, ""),
             }
         return statuses
 
