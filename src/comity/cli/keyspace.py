@@ -257,7 +257,12 @@ def _finish_change(name: str, url: str, wanted: bool | None, *, gone: bool = Fal
         return True
     with exit_on_error("keyspace"):
         known = keyspace_statuses(url, name)[0]
-        if "trouble" in known.info and (cancellation := query_cancellations(url).get(name)):
+        is_dropped = gone and not known.state
+        if (
+            "trouble" in known.info
+            and not is_dropped
+            and (cancellation := query_cancellations(url).get(name))
+        ):
             fail("keyspace", cancellation, 1)
     if known.state in ("", "active"):
         return True

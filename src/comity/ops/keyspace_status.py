@@ -170,14 +170,16 @@ def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[tuple[Ke
     moved_s = time.monotonic()
     while True:
         found, statuses, error = _query_status(url, name)
-        if cancellation := cancellations(statuses).get(name):
+        # A node before release 0.4.0 keeps the cancellation of an earlier change when it drops a keyspace.
+        is_dropped = gone and found is not None and not found.state
+        if not is_dropped and (cancellation := cancellations(statuses).get(name)):
             raise CommandError(cancellation, 1)
         if is_moving_data(statuses) or (found is not None and found.state not in ("", ACTIVE)):
             moved_s = time.monotonic()
         is_late = time.monotonic() - moved_s > PATIENCE_S
         if found is not None:
             yield found, (reasons := unsettled_reasons(statuses))
-            if (found.state == ACTIVE or (gone and not found.state)) and (is_late or not reasons):
+            if (found.state == ACTIVE or is_dropped) and (is_late or not reasons):
                 break
         if is_late:
             raise CommandError(

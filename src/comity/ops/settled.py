@@ -223,8 +223,11 @@ def refused_keyspaces(statuses: Statuses) -> dict[str, str]:
 
 
 def _newest(statuses: Statuses) -> Status:
-    """Return the status with the newest catalogue, or an empty one."""
-    return max(filter(None, statuses.values()), key=_version, default={})
+    """Return the status with the newest catalogue, or an empty one. Prefer a node that lists cancellations,
+    which those before release 0.4.0 do not.
+    """
+    known = filter(None, statuses.values())
+    return max(known, key=lambda status: (_version(status), "cancelled" in _catalogue(status)), default={})
 
 
 def _catalogue(status: Status | None) -> Status:

@@ -11,6 +11,7 @@ from tests.support.memory_client import OK, Client, started
 
 from comity.cli import member, status
 from comity.cli.main import main
+from comity.keyspaces import migrations
 from comity.observe.log import level_of
 from comity.ops import keyspace_status, node_status, redis_connection, settled
 
@@ -217,6 +218,15 @@ def test_cancelled_alter_is_reported_until_the_next_change(site, dismissal):
     for line in ("keyspace info k", "shards"):
         assert f"the last change was cancelled: {UNFIT}" in site.run(line)[1]
     check_reports(site, f"the last change of keyspace 'k' was cancelled: {UNFIT}", dismissal, [])
+
+
+@pytest.mark.parametrize("option", ["--wait", "--no-wait"])
+def test_drop_succeeds_although_an_earlier_release_keeps_the_cancellation(site, monkeypatch, option):
+    assert site.run("keyspace create k --wait")[0] == 0
+    assert site.call("HSET k:unfit f v") == 1
+    assert site.run("keyspace alter k --replication quorum --wait")[0] != 0
+    monkeypatch.setattr(migrations, "without_error", lambda catalogue, _: catalogue)
+    assert site.run(f"keyspace drop k --keep {option}") == (0, "dropped: k\n", "")
 
 
 def check_reports(site, text, dismissal, failing):

@@ -124,6 +124,12 @@ def test_one_keyspace_does_not_wait_for_a_faulty_node(fault):
     assert not unsettled_reasons(narrowed_to("k", statuses))
 
 
+@pytest.mark.parametrize("upgraded", [1, 2, 3])
+def test_one_upgraded_node_is_enough_to_report_a_cancellation(upgraded):
+    statuses = edited("catalogue/cancelled", {"k": {"reason": "why", "replication": ""}}, [upgraded])
+    assert settled.cancellations(statuses) == {"k": "the creation of keyspace 'k' was cancelled: why"}
+
+
 def test_wait_returns_the_settled_statuses_or_raises_the_last_reasons(monkeypatch):
     monkeypatch.setattr(settled, "POLL_S", 0)
     good = edited("ready", True)
