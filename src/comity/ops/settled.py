@@ -77,25 +77,29 @@ def narrowed_to(keyspace: str, statuses: Statuses) -> Statuses:
     """Return statuses that are settled once one keyspace is, whatever else the cluster is doing.
 
     They leave out the nodes that are unreachable, cut off from the leader or unable to write, and the cleanup
-    after a migration, which may have to wait for another keyspace.
+    after a migration, which may have to wait for another keyspace. Of the links, they keep those between the
+    nodes that take part in a move of its replicas.
     """
     known = {node: status for node, status in statuses.items() if status is not None}
     leaders = [status for node, status in known.items() if _metadata(status).get("leader") == node]
     leader = max(leaders, key=lambda status: _metadata(status).get("term", 0), default={})
-    cut_off = {int(peer) for peer, is_up in leader.get("links", {}).items() if not is_up}
+    cut_off = _unlinked_peers(leader)
     return {
-        node: _narrowed(keyspace, status)
+        node: _narrowed(keyspace, node, status)
         for node, status in known.items()
         if status is leader or (node not in cut_off and status.get("disk", "ok") == "ok")
     }
 
 
-def _narrowed(keyspace: str, status: Status) -> Status:
+def _narrowed(keyspace: str, node: int, status: Status) -> Status:
     here = parse_availability(status).get(keyspace)
     changes = {name: each | {"stage": ""} for name, each in _changes(status).items() if name == keyspace}
+    moves = [{*move["from"], *move["to"]} for each in changes.values() for move in each["replicas"].values()]
+    partners = {peer for nodes in moves if node in nodes for peer in nodes}
     return {
         "ready": here is None or not here.is_faulty,
         "health": f"it cannot serve {keyspace!r}: {here.reason}" if here else "",
+        "links": {peer: is_up for peer, is_up in status.get("links", {}).items() if int(peer) in partners},
         "groups": {
             name: replica
             for name, replica in status.get("groups", {}).items()
@@ -109,9 +113,12 @@ def _narrowed(keyspace: str, status: Status) -> Status:
 def is_moving_data(statuses: Statuses) -> bool:
     """Return whether keys or replicas are being moved. Only that can take long in a healthy cluster."""
     newest = _newest(statuses)
+    linked = [
+        node for node, status in statuses.items() if statuses.keys().isdisjoint(_unlinked_peers(status))
+    ]
     return any(
         change["state"] not in (ACTIVE, MISSING)
-        or any(move["begun"] and _can_finish(move, newest, statuses) for move in change["replicas"].values())
+        or any(move["begun"] and _can_finish(move, newest, linked) for move in change["replicas"].values())
         for change in _changes(newest).values()
     )
 
@@ -141,9 +148,13 @@ def _node_reasons(known: Mapping[int, Status]) -> Iterator[str]:
     for node, status in known.items():
         if not status.get("ready"):
             yield f"node {node} is not ready: {status.get('health', 'no reason given')}"
-        for peer, is_up in status.get("links", {}).items():
-            if not is_up and int(peer) in known:
+        for peer in _unlinked_peers(status):
+            if peer in known:
                 yield f"node {node} has no link to node {peer}"
+
+
+def _unlinked_peers(status: Status | None) -> list[int]:
+    return [int(peer) for peer, is_up in (status or {}).get("links", {}).items() if not is_up]
 
 
 def _catalogue_reasons(known: Mapping[int, Status]) -> Iterator[str]:

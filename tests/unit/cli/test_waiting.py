@@ -187,6 +187,17 @@ def test_keyspace_wait_ends_with_a_note_if_only_a_fault_remains(site):
     assert err.startswith("note: the change is made, but node 1 is not ready: it cannot serve 'k'")
 
 
+def test_keyspace_wait_ends_with_a_note_if_a_broken_link_stops_the_move_of_replicas(any_site):
+    old, new = sorted({1, 2, 3} - {any_site.cluster.elect()})
+    assert any_site.run(f"keyspace create k --replicas 1 --nodes {old} --wait")[0] == 0
+    any_site.cluster.cut = {(old, new), (new, old)}
+    any_site.cluster.hosts[old].peers.link_down(new, refused=False)
+    any_site.cluster.hosts[new].peers.link_down(old, refused=False)
+    code, _, err = any_site.run(f"keyspace alter k --nodes {new} --wait")
+    assert (code, f"node {old} has no link to node {new}" in err) == (0, True), err
+    assert any_site.run("keyspace create j --replicas 1 --nodes 1 --wait")[::2] == (0, "")
+
+
 def test_keyspace_wait_fails_if_the_creation_is_cancelled_after_its_reply(any_site):
     assert any_site.call("HSET k:unfit f v") == 1
     any_site.block_creations()
