@@ -98,7 +98,8 @@ def test_merged_writes_leave_out_those_of_an_aborted_script(cluster):
     assert cluster.received(1, client) == integers(range(1, 42)) + b"$2\r\n41\r\n"
 
 
-def test_replies_of_a_batch_leave_before_the_next_batch_runs(cluster, monkeypatch):
+def test_turn_that_commits_a_batch_sends_its_replies_before_the_next_batch_runs(monkeypatch):
+    cluster = settled_cluster(Cluster(3, fast_path=False))
     host, first, second = cluster.hosts[1], cluster.connect(1), cluster.connect(1)
     host.client_input.on_data(first, encode(INCREMENT) * 20)
     host.speculator.tick()
