@@ -162,3 +162,7 @@ def test_prompt_shows_database_and_transaction_and_survives_errors(store, port):
             read_until(ours, shown)
         keys.write(b"quit\n")
         assert process.wait(60) == 0
+
+
+def test_node_sees_an_application_and_not_one_of_its_own_tools(store):
+    assert b" lib-name=comity-cli " in cli("CLIENT", "INFO")[1]

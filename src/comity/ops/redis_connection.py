@@ -92,9 +92,15 @@ def _resolve_admin_addresses(admins: str) -> list[str]:
     return [address for address in found if address]
 
 
-def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S, *, as_text: bool = True) -> Any:
+def connect(
+    address: str,
+    answer_timeout_s: float = REPLY_TIMEOUT_S,
+    *,
+    as_text: bool = True,
+    library: str = TOOL_LIBRARY,
+) -> Any:
     """Return a client for a Redis address. It never retries, because a failed command may have been
-    executed.
+    executed. With another `library` name, nodes count its traffic as an application's.
     """
     import redis
     from redis.backoff import NoBackoff
@@ -114,7 +120,7 @@ def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S, *, as_text:
         protocol=2,
         decode_responses=as_text,
         retry=Retry(NoBackoff(), 0),
-        **handshake_options(TOOL_LIBRARY),
+        **handshake_options(library),
         **(timeouts | current().connection_options | current().for_redis | identity_check(current())),
     )
 

@@ -44,7 +44,7 @@ class Shell:
         self.database = 0
         self.is_in_transaction = False
         self._queued: list[Sequence[bytes]] = []
-        self._client = connect(address, HANDSHAKE_TIMEOUT_S)
+        self._client = connect(address, HANDSHAKE_TIMEOUT_S, library="comity-cli")
         self._socket = socket_of(get_connection(self._client.connection_pool))
         # A blocking command or a subscription may wait for any time, unless the URL sets a limit.
         self._socket.settimeout(current().connection_options.get("socket_timeout"))
