@@ -42,6 +42,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.groups.log.gathering.MIN_BUSY_COMMANDS": (1,),
     "node.groups.log.confirmations.MIN_HOLDING_READS": (1,),
     "node.groups.log.waves.MIN_WAVE_COMMANDS": (2,),
+    "node.fast_path.entry.MAX_STEP_ENVELOPES": (1,),
     "store.scripts.net_writes.MIN_MERGED_COMMANDS": (2,),
     # Trees and caches
     "ReplicatedLimits.node_entries": (8, 128),
