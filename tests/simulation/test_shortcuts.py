@@ -12,9 +12,12 @@ import pytest
 from comity.node.dispatch.batched_read_server import BatchedReadServer
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.direct import DirectDispatch
+from comity.node.dispatch.lost_pops import LostPop
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
 from comity.node.groups.batched_reads import BatchedRead
+from comity.node.groups.idempotency import ProxyRequestIds
+from comity.node.groups.log import catch_up
 from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.gathering import Gathering
 from comity.node.groups.log.linger import BatchLinger
@@ -30,7 +33,9 @@ from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
 from comity.simulator.mutants.shortcuts import MUTANTS
 from comity.simulator.rounds.plan import PROTOCOLS
+from comity.simulator.runtime.process import Process
 from comity.simulator.settings import decode_case, encode_case
+from comity.store.persistence.snapshots import SnapshotReceiver
 from comity.store.state.write_back_cache import WriteBackCache
 
 SEEDS, MIN_REACHING_SEEDS = 30, 2
@@ -57,7 +62,7 @@ class Shortcut(NamedTuple):
     """A part of a seed reaches it with a call of the method for which `when(result, *arguments)` is true."""
 
     part: str
-    owner: type
+    owner: object
     method: str
     when: Callable = succeeds
 
@@ -98,6 +103,13 @@ SHORTCUTS = {
     "staged record blocks": Shortcut("crowd", WriteBackCache, "stage_new"),
     "handoffs of a busy queue": Shortcut("crowd", BlockedClients, "_next_in_line"),
     "arrivals at a busy queue": Shortcut("crowd", BlockedClients, "_block_if_empty"),
+    "proxied request whose group was removed": Shortcut("crowd", GroupProxy, "on_group_migrated", always),
+    "pop whose group was removed": Shortcut("crowd", LostPop, "_on_settled", always),
+    "evicted tickets": Shortcut("crowd", ProxyRequestIds, "discard_channels", always),
+    "tickets without room": Shortcut("crowd", ProxyRequestIds, "release_tickets", always),
+    "catching up from the backlog": Shortcut("crowd", catch_up, "read_blocks"),
+    "snapshot with a value in parts": Shortcut("crowd", SnapshotReceiver, "_add_value_part"),
+    "crash at a storage job": Shortcut("crowd", Process, "_triggered_crash", always),
 }
 
 

@@ -24,7 +24,10 @@ from comity.simulator.settings import Case, Client, Settings
 from comity.simulator.sim_profiles import Trial, trial_of
 
 FAMILIES = {
-    "crash": (*(kind for kind in KINDS if kind.startswith("crash")), "restart", "crash-follower", "unseat"),
+    "crash": (
+        *(kind for kind in KINDS if kind.startswith("crash")),
+        *("restart", "crash-follower", "unseat", "crash-flushing", "crash-installing"),
+    ),
     "pause": ("pause",),
     "partition": (
         "isolate",
@@ -41,7 +44,7 @@ FAMILIES = {
     "disk": ("slow-disk", HUNG_DISK, "full-disk", "rot", EMPTY_DISK, "torn", "misdirect"),
     "damage": DAMAGE_KINDS,
     "clock": ("jump", "drift", *CLOCK_KINDS),
-    "membership": ("transfer", "remove", "replace", "scatter-leaders"),
+    "membership": ("transfer", "remove", "replace", "scatter-leaders", "gather-leaders"),
     "reshape": ("reshape", "found", "alter"),
     "upgrade": UPGRADE_FAULTS,
 }

@@ -53,13 +53,14 @@ CLIENTS, KEYS = 20, 8
 CLIENT_KEYS, STORED_KEYS = f"{NAME}:live.", f"{NAME}:stored."
 """The prefixes of the keys that clients use, and of those that they leave alone."""
 _TEXTS, _COUNTERS = (tuple(f"{name}{number}" for number in range(KEYS)) for name in ("text", "counter"))
+QUEUE = Subject(("queue",), "popped", ("pushed",))
 SUBJECTS = (
     Subject(_TEXTS, "get", ("append",)),
     Subject(_TEXTS, "get", ("append", "getset")),
     Subject(_TEXTS, "get", ("append", "append", "set")),
     Subject(_COUNTERS, "get", ("incr",)),
     Subject(_COUNTERS, "get", ("incr", "once")),
-    Subject(("queue",), "popped", ("pushed",)),
+    QUEUE,
 )
 """Replies or later reads show if one of these writes was lost or repeated."""
 
@@ -71,17 +72,25 @@ ECHOES, ECHO_CLIENTS = 2, 21
 """The number of rushes during a long fault. Each has clients of its own, because the earlier ones may still
 be waiting, and each of those sends one command.
 """
-MIGRATION_SHARE = 0.2
+SESSION_CLIENTS = 8
+"""The number of further clients that join the first rush, each to write a key and read it at once."""
+MIGRATION_SHARE = 0.1
+ABSENCES = MISSED_ENTRIES, MISSED_MIGRATION = "missed entries", "missed migration"
+"""A node with clients hears nothing for long, while the others shorten their logs or replace its shards."""
 _ANY_KIND = (
     *("split", "isolate-leader", "one-way", "freeze-links", "slow-link", "reset-links", "scatter-leaders"),
     *("crash", "crash-leader", "crash-in-turn", "crash-all", "restart", "pause"),
     *("slow-disk", "full-disk", HUNG_DISK),
 )
-FAULT_KINDS = (("split",), ("reset-links", "reset-links", "crash-leader"), _ANY_KIND, _ANY_KIND)
+FAULT_KINDS = (("split",), ("reset-links", "reset-links", "crash-leader"), _ANY_KIND, ABSENCES)
 """The rushes of a case each draw from one of these, so that most cases depose leaders and lose replies."""
 SHORT_FAULTS_MS, LONG_FAULTS_MS = (30, 150), (*(700,) * 7, 1_800)
 """A long fault outlasts an election, and the longest makes a proxy give up a silent replica."""
+SETTLING_MS = 300
+"""About the time that a migration takes, or a node that recovers from a fault."""
 QUICK_ELECTIONS = {"election_ns": 200 * MILLISECOND_NS, "election_max_ns": 400 * MILLISECOND_NS}
+SHORT_LOGS = {"keep_log_bytes": 64, "max_log_bytes": 256}
+"""With these options, a replica that misses one rush needs the backlog or a snapshot."""
 THRESHOLDS = {
     "node.groups.log.waves.MIN_WAVE_COMMANDS": 4,
     "node.groups.log.gathering.MIN_BUSY_COMMANDS": 2,
@@ -90,6 +99,7 @@ THRESHOLDS = {
     "node.groups.relay_queues.MIN_BATCHED_GROUPS": 1,
     "node.groups.relay_queues.BATCHING_PAUSE_NS": 1,
     "node.groups.relay_pool.MAX_SHARED_COMMANDS": 3,
+    "node.control.migration.coordinator.CLEANUP_GRACE_NS": 50 * MILLISECOND_NS,
     "store.bulk.loading.SMALL_GROUP_DIVISOR": 1 << 30,
     "store.machine.migration_cursor.MAX_STEP_BYTES": 300,
     "NodeLimits.batch_ahead_commands": 256,
@@ -97,15 +107,22 @@ THRESHOLDS = {
     "StoreLimits.cache_bytes": 3000,
 }
 """The value that most seeds give to each threshold, named as in `rounds.thresholds`."""
+_EVICTED = {"store.sessions.channels.MIN_KEPT_MINUTES": -1}
+_CRAMPED = {"store.sessions.channels.SMALL_CHANNEL_BYTES": 4, "ReplicatedLimits.clients_answer_bytes": 60}
+TICKET_THRESHOLDS = (_EVICTED, _EVICTED | _CRAMPED, _CRAMPED, _CRAMPED)
+"""With these, shards evict tickets at once, or a proxy runs out of room for its replies."""
 
 
 def crowd_case(seed: int, protocol: str = "raft", duration_ms: int = 8_000) -> Case:
     """Return the crowd part of a seed."""
     stream, layout = SeededRng(seed, "crowd"), LAYOUTS[seed % len(LAYOUTS)]
     planner = _Planner(stream, layout)
-    for kinds in islice(cycle(stream.shuffled(list(FAULT_KINDS))), max(1, duration_ms // EPISODE_MS)):
+    order = stream.shuffled(list(FAULT_KINDS))
+    if layout.replicas == 5:  # The split comes first, while leaders can still be placed on its smaller side.
+        order.sort(key=lambda kinds: kinds != ("split",))
+    for kinds in islice(cycle(order), max(1, duration_ms // EPISODE_MS)):
         planner.add_episode(stream.pick(kinds))
-    settings = _settings(stream, protocol, layout)
+    settings = _with_small_stores(SeededRng(seed, "crowd stores"), _settings(stream, protocol, layout))
     return Case(
         seed=seed,
         protocol="raft-keyspace" if protocol == "raft" else protocol,
@@ -134,9 +151,19 @@ def _settings(stream: SeededRng, protocol: str, layout: Layout) -> Settings:
         options={**QUICK_ELECTIONS, "eager_commit": stream.chance(0.3)} if protocol == "raft" else {},
         bounds={"request_deadline_ns": stream.pick((500, 2_500, 2_500)) * MILLISECOND_NS},
         thresholds={name: value for name, value in THRESHOLDS.items() if stream.chance(0.7)},
-        remembered=stream.pick((0, 0, 0, 2)),
         listeners=False,
     )
+
+
+def _with_small_stores(stream: SeededRng, settings: Settings) -> Settings:
+    """Often keep few log entries, and sometimes few tickets."""
+    if stream.chance(0.7):
+        bounds = {"log_bytes": 8 << 10, "backlog_bytes": stream.pick((1, 32 << 10))}
+        settings = replace(settings, options=settings.options | SHORT_LOGS, bounds=settings.bounds | bounds)
+    if stream.chance(0.3):
+        thresholds = settings.thresholds | stream.pick(TICKET_THRESHOLDS)
+        settings = replace(settings, thresholds=thresholds, remembered=2)
+    return settings
 
 
 def _latencies_us(stream: SeededRng, layout: Layout) -> tuple[tuple[int, ...], ...]:
@@ -160,6 +187,10 @@ class _Planner:
         self.clients = tuple(
             self._client(number, restricted_share) for number in range(CLIENTS + ECHOES * ECHO_CLIENTS)
         )
+        self.clients += tuple(
+            Client(number=len(self.clients) + number, node=self._nodes, level="session")
+            for number in range(SESSION_CLIENTS)
+        )
         self.operations: list[Operation] = []
         self.faults: list[Fault] = []
         self.now_ms = 0
@@ -180,35 +211,86 @@ class _Planner:
         """Add a rush at some nodes, with a fault and sometimes a migration, and the rushes that follow."""
         stream, subject, gap_ms = self._stream, self._stream.pick(SUBJECTS), 0
         faults, places = self._faults_and_places(kind)
-        if stream.chance(0.9):  # One node leads all new shards at first.
-            self.faults.append(random_fault(stream, "scatter-leaders", self._voters, self.now_ms))
-            self.now_ms += 40
-        if stream.chance(MIGRATION_SHARE):
-            self.faults.append(random_fault(stream, "reshape", self._nodes, self.now_ms))
+        is_first = not self.operations
+        self._place_leaders(kind, places)
+        if kind == "split" and subject is QUEUE:  # It has no reads that could be stale.
+            subject = SUBJECTS[0]
+        elif kind == MISSED_MIGRATION:  # Only a blocking pop waits for its outcome that long.
+            subject = QUEUE
+            if stream.chance(0.6):
+                faults = [replace(faults[0], duration_ms=LONG_FAULTS_MS[-1])]
+                self.now_ms += SETTLING_MS
+                self._fill_queue(places[0])
+        self.now_ms += 40
+        if is_first:
+            self._add_session_rush()
+        if kind == MISSED_MIGRATION:
+            self._add_migration(self.now_ms + 10)
+        elif stream.chance(MIGRATION_SHARE):
+            self._add_migration(self.now_ms)
             gap_ms = stream.pick((5, 10, 20))  # The rush has to last until the cutover.
         times_ms = [self.now_ms + number * gap_ms for number in range(RUSH_COMMANDS)]
         self._add_rush(self.clients[:CLIENTS], subject, places, times_ms)
         at_ms = self.now_ms + gap_ms * stream.below(2 * RUSH_COMMANDS) + stream.between(5, 80) / 10
         self.faults += [replace(fault, at_ms=at_ms) for fault in faults]
         end_ms = int(at_ms) + faults[0].duration_ms
-        for number in range(ECHOES if faults[0].duration_ms in LONG_FAULTS_MS else 0):
+        has_echoes = kind not in ABSENCES and faults[0].duration_ms in LONG_FAULTS_MS
+        for number in range(ECHOES if has_echoes else 0):
             clients = self.clients[CLIENTS + number * ECHO_CLIENTS :][:ECHO_CLIENTS]
             self._add_rush(clients, subject, places, [end_ms - (ECHOES - number) * stream.between(80, 130)])
+        if kind == MISSED_ENTRIES:
+            self.faults.append(Fault(at_ms=end_ms, kind="crash-installing", duration_ms=SETTLING_MS))
+            end_ms += SETTLING_MS // 2
         self.now_ms = end_ms + stream.between(80, 200)
+
+    def _place_leaders(self, kind: str, places: list[int]) -> None:
+        """Move the leaders of the shards. One node leads all new shards at first."""
+        if kind == MISSED_MIGRATION:  # An absent leader would hold the migration up.
+            self.faults.append(Fault(at_ms=self.now_ms, kind="gather-leaders", nodes=(1,)))
+        elif kind == "split" and self._stream.chance(0.8):  # They end up on the smaller side.
+            side = tuple(places[: self._voters // 2])
+            self.faults.append(Fault(at_ms=self.now_ms, kind="gather-leaders", nodes=side))
+        elif self._stream.chance(0.9):
+            self.faults.append(random_fault(self._stream, "scatter-leaders", self._voters, self.now_ms))
+
+    def _fill_queue(self, node: int) -> None:
+        """Push some elements, so that the first pops of a rush are under way when its fault strikes."""
+        push = Operation(at_ms=self.now_ms, client=0, kind="pushed", key=CLIENT_KEYS + "queue", node=node)
+        for client in self.clients[CLIENTS:][:ECHO_CLIENTS]:
+            if client.level != "session":
+                self.operations.append(replace(push, client=client.number, value=f"{len(self.operations)},"))
+
+    def _add_migration(self, at_ms: int) -> None:
+        """Add a migration. Often nodes crash while they store what it has loaded."""
+        stream = self._stream
+        self.faults.append(random_fault(stream, "reshape", self._nodes, at_ms))
+        if stream.chance(0.4):
+            at_ms += stream.below(SETTLING_MS // 2)
+            self.faults.append(Fault(at_ms=at_ms, kind="crash-flushing", duration_ms=SETTLING_MS // 2))
+
+    def _add_session_rush(self) -> None:
+        """Let sessions write together, and read their writes from replicas that may not have them yet."""
+        for client, kind in product(self.clients[-SESSION_CLIENTS:], ("count", "see") * 2):
+            key = f"{CLIENT_KEYS}own{client.number}"
+            self.operations.append(Operation(at_ms=self.now_ms, client=client.number, kind=kind, key=key))
 
     def _faults_and_places(self, kind: str) -> tuple[list[Fault], list[int]]:
         """Return faults that strike together, and the nodes to which the clients are connected then."""
         stream = self._stream
-        fault = random_fault(stream, kind, self._voters, 0)
         order = stream.shuffled(list(range(1, self._nodes + 1)))
+        if kind in ABSENCES:  # Node 1 stays, because it is usually the controller.
+            absent, cut = stream.between(2, self._nodes), stream.pick(("reset-links", "isolate"))
+            fault = Fault(at_ms=0, kind=cut, nodes=(absent,), duration_ms=LONG_FAULTS_MS[0])
+            return [fault], [absent, next(node for node in order if node != absent)]
+        fault = random_fault(stream, kind, self._voters, 0)
         if fault.kind == "split":  # Both sides have clients, and time to disagree.
             side = sorted([node for node in order if node <= self._voters][: self._voters // 2])
             fault = replace(fault, nodes=tuple(side), duration_ms=stream.pick(LONG_FAULTS_MS))
             if self._nodes > self._voters:  # The gateway still reaches both.
                 others = [node for node in range(1, self._voters + 1) if node not in side]
                 cuts = [replace(fault, kind="freeze-links", nodes=pair) for pair in product(side, others)]
-                return cuts, [*side, self._nodes, self._nodes]
-            return [fault], [*side, order[-1]]
+                return cuts, [*side, self._nodes, self._nodes, stream.pick(others)]
+            return [fault], [*side, *order[-2:]]
         # The last node is the gateway, if there is one.
         places = stream.pick(
             ([self._nodes], [self._nodes], [self._nodes], [self._nodes, order[0]], order[:3])

@@ -19,6 +19,8 @@ from comity.simulator.simulation import Result, Simulation
 from comity.units import DAY_MS, MILLISECOND_NS
 
 POLL_NS = 20 * MILLISECOND_NS
+LARGE_VALUES, LARGE_VALUE_BYTES = 2, 1_200
+"""Some stored strings exceed a simulated node's snapshot chunks, and so travel in parts."""
 _COLLECTIONS = (("HSET", "field"), ("RPUSH",), ("SADD",), ("ZADD", 1))
 """The commands that create a collection, without the key and the last argument."""
 
@@ -79,8 +81,9 @@ class CrowdSimulation(Simulation):
             key = f"{STORED_KEYS}{number}"
             ttl_ms = stream.between(500, 3_000) if expires_soon and stream.chance(0.5) else DAY_MS + number
             expires_ms = stream.pick((0, now_ms + ttl_ms))
+            value = str(number).ljust(LARGE_VALUE_BYTES if number < LARGE_VALUES else 0, ".")
             if stream.chance(0.8):
-                yield "COMITY.RESTORE", "STRINGS", key, expires_ms, number
+                yield "COMITY.RESTORE", "STRINGS", key, expires_ms, value
                 continue
             name, *words = stream.pick(_COLLECTIONS)
             yield name, key, *words, number

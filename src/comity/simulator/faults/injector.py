@@ -254,8 +254,16 @@ class Nemesis:
         """Make leaders crash just after their election, while the fault lasts."""
         return self._arm_crash_trigger("young-leader")
 
-    def _arm_crash_trigger(self, trigger: str) -> Callable[[], None]:
-        return _add_references(self.cluster.crash_triggers, (trigger,))
+    def _crash_flushing(self, fault: Fault) -> Callable[[], None]:
+        """Make nodes crash during or just after some of their flushes and erasures, while the fault lasts."""
+        return self._arm_crash_trigger("flush", "sync", "erase")
+
+    def _crash_installing(self, fault: Fault) -> Callable[[], None]:
+        """Make nodes crash during or just after some snapshot installations, while the fault lasts."""
+        return self._arm_crash_trigger("snapshot-stage", "snapshot-install")
+
+    def _arm_crash_trigger(self, *triggers: str) -> Callable[[], None]:
+        return _add_references(self.cluster.crash_triggers, triggers)
 
     def _restart(self, fault: Fault) -> None:
         """Shut a node down gracefully and start it again."""
@@ -411,14 +419,21 @@ class Nemesis:
 
     def _scatter_leaders(self, fault: Fault) -> None:
         """Transfer the leadership of Raft shards to different nodes. The fault's node selects which."""
+        self._transfer_shards(lambda number, voters: voters[(fault.nodes[0] + number) % len(voters)])
+
+    def _gather_leaders(self, fault: Fault) -> None:
+        """Transfer the leadership of Raft shards to the fault's nodes."""
+        self._transfer_shards(lambda number, _: fault.nodes[number % len(fault.nodes)])
+
+    def _transfer_shards(self, choose: Callable[[int, list[int]], int]) -> None:
+        """Ask the leader of each Raft shard to hand over to `choose(group ID, voters)`."""
         for process in self.cluster.processes.values():
             if (host := process.host) is None or process.paused:
                 continue
             for group in host.router.log_replicas():
                 is_served = host.router.by_name.get(group.name.encode()) is group
                 if group.number and is_served and isinstance(group.core, RaftCore) and group.is_leader:
-                    voters = sorted(group.core.members.voters)
-                    transfer = TransferLeadership(voters[(fault.nodes[0] + group.number) % len(voters)])
+                    transfer = TransferLeadership(choose(group.number, sorted(group.core.members.voters)))
                     process.deliver(process.generation, host.administer, group.name, transfer, _ignore)
 
     def _remove(self, fault: Fault) -> None:

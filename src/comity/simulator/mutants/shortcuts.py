@@ -12,6 +12,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
+from comity.node.groups.relay_pool import RelayPool
 from comity.replica import NodeId
 from comity.simulator.mutants.mutation import Mutant
 from comity.store.bulk import loading
@@ -21,6 +22,7 @@ mutant = partial(Mutant, crowd=True)
 """Builds a `Mutant` with this module's defaults."""
 
 _submit_admitted, _on_report = DirectDispatch.submit_admitted, Confirmations.on_report
+_deliver = RelayPool.deliver
 _on_settled, _count_new = GroupProxy._on_settled, loading._count_new  # noqa: SLF001 - the mutants wrap them
 
 
@@ -48,6 +50,14 @@ def resend_shared_request(
         self._resend(self._finish(request))
     else:
         _on_settled(self, request, group, session, results)
+
+
+def deliver_without_tokens(
+    self: RelayPool, shared: ClientRequest, members: list[ClientRequest], replies: list[bytes]
+) -> None:
+    """Keep the log position of a shared request from the sessions of its members."""
+    shared.session.tokens.clear()
+    _deliver(self, shared, members, replies)
 
 
 def count_without_staged_ttls(ctx: CommandContext, keys: Sequence[bytes], times: list[int]) -> None:
@@ -79,5 +89,11 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a request that several clients share is sent again, although its outcome is known",
         rule="a proxy repeats only the commands that were not executed",
         replacements=((GroupProxy, "_on_settled", resend_shared_request),),
+    ),
+    mutant(
+        name="shared-request-omits-tokens",
+        wrong="the clients that share a request do not get its session token",
+        rule="a session reads its own writes (Terry et al. 1994)",
+        replacements=((RelayPool, "deliver", deliver_without_tokens),),
     ),
 )

@@ -95,7 +95,9 @@ class Environment(ABC):
         self.formats: dict[int, Formats] = {}
         """The cluster format versions that each node supports, as announced in its handshake."""
         self.crash_triggers: dict[str, int] = {}
-        """Trigger for targeted crashes ("voter" or "young-leader") -> number of active faults that use it."""
+        """Trigger for targeted crashes ("voter", "young-leader" or the kind of a storage job) -> number of
+        active faults that use it.
+        """
         self.codecs: dict[int, Codec] = {}
         """Message codecs of the groups under test, by group number."""
         self.watchers: list[Callable[[int, Replica], None]] = []

@@ -44,6 +44,8 @@ DISK_RETRY_NS = 1_000 * MILLISECOND_NS
 """Time until a WAL write that found the disk full is retried, and until a freed disk regains its reserve."""
 IMMEDIATE_WRITE_SHARE = 0.25
 """The share of the fast path's WAL writes that complete within their step."""
+CRASHING_JOB_SHARE = 0.3
+"""The share of the storage jobs with an active crash trigger that lead to a crash."""
 NO_SPACE = "No space left on device"
 CHECK_EVERY_TURNS = 4
 """A broken invariant stays broken, so checking every few turns finds it at a lower cost."""
@@ -561,9 +563,12 @@ class Process:
         voted = state[1] not in (0, self.number) and state[:2] != before[:2]
         leads = state[2] and not before[2]
         if (voted and "voter" in triggers) or (leads and "young-leader" in triggers):
-            delay = self.stream.between(300, 14_000) * MICROSECOND_NS
-            down = self.stream.pick((2, 5, 20, 150, 400)) * MILLISECOND_NS
-            self.world.after(delay, self._triggered_crash, self.generation, down)
+            self._crash_soon()
+
+    def _crash_soon(self) -> None:
+        delay = self.stream.between(300, 14_000) * MICROSECOND_NS
+        down = self.stream.pick((2, 5, 20, 150, 400)) * MILLISECOND_NS
+        self.world.after(delay, self._triggered_crash, self.generation, down)
 
     def _triggered_crash(self, generation: int, down_ns: int) -> None:
         if generation == self.generation and self.host is not None and not self.environment.healed:
@@ -732,6 +737,8 @@ class Process:
             self.deliver(generation, self.host.on_wal_written, write.sequence)
 
     def _begin_job(self, job: Job) -> None:
+        if job.kind in self.environment.crash_triggers and self.stream.chance(CRASHING_JOB_SHARE):
+            self._crash_soon()
         delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slowdown_factor)
         late = self.stream.chance(self.case.settings.job_late)
         if not late and not self._run_job(job):
