@@ -19,6 +19,7 @@ PROGRAMS = [
     "json_documents --rounds 1 --seconds 0.5",
     "scrub --rounds 1 --seconds 1",
     "search --sizes 2000 4000 --vectors 1000 --dimensions 8 --rounds 1",
+    "shortcuts --rounds 1",
     "stalls --sizes 2000",
 ]
 

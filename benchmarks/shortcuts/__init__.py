@@ -1,0 +1,1 @@
+"""The CPU time that each shortcut saves: `python -m benchmarks.shortcuts`."""
