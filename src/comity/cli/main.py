@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import io
 import importlib
 import os
 import re
@@ -117,6 +118,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line. `comity.chaos.exit_codes` describes the exit codes."""
     # Starting imports up to a thousand modules. At the default threshold, collections take a tenth of that.
     gc.set_threshold(10_000)
+    _buffer_stdout()
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] in (["help"], ["version"]):
         words = [*words[1:], f"--{words[0]}"]
@@ -143,6 +145,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         )
         raise SystemExit(CRASHED) from None
     raise SystemExit(code or 0)
+
+
+def _buffer_stdout() -> None:
+    """Undo PYTHONUNBUFFERED, under which Python drops the rest of a write that a signal has cut short."""
+    out = sys.stdout
+    if isinstance(getattr(out, "buffer", None), io.RawIOBase):
+        sys.stdout = os.fdopen(out.fileno(), "w", 1, out.encoding, out.errors, closefd=False)
 
 
 class _SectionedGroup(TyperGroup):
