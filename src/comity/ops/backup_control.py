@@ -23,7 +23,7 @@ from comity.backup.service import CANCELLED_EXIT_DELAY_S, FINAL_UPLOAD_TIMEOUT_S
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
 from comity.ops.errors import CommandError
-from comity.ops.redis_connection import connect, execute, resolve_url
+from comity.ops.redis_connection import connect, execute, one_node, resolve_url
 from comity.system.calls import is_running
 from comity.system.files import state_directory
 
@@ -62,6 +62,28 @@ class EarlierWrites:
         return len(self._newer_points) > 1 and newer_by_s > 1
 
 
+def cluster_id(call: Callable[..., Any]) -> str:
+    """Return the cluster's ID in its backups, or "" if it has none. `call` sends a command to one node.
+
+    A node that cannot catch up answers CONFIG GET from its own copy, which may lack the ID. It rejects
+    CONFIG SET, so a CONFIG SET that changes nothing shows that the copy is current.
+    """
+    import redis
+
+    from comity.client.errors import reply_code
+
+    # Another server than comity lacks the setting, and must not get the CONFIG SET.
+    if (reply := call("CONFIG", "GET", CLUSTER_ID_SETTING)) and not reply[1]:
+        try:
+            call("CONFIG", "SET", "appendonly", "yes")
+        except redis.ResponseError as error:
+            if reply_code(error) != "NOPERM":  # Such a user cannot replace the ID either.
+                raise
+        reply = call("CONFIG", "GET", CLUSTER_ID_SETTING)
+    found = reply[1] if reply else ""
+    return found.decode() if isinstance(found, bytes) else str(found)
+
+
 def reserve_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
     """Reserve the backup's storage location for this cluster, and return the path of the local spool
     directory for that cluster and location.
@@ -71,8 +93,9 @@ def reserve_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
         raise BackupError(
             f"the cluster already has a backup to {running.target}; run `comity backup stop` first"
         )
-    cluster = execute(url, "CONFIG", "GET", CLUSTER_ID_SETTING)[1] or secrets.token_hex(16)
-    execute(url, "CONFIG", "SET", CLUSTER_ID_SETTING, cluster)
+    with one_node(url) as call:
+        cluster = cluster_id(call) or secrets.token_hex(16)
+        call("CONFIG", "SET", CLUSTER_ID_SETTING, cluster)
     archive.reserve_for_cluster(cluster)
     root = spool_root or state_directory()
     return root / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"

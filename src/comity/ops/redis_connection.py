@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from comity.ops import admin_http
@@ -130,6 +132,13 @@ def execute(url: str, *args: str) -> Any:
 
     Raise `CommandError` if no node is reachable or the reply is an error.
     """
+    with one_node(url) as call:
+        return call(*args)
+
+
+@contextmanager
+def one_node(url: str) -> Iterator[Callable[..., Any]]:
+    """Yield a function that sends commands to the first reachable node. Errors are those of `execute`."""
     import redis
 
     from comity.client.errors import INDETERMINATE, reply_code
@@ -147,7 +156,8 @@ def execute(url: str, *args: str) -> Any:
             errors.append(f"{address}: {explain_error(error)}")
             continue
         try:
-            return client.execute_command(*args)
+            yield client.execute_command
+            return
         except redis.ResponseError as error:
             code, text = reply_code(error), str(error)
             if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", INDETERMINATE):

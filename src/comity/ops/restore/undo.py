@@ -28,9 +28,8 @@ from comity.keyspaces.catalogue import DEFAULT, DestructiveEvent
 from comity.keyspaces.destructive_events import find, index_of, label_of, log_of
 from comity.keyspaces.indexes import all_indexes
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS
-from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup_common import ProgressBar, archive_at, scratch_storage
-from comity.ops.backup_control import EarlierWrites, backup_progress
+from comity.ops.backup_control import EarlierWrites, backup_progress, cluster_id
 from comity.ops.errors import CommandError
 from comity.ops.importer.indexes import (
     IndexSpec,
@@ -39,7 +38,7 @@ from comity.ops.importer.indexes import (
 )
 from comity.ops.keyspace_creation import create_keyspace
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
-from comity.ops.redis_connection import execute
+from comity.ops.redis_connection import execute, one_node
 from comity.ops.restore.differences import Comparison, Difference, differing
 from comity.ops.restore.events import interference_text, recorded_events
 from comity.ops.restore.live_target import await_keyspace, keyspace_states, open_database
@@ -443,7 +442,9 @@ def plan_undo(
     archive = archive_at(backup_url, encryption_key)
     _await_upload(url, event)
     listing = archive.list_packs()
-    if not archive.belongs_to(execute(url, "CONFIG", "GET", CLUSTER_ID_SETTING)[1]):
+    with one_node(url) as call:
+        cluster = cluster_id(call)
+    if not archive.belongs_to(cluster):
         raise BackupError(f"{archive.url} holds the backup of another cluster")
     memory_bytes = scaled_cache_bytes(SCRATCH_MEMORY_BYTES)
     with ExitStack() as stack:

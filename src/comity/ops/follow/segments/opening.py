@@ -15,6 +15,7 @@ from comity.backup.errors import BackupError
 from comity.backup.node_client import MAX_EXTRA_WAIT_S, RespNodes
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, Progress
 from comity.ops.backup_common import archive_at
+from comity.ops.backup_control import cluster_id
 from comity.ops.follow import comity_block
 from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
@@ -116,9 +117,19 @@ def from_backup(url: str, encryption_key: str, primary: Options | None, target: 
 
 def _require_other_cluster(archive: Archive, target: Target) -> None:
     """Raise `BackupError` for the destination's own backup, which would keep undoing its latest writes."""
-    if is_error(reply := target.call(0, b"CONFIG", b"GET", CLUSTER_ID_SETTING.encode())):
-        raise BackupError(f"cannot tell whether {archive.url} is the destination's own backup: {reply}")
-    if reply and reply[1] and archive.belongs_to(reply[1].decode()):
+
+    def call(*words: str) -> Any:
+        if is_error(reply := target.call(0, *map(str.encode, words))):
+            raise reply
+        return reply
+
+    try:
+        destination = cluster_id(call)
+    except redis.ResponseError as error:
+        raise BackupError(
+            f"cannot tell whether {archive.url} is the destination's own backup: {error}"
+        ) from None
+    if destination and archive.belongs_to(destination):
         raise BackupError(f"{archive.url} is the destination's own backup; name the destination with --url")
 
 
