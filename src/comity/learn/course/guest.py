@@ -79,7 +79,9 @@ _encode_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
 
 def _send_reply(reply: dict[str, Any]) -> None:
-    os.write(0, _encode_json(reply).encode() + b"\n")
+    data = _encode_json(reply).encode() + b"\n"
+    while data:
+        data = data[os.write(0, data) :]
 
 
 def _import(name: str, *more: Any, **named: Any) -> ModuleType:
@@ -176,17 +178,20 @@ def main() -> None:
         _compiled(source)
     while child := os.fork():
         _send_reply({})
-        if signal.sigwait(awaited) == signal.SIGCHLD:
-            reasons = {
-                os.EX_OSERR: f"needs more than {MEMORY_BYTES >> 20} MB of memory",
-                -signal.SIGKILL: f"was killed; the CPU time limit is {PROCESS_CPU_SECONDS} seconds per task",
-            }
-            _send_reply(
-                {"fatal": reasons.get(os.waitstatus_to_exitcode(os.wait()[1]), "terminates its process")}
-            )
-            return
+        while signal.sigwait(awaited) == signal.SIGCHLD:
+            has_exited, status = os.waitpid(child, os.WNOHANG)  # A pause sends this signal too.
+            if has_exited:
+                reasons = {
+                    os.EX_OSERR: f"needs more than {MEMORY_BYTES >> 20} MB of memory",
+                    -signal.SIGKILL: (
+                        f"was killed; the CPU time limit is {PROCESS_CPU_SECONDS} seconds per task"
+                    ),
+                }
+                _send_reply(
+                    {"fatal": reasons.get(os.waitstatus_to_exitcode(status), "terminates its process")}
+                )
+                return
         os.kill(child, signal.SIGKILL)
-        signal.sigwait({signal.SIGCHLD})
         os.wait()
     _serve_calls(source)
 
