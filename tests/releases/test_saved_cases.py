@@ -21,7 +21,8 @@ def test_every_threshold_of_a_release_is_patched_or_known_to_be_gone():
         for name in THRESHOLD.findall(source)
     }
     assert len(names) > 100
-    assert {name for name in names if not replacements_for({name: 1})} == {
+    always = len(replacements_for({}))
+    assert {name for name in names if len(replacements_for({name: 1})) == always} == {
         "node.groups.log.lazy_apply.MAX_POSTPONED_BYTES",
         "node.fast_path.leader.MAX_DELAYED_BYTES",
     }
