@@ -49,6 +49,8 @@ def _prepare(node):
         node.command("KEYSPACE", "CREATE", mode, "REPLICATION", mode)
         node.command("SET", f"{mode}:a", 1)
         node.command("GET", f"{mode}:a")
+    node.command("SET", "paxos:deleted", 1)
+    node.command("DEL", "paxos:deleted")  # Its tombstone is collected, and counted, a second later.
     node.error_code("CONFIG SET slowlog-max-len 100")  # Gives the settings a history, where there is one.
     _write_histories(node.folder)
 
@@ -65,8 +67,9 @@ def _commands(node):
 
 def _metrics(node):
     deadline = time.monotonic() + TIMEOUT_S
-    while not all(f'"{mode}"' in (text := node.http("GET", "/metrics")[1]) for mode in MODES):
-        assert time.monotonic() < deadline, "some keyspace does not appear in /metrics"
+    awaited = (*MODES, "counts_collected")
+    while not all(f'"{each}"' in (text := node.http("GET", "/metrics")[1]) for each in awaited):
+        assert time.monotonic() < deadline, f"one of {awaited} does not appear in /metrics"
         time.sleep(0.05)
     for name, kind in re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE):
         yield f"metric: {name} ({kind})"
