@@ -11,7 +11,7 @@ def test_change_that_keeps_losing_to_others_says_that_nothing_was_done(monkeypat
     monkeypatch.setattr("comity.node.control.metadata_group.MAX_ATTEMPTS", 2)
     cluster = started(1)
     clients = {f"k{number}": Client(cluster) for number in range(6)}
-    with patch.object(cluster, "turn"):  # The commands arrive in one turn.
+    with patch.object(cluster, "_propagate"):  # The commands arrive in one turn.
         for name, client in clients.items():
             client.send(f"KEYSPACE CREATE {name}")
     cluster.turn(1)
