@@ -60,12 +60,15 @@ class Mirror:
 
     def catch_up(self) -> Changes:
         """Follow to a new recovery point, and compare the data with a restore."""
-        expected, before_ms = restored(self.backup), self.source.position().as_of_ms
+        # After a slow load, points from before the last writes may still be waiting to be applied.
+        before_ms = max(self.source.position().as_of_ms, self.backup.wall_ms())
+        expected = restored(self.backup)
         for _ in range(100):
             self.backup.cluster.run(110)
             self.receive()
             changes = self.apply()
-            if self.source.position().as_of_ms > before_ms:
+            position = self.source.position()
+            if position.as_of_ms > before_ms and not position.is_loading:
                 assert self.data == expected
                 return changes
         raise AssertionError(self.source.position())
