@@ -135,7 +135,7 @@ def compare(row: Row, with_it: Server, without_it: Server, rounds: int) -> str:
 
 def report(shortcut: str, rows: list[Row], options: argparse.Namespace) -> None:
     """Measure a shortcut on rows that share a kind of cluster."""
-    turn_off(shortcut)  # If this failed only in `sitecustomize`, Python would print the error and go on.
+    turn_off(shortcut)  # In `sitecustomize`, Python would only print an error of this call.
     with ExitStack() as stack:
         builds = (THIS_BUILD, stack.enter_context(build_without(shortcut)))
         with_it, without_it = (

@@ -20,7 +20,7 @@ def is_settled(*nodes):
 def has_finished(execute, *keyspaces):
     """Return whether one node knows of no unfinished change to these keyspaces.
 
-    This is for a cluster that never settles as a whole, because faults and other changes go on.
+    This is for a cluster that never settles as a whole, because faults and other changes continue.
     """
     status = _status(execute)
     changes = status["catalogue"].get("changes")

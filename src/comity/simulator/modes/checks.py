@@ -12,7 +12,7 @@ from comity.simulator.modes.calls import CAUSE, COUNTER, EFFECT, PREFIX, READS, 
 from comity.simulator.modes.ledger import Ledger
 
 _ABSENT_REPLIES = (None, 0, -1, -2)
-"""No value; not a member; no TTL; no key. A missing TTL and a missing key are not told apart."""
+"""No value; not a member; no TTL; no key. A missing TTL and a missing key are not distinguished."""
 
 
 def check_reads(ledger: Ledger) -> None:
@@ -99,7 +99,7 @@ class _ReadCheck:
         return [*preceding, *self._causes_of_seen_effects(), *self._writes_read_before()]
 
     def _causes_of_seen_effects(self) -> list[Call]:
-        """Whoever has seen a write also sees those that precede it. Only one pair of keys tests this."""
+        """A reader of a write also sees the writes that precede it. Only one pair of keys tests this."""
         if self._read.key != CAUSE:
             return []
         calls = [call for call in self._ledger.calls if call.key == EFFECT]
