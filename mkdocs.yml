@@ -53,6 +53,8 @@ nav:
       - Change feed: developing/change-feed.md
       - Caching and eviction: developing/caching.md
       - Leases: developing/leases.md
+  - Library:
+      - library/README.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

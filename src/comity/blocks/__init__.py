@@ -1,6 +1,42 @@
-"""comity's building blocks as a library; see docs/learning/building-blocks.md.
+"""The parts of distributed systems as a library; see `comity manual library/README`.
 
-Each module is a small, stable interface over internal classes, which stay free to change. It checks
-arguments, supplies defaults and converts units, and contains no algorithm of its own. Nothing else in comity
-imports this package.
+Every name can be imported from this package. A module is loaded when one of its names is first used, so a
+small part loads no server.
 """
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+_NAMES_BY_MODULE = {
+    "balancers": "LoadBalancer Server",
+    "cluster": "CommandError IndeterminateError SimulatedCluster",
+    "crdts": "LWWRegister ORMap ORSet PNCounter",
+    "detectors": "HeartbeatDetector PhiAccrualDetector Status SwimDetector",
+    "partitioners": "ConsistentHashPartitioner HashPartitioner RangePartitioner",
+    "quorums": "Quorums",
+    "tokens": "Claims InvalidTokenError TokenSigner",
+}
+
+if TYPE_CHECKING:
+    from comity.blocks.balancers import *
+    from comity.blocks.cluster import *
+    from comity.blocks.crdts import *
+    from comity.blocks.detectors import *
+    from comity.blocks.partitioners import *
+    from comity.blocks.quorums import Quorums as Quorums
+    from comity.blocks.tokens import *
+else:
+    _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
+    __all__ = sorted(_MODULE_BY_NAME)
+
+    def __dir__() -> list[str]:
+        return sorted({*__all__, *_NAMES_BY_MODULE})
+
+    def __getattr__(name: str) -> object:
+        if name in _NAMES_BY_MODULE:
+            return import_module(f"{__name__}.{name}")
+        if name not in _MODULE_BY_NAME:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)

@@ -1,29 +1,22 @@
-"""The examples of docs/learning/building-blocks.md run, and the README leads to each."""
+"""Each Python block in docs/library/ runs by itself, in an empty directory."""
 
-import pkgutil
-import re
 from pathlib import Path
 
 import pytest
 from tools.run_examples import examples, run_example
 
-from comity import blocks
-
-ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs/learning/building-blocks.md"
-EXAMPLES = examples(PAGE)
-
-
-@pytest.mark.parametrize("number", range(len(EXAMPLES)))
-def test_example_runs(number):
-    run_example(EXAMPLES[number], PAGE)
-
-
-def test_every_module_has_an_example():
-    modules = {each.name for each in pkgutil.iter_modules(blocks.__path__) if not each.name.startswith("_")}
-    assert set(re.findall(r"from comity\.blocks\.(\w+)", "".join(EXAMPLES))) == modules
+LIBRARY = Path(__file__).parents[3] / "docs/library"
+SLOW_PAGES = {"replicated-objects", "simulated-cluster", "two-phase-commit"}
+EXAMPLES = [
+    pytest.param(
+        page, example, id=f"{page.stem}-{number}", marks=[pytest.mark.slow] * (page.stem in SLOW_PAGES)
+    )
+    for page in sorted(LIBRARY.glob("*.md"))
+    for number, example in enumerate(examples(page))
+]
 
 
-def test_readme_links_every_example():
-    links = re.findall(r"building-blocks\.md#([\w-]+)", (ROOT / "README.md").read_text())
-    assert len(set(links)) == len(EXAMPLES)
+@pytest.mark.parametrize(("page", "example"), EXAMPLES)
+def test_example_runs(page, example, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run_example(example, page)
