@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from comity.blocks.tokens import *
 else:
     _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
-    __all__ = sorted(_MODULE_BY_NAME)
+    __all__ = list(_MODULE_BY_NAME)
 
     def __dir__() -> list[str]:
         return sorted({*__all__, *_NAMES_BY_MODULE})
