@@ -18,7 +18,7 @@ from comity.simulator.settings import Case, Settings
 from comity.simulator.workloads.connection import RespConnection
 from comity.units import MICROSECOND_NS, SECOND_NS
 
-__all__ = ["CommandError", "IndeterminateError", "SimulatedCluster"]
+__all__ = ["CommandError", "IndeterminateError", "SimulatedClient", "SimulatedCluster"]
 
 _MAX_NODES = 15
 _STEP_NS = 250 * MICROSECOND_NS
@@ -57,6 +57,31 @@ class _Connection(RespConnection):
         self.connection = 0
 
 
+class SimulatedClient:
+    """A connection to one simulated node, which is opened again after it was lost. Not thread-safe."""
+
+    def __init__(self, cluster: SimulatedCluster, node: int) -> None:
+        self.cluster = cluster
+        self.node = cluster._process(node).number
+        self._connection: _Connection | None = None
+
+    def execute(self, *command: Argument) -> Any:
+        """Send a Redis command and wait for its reply. Raises the errors of `SimulatedCluster.execute`."""
+        request = encode_command(command)
+        process = self.cluster._process(self.node)
+        connection = self._connection
+        if connection is None or not connection.connection or connection.generation != process.generation:
+            connection = self._connection = _Connection(self.cluster._cluster, self.node)
+        connection.replies.clear()
+        connection.write(request)
+        return self.cluster._wait_for_reply(connection)
+
+    def close(self) -> None:
+        """Close the connection. A later command opens another."""
+        if self._connection is not None:
+            self._connection.close()
+
+
 class SimulatedCluster:
     """A cluster in memory, with nodes numbered from 1. The same seed and calls give the same run.
 
@@ -67,7 +92,7 @@ class SimulatedCluster:
         integer("nodes", nodes, high=_MAX_NODES)
         integer("seed", seed, 0, 1 << 64)
         self._cluster = Cluster(Case(seed=seed, nodes=nodes, settings=_SERVER_SETTINGS))
-        self._connections: dict[int, _Connection] = {}
+        self._clients = {node: self.client(node) for node in self._cluster.processes}
         for process in self._cluster.processes.values():
             process.boot()
         self.run_until(lambda: all(map(_is_ready, self._cluster.processes.values())))
@@ -80,13 +105,11 @@ class SimulatedCluster:
         Raises `CommandError` for an error reply, its subclass `IndeterminateError` if the outcome is unknown,
         and `ConnectionRefusedError` if the node is down.
         """
-        self._process(node)
-        connection = self._connections.get(node)
-        if connection is None or not connection.connection:
-            connection = self._connections[node] = _Connection(self._cluster, node)
-        connection.replies.clear()
-        connection.write(encode_command(command))
-        return self._wait_for_reply(connection)
+        return self._clients[self._process(node).number].execute(*command)
+
+    def client(self, node: int) -> SimulatedClient:
+        """Return a client with its own connection to a node, for code that expects a store."""
+        return SimulatedClient(self, node)
 
     def submit(self, node: int, *command: Argument) -> Callable[[], Any]:
         """Send a command on a new connection, and return a function that waits for it as `execute` does."""
@@ -148,7 +171,6 @@ class SimulatedCluster:
     def crash(self, node: int) -> None:
         """Cut a node's power, so that it may lose whatever it has not synced to its disk."""
         self._process(node).crash()
-        self._connections.pop(node, None)
 
     def restart(self, node: int) -> None:
         """Start a node from its disk, and wait up to 5 s until it serves. A running node crashes first."""

@@ -52,3 +52,12 @@ def test_seed_determines_the_run_of_a_transaction():
         return cluster.now_s
 
     assert end_s(1) == end_s(1) != end_s(2)
+
+
+def test_client_has_its_own_connection_and_outlives_a_restart():
+    cluster = SimulatedCluster(1)
+    one, other = cluster.client(1), cluster.client(1)
+    one.execute("MULTI")
+    assert other.execute("INCR", "count") == 1
+    cluster.restart(1)
+    assert other.execute("INCR", "count") == 2
