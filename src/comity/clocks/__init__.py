@@ -1,7 +1,8 @@
 """Logical clocks, which order events without synchronized physical clocks.
 
 Every clock is an immutable value. A node stores the value, replaces it with what a method returns, and
-attaches it to messages. The caller passes in physical times as integer nanoseconds.
+attaches it to messages. The caller passes in physical times as integer nanoseconds. The clocks of
+`comity.blocks` do that for a program.
 
 - `LamportTime`: a total order that is consistent with causality.
 - `VectorClock`: exact causality (before, after, equal or concurrent).

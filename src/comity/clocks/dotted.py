@@ -19,7 +19,9 @@ from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 import msgspec
+from msgspec.structs import force_setattr
 
+from comity.clocks.fields import canonical_entries, canonical_id, id_order, is_canonical, whole_number
 from comity.clocks.vector import VectorClock
 
 V = TypeVar("V")
@@ -31,12 +33,21 @@ class Dot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     node: int
     counter: int
 
+    def __post_init__(self) -> None:
+        if whole_number("a dot's counter", self.counter) < 0:
+            raise ValueError(f"a dot's counter must not be negative: {self.counter}")
+        force_setattr(self, "node", canonical_id(self.node))
+
 
 class DottedVersion(msgspec.Struct, frozen=True):
     """A version of a value: the write that created it, and that write's causal past, excluding the dot."""
 
     dot: Dot
     past: VectorClock
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.dot, Dot) or not isinstance(self.past, VectorClock):
+            raise TypeError(f"a version takes a Dot and a VectorClock, not {self.dot!r} and {self.past!r}")
 
     def precedes(self, other: DottedVersion) -> bool:
         """Return True if this version is in the causal past of `other`. This takes a single lookup."""
@@ -61,7 +72,7 @@ def sync(ours: Iterable[DottedVersion], theirs: Iterable[DottedVersion]) -> tupl
     kept.update(
         {version.dot: version for version in yours if not any(version.precedes(other) for other in mine)}
     )
-    return tuple(kept[dot] for dot in sorted(kept))
+    return tuple(kept[dot] for dot in sorted(kept, key=lambda dot: (id_order(dot.node), dot.counter)))
 
 
 def update(context: VectorClock, versions: Iterable[DottedVersion], node: int) -> DottedVersion:
@@ -86,13 +97,12 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
     entries: tuple[tuple[int, int, tuple[V, ...]], ...] = ()
 
     def __post_init__(self) -> None:
-        previous: int | None = None
+        if not is_canonical(self.entries, 3):
+            rows = canonical_entries(self.entries, 3, "entries must be (node, count, values) triples")
+            force_setattr(self, "entries", tuple((*row[:2], tuple(row[2])) for row in rows))
         for node, count, values in self.entries:
-            if previous is not None and node <= previous:
-                raise ValueError(f"entries must be sorted by node: {node} follows {previous}")
-            if count < max(1, len(values)):
+            if count < 1 or count < len(values):
                 raise ValueError(f"node {node} has {len(values)} values but a count of {count} writes")
-            previous = node
 
     def context(self) -> VectorClock:
         """Return the causal context that a reader must pass back with its next write."""
@@ -141,13 +151,14 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
         for other, seen in context.entries:
             count, values = held.get(other, (0, ()))
             held[other] = (max(count, seen), values)
+        node = canonical_id(node)
         count, values = held.get(node, (0, ()))
         held[node] = (count + 1, (value, *values))
-        return VersionSet(tuple((other, *held[other]) for other in sorted(held)))
+        return VersionSet(tuple((other, *held[other]) for other in sorted(held, key=id_order)))
 
 
-def _node_of(entry: tuple[int, int, tuple[V, ...]]) -> int:
-    return entry[0]
+def _node_of(entry: tuple[int, int, tuple[V, ...]]) -> tuple[bool, int]:
+    return id_order(entry[0])
 
 
 def _merge_node_entries(

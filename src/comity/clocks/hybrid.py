@@ -17,7 +17,12 @@ And a remote time that is too far ahead is rejected, so that one bad clock canno
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
+from msgspec.structs import force_setattr
+
+from comity.clocks.fields import whole_number
 
 COUNTER_BITS = 16
 TICK_NS = 1 << COUNTER_BITS
@@ -42,6 +47,9 @@ class ClockDriftExceeded(ValueError):
         self.now_ns = now_ns
         self.max_drift_ns = max_drift_ns
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.remote, self.now_ns, self.max_drift_ns)
+
 
 class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """A hybrid timestamp, which is also the entire state of a hybrid logical clock.
@@ -55,6 +63,9 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
     counter: int = 0
 
     def __post_init__(self) -> None:
+        if type(self.wall_ns) is not int or type(self.counter) is not int:
+            for name in self.__struct_fields__:
+                force_setattr(self, name, whole_number(name, getattr(self, name)))
         if not 0 <= self.wall_ns < WALL_LIMIT_NS or self.wall_ns % TICK_NS:
             raise ValueError(f"wall time must be a multiple of {TICK_NS} from 0 to 2**64: {self.wall_ns}")
         if not 0 <= self.counter < COUNTER_LIMIT:
@@ -75,9 +86,13 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
 
         Raises `ClockDriftExceeded` if `sent` is more than `max_drift_ns` ahead of `now_ns`.
         """
+        if not isinstance(sent, HybridTime):
+            raise TypeError(f"sent must be a HybridTime, such as HybridTime.unpack(number), not {sent!r}")
+        if not (max_drift_ns >= 1 or max_drift_ns == 0):
+            raise ValueError(f"max_drift_ns must be a number of nanoseconds, not {max_drift_ns}")
+        wall_ns = _floor_to_tick(now_ns)
         if sent.wall_ns > now_ns + max_drift_ns:
             raise ClockDriftExceeded(sent, now_ns, max_drift_ns)
-        wall_ns = _floor_to_tick(now_ns)
         if wall_ns > self.wall_ns and wall_ns > sent.wall_ns:
             return HybridTime(wall_ns, 0)
         if self.wall_ns == sent.wall_ns:
@@ -105,7 +120,18 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
 
 
 def _floor_to_tick(now_ns: int) -> int:
+    if type(now_ns) is not int:
+        now_ns = _nanoseconds(now_ns)
     return now_ns - now_ns % TICK_NS
+
+
+def _nanoseconds(now: Any) -> int:
+    """Accept a float such as `time.time() * 1e9`, but not one that is evidently in seconds."""
+    if not isinstance(now, float):
+        return whole_number("now_ns", now)
+    if 1e10 <= now < WALL_LIMIT_NS or (now < 1e9 and now.is_integer()):
+        return int(now)
+    raise TypeError(f"now_ns must be in nanoseconds, such as time.time_ns(), not {now!r}")
 
 
 def _with_counter_carry(wall_ns: int, counter: int) -> HybridTime:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
+from comity.clocks.fields import whole_number
+
 
 class LamportTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """The Lamport timestamp of an event at `node`. The counter is 0 before the node's first event.
@@ -19,7 +21,7 @@ class LamportTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=F
     node: int
 
     def __post_init__(self) -> None:
-        if self.counter < 0:
+        if whole_number("a Lamport counter", self.counter) < 0:
             raise ValueError(f"a Lamport counter must be 0 or more, not {self.counter}")
 
     def tick(self) -> LamportTime:
@@ -28,4 +30,6 @@ class LamportTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=F
 
     def receive(self, sent: LamportTime) -> LamportTime:
         """Return the timestamp for receiving a message with the timestamp `sent` (rule IR2)."""
+        if not isinstance(sent, LamportTime):
+            raise TypeError(f"sent must be a LamportTime(counter, node), not {sent!r}")
         return LamportTime(max(self.counter, sent.counter) + 1, self.node)

@@ -8,17 +8,24 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
+from typing import Any, NoReturn
 
 import msgspec
+from msgspec.structs import force_setattr
+
+from comity.clocks.fields import canonical_entries, canonical_id, id_order, is_canonical
 
 
 class Causality(enum.Enum):
-    """The causal relation between two vector clocks."""
+    """The causal relation between two vector clocks. Testing its truth raises `TypeError`."""
 
     BEFORE = "before"
     AFTER = "after"
     EQUAL = "equal"
     CONCURRENT = "concurrent"
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(f"{self} is neither true nor false: test `relation is Causality.BEFORE`, or `a < b`")
 
 
 class DepartureNotSeen(ValueError):
@@ -36,12 +43,16 @@ class DepartureNotSeen(ValueError):
         self.seen = seen
         self.final = final
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.node, self.seen, self.final)
+
 
 class VectorClock(msgspec.Struct, frozen=True):
     """A vector clock: the number of each node's events in a causal past.
 
     `entries` has (node, count) pairs with positive counts, sorted by node. An absent node counts as 0, so a
-    node joins simply by its first event. `of` builds a clock from a mapping.
+    node joins simply by its first event. `of` builds a clock from a mapping. The IDs 1 and "1" name the same
+    node, so a clock compares rightly after a trip through JSON.
 
     `a <= b` means that b has seen everything a has. This is a partial order, so `not a <= b` does not imply
     `b <= a`; `compare` distinguishes the four cases.
@@ -54,23 +65,30 @@ class VectorClock(msgspec.Struct, frozen=True):
     entries: tuple[tuple[int, int], ...] = ()
 
     def __post_init__(self) -> None:
-        previous: int | None = None
+        if is_canonical(self.entries, 2):
+            return
+        expected = (
+            "use VectorClock.of({node: count}) for counts, and comity.blocks.VectorClock(node_id) for a "
+            "clock that keeps its own time: this class takes (node, count) pairs"
+        )
+        force_setattr(self, "entries", canonical_entries(self.entries, 2, expected))
         for node, count in self.entries:
-            if previous is not None and node <= previous:
-                raise ValueError(f"entries must be sorted by node: {node} follows {previous}")
             if count < 1:
                 raise ValueError(f"the count of node {node} is {count}; omit the entry instead")
-            previous = node
 
     @classmethod
     def of(cls, counts: Mapping[int, int]) -> VectorClock:
         """Build a clock from a node -> count mapping, omitting zeros. Raises `ValueError` for a negative
         count.
         """
-        return cls(tuple((node, counts[node]) for node in sorted(counts) if counts[node] != 0))
+        if not isinstance(counts, Mapping):
+            raise TypeError(f"counts must be a mapping such as {{1: 3, 2: 1}}, not {counts!r}")
+        nodes = sorted(counts, key=id_order)
+        return cls(tuple((node, counts[node]) for node in nodes if counts[node] != 0))
 
     def count(self, node: int) -> int:
         """Return the number of events of `node` that this clock has seen."""
+        node = canonical_id(node)
         for candidate, count in self.entries:
             if candidate == node:
                 return count
@@ -82,7 +100,7 @@ class VectorClock(msgspec.Struct, frozen=True):
 
     def tick(self, node: int) -> VectorClock:
         """Return the timestamp of the next local or send event of `node`."""
-        counts = dict(self.entries)
+        node, counts = canonical_id(node), dict(self.entries)
         counts[node] = counts.get(node, 0) + 1
         return VectorClock.of(counts)
 
@@ -92,7 +110,7 @@ class VectorClock(msgspec.Struct, frozen=True):
 
     def merge(self, other: VectorClock) -> VectorClock:
         """Return the pointwise maximum of two clocks. This is commutative, associative and idempotent."""
-        if not other.entries or self.entries == other.entries:
+        if not _checked(other).entries or self.entries == other.entries:
             return self
         counts = dict(self.entries)
         for node, count in other.entries:
@@ -102,7 +120,7 @@ class VectorClock(msgspec.Struct, frozen=True):
 
     def compare(self, other: VectorClock) -> Causality:
         """Return whether this clock is before, after, equal to or concurrent with `other`."""
-        if self.entries == other.entries:
+        if self.entries == _checked(other).entries:
             return Causality.EQUAL
         if self <= other:
             return Causality.BEFORE
@@ -111,17 +129,19 @@ class VectorClock(msgspec.Struct, frozen=True):
         return Causality.CONCURRENT
 
     def __le__(self, other: VectorClock) -> bool:
+        if not isinstance(other, VectorClock):
+            return NotImplemented
         theirs = dict(other.entries)
         return all(count <= theirs.get(node, 0) for node, count in self.entries)
 
     def __lt__(self, other: VectorClock) -> bool:
-        return self.entries != other.entries and self <= other
+        return self <= other and self != other
 
     def __ge__(self, other: VectorClock) -> bool:
-        return other <= self
+        return other <= self if isinstance(other, VectorClock) else NotImplemented
 
     def __gt__(self, other: VectorClock) -> bool:
-        return other < self
+        return self >= other and self != other
 
     def forget(self, departed: VectorClock) -> VectorClock:
         """Return the clock without the nodes in `departed`, which has their final counts.
@@ -129,9 +149,15 @@ class VectorClock(msgspec.Struct, frozen=True):
         Clocks compare the same before and after. Raises `DepartureNotSeen` if this clock has not seen all
         events of such a node.
         """
-        final = dict(departed.entries)
+        final = dict(_checked(departed).entries)
         counts = dict(self.entries)
         for node, last in departed.entries:
             if counts.get(node, 0) < last:
                 raise DepartureNotSeen(node, counts.get(node, 0), last)
         return VectorClock(tuple(entry for entry in self.entries if entry[0] not in final))
+
+
+def _checked(clock: VectorClock) -> VectorClock:
+    if not isinstance(clock, VectorClock):
+        raise TypeError(f"expected a VectorClock, such as VectorClock.of(counts), not {clock!r}")
+    return clock
