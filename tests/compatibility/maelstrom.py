@@ -104,7 +104,7 @@ def agrees(checkout: Path, case: Case) -> bool:
         "",
         *(
             judgement.analysis.anomalies
-            if judgement.analysis
+            if judgement.analysis is not None
             else (each.anomaly for each in judgement.verdicts)
         ),
     ]

@@ -68,6 +68,10 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
                 return status
         return Status.VALID
 
+    def __bool__(self) -> bool:
+        """Return True only if the overall status is valid."""
+        return self.status is Status.VALID
+
     @property
     def exit_status(self) -> int:
         """Return the CLI exit code (see docs/reference/cli.md). Code 2 is reserved for unusable input."""

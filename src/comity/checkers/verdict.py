@@ -150,6 +150,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         """Return True only if the whole history was checked and found valid."""
         return self.status is Status.VALID
 
+    def __bool__(self) -> bool:
+        """Return `valid`, so that `assert check_history(...)` fails on a violation."""
+        return self.valid
+
     @property
     def exit_status(self) -> int:
         """Return the CLI exit code: 0 valid, 1 violation, 3 unknown. Code 2 is reserved for

@@ -59,6 +59,10 @@ class Result:
     violation: str = ""
     counterexample: list[Line] = field(default_factory=list)
 
+    def __bool__(self) -> bool:
+        """Return True only if the verdict is "held"."""
+        return self.verdict == HELD
+
 
 class VisitedStates:
     """The set of visited states. Keys are exact encodings and not hashes, so there are no collisions."""

@@ -50,17 +50,19 @@ def write(result: Result, folder: Path) -> None:
             file.write(
                 msgspec.json.encode(msgspec.structs.replace(message, line=msgspec.Raw(message.line))) + b"\n"
             )
-    if analysis := result.judgement.analysis:
+    if (analysis := result.judgement.analysis) is not None:
         write_page(folder / "history.html", result.program, result.history, analysis)
     why, witness = "", []
     if result.judgement.status is Status.VIOLATION:
         verdict = result.judgement.verdicts[0]
         witness = _key_operations(verdict)
         # A custom checker has no model name, and a long read does not show what it is missing.
-        if not analysis:
+        if analysis is None:
             verdict = msgspec.structs.replace(verdict, model="as guaranteed")
         why = picture(
-            result.history, verdict, title="" if analysis else result.explanation[:TITLE_CHARACTERS]
+            result.history,
+            verdict,
+            title="" if analysis is not None else result.explanation[:TITLE_CHARACTERS],
         )
         (folder / "why.svg").write_text(why, encoding="utf-8")
     names = sorted(path.name for path in folder.iterdir() if path.is_file())

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from comity.checkers import Event, EventType, HistoryBuilder, Status, check_history
+from comity.explorer import Result
 from comity.explorer.checker import (
     ANSWERED,
     INVOKED,
@@ -59,3 +60,8 @@ def test_named_tuples_of_different_types_are_distinct_values_and_keys() -> None:
     assert (
         len(SafetyMonitor().after(Decision(Commit(1), "yes")).after(Decision(Abort(1), "no")).decisions) == 2
     )
+
+
+def test_result_is_true_only_if_the_properties_held() -> None:
+    verdicts = ("held", "broken", "undecided", "nothing tested")
+    assert [verdict for verdict in verdicts if Result(verdict)] == ["held"]

@@ -76,14 +76,14 @@ class Judgement(msgspec.Struct, frozen=True):
     @property
     def status(self) -> Status:
         """Return the overall status, which is valid if nothing was found."""
-        if self.analysis:
+        if self.analysis is not None:
             return self.analysis.status
         return self.verdicts[0].status if self.verdicts else Status.VALID
 
     @property
     def explanation(self) -> str:
         """Return the explanation of the analysis or of the first verdict."""
-        if self.analysis:
+        if self.analysis is not None:
             return self.analysis.explanation
         return self.verdicts[0].explanation if self.verdicts else ""
 
