@@ -55,6 +55,11 @@ nav:
       - Leases: developing/leases.md
   - Library:
       - library/README.md
+      - Clocks: library/clocks.md
+      - Quorums: library/quorums.md
+      - Partitioners: library/partitioners.md
+      - Failure detectors: library/failure-detectors.md
+      - Load balancers: library/load-balancers.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

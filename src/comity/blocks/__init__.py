@@ -10,22 +10,25 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 _NAMES_BY_MODULE = {
-    "balancers": "LoadBalancer Server",
+    "balancers": "LoadBalancer RoundRobinLB Server",
+    "clocks": "Causality ClockDriftExceeded HybridClock LamportClock VectorClock VectorTime",
     "cluster": "CommandError IndeterminateError SimulatedCluster",
     "crdts": "LWWRegister ORMap ORSet PNCounter",
-    "detectors": "HeartbeatDetector PhiAccrualDetector Status SwimDetector",
-    "partitioners": "ConsistentHashPartitioner HashPartitioner RangePartitioner",
-    "quorums": "Quorums",
+    "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
+    "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",
+    "quorums": "QuorumSystem Quorums",
     "tokens": "Claims InvalidTokenError TokenSigner",
 }
 
 if TYPE_CHECKING:
     from comity.blocks.balancers import *
+    from comity.blocks.clocks import *
     from comity.blocks.cluster import *
     from comity.blocks.crdts import *
     from comity.blocks.detectors import *
     from comity.blocks.partitioners import *
     from comity.blocks.quorums import Quorums as Quorums
+    from comity.blocks.quorums import QuorumSystem as QuorumSystem
     from comity.blocks.tokens import *
 else:
     _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}

@@ -1,80 +1,271 @@
-"""Range, hash and consistent-hash partitioning, as sharded and `quorum` keyspaces use them."""
+"""Range, hash and consistent-hash partitioning, as sharded and `quorum` keyspaces use them.
+
+Nodes are strings or integers, and keys are strings or bytes. All partitioners are thread-safe. A key's owner
+depends only on the current nodes and boundaries, and not on the changes that led to them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import copy
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
-from comity.blocks._arguments import integer, key_bytes, reject_single_string, text_bytes
-from comity.placement import HASH, RANGE, SLOTS, initial_shards
+from comity.blocks._arguments import collection, integer, key_bytes
+from comity.blocks._lock import CopyableLock
+from comity.placement import HASH, RANGE, SLOTS, Shards, initial_shards
 from comity.protocols.quorum import preference
 
-__all__ = ["ConsistentHashPartitioner", "HashPartitioner", "RangePartitioner"]
+__all__ = [
+    "ConsistentHashPartitioner",
+    "HashPartitioner",
+    "KeyMove",
+    "RangeMove",
+    "RangePartitioner",
+    "Rebalance",
+]
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Node = typing_extensions.TypeVar("Node", bound=int | str, default=str)
+else:
+    Node = TypeVar("Node", bound=int | str)
+Key = TypeVar("Key", bound=str | bytes)
+Partitioner = TypeVar("Partitioner", covariant=True)  # noqa: PLC0105
 
 
-def _distinct(nodes: Sequence[str]) -> tuple[str, ...]:
-    reject_single_string("nodes", nodes)
-    names = tuple(nodes)
+class KeyMove(NamedTuple, Generic[Key, Node]):
+    """A key whose owner changes from `source` to `target`."""
+
+    key: Key
+    source: Node
+    target: Node
+
+
+class RangeMove(NamedTuple, Generic[Node]):
+    """The keys or hash slots from `start` up to but excluding `end`, which go from `source` to `target`.
+
+    A range of keys has None for an open end.
+    """
+
+    start: Any
+    end: Any
+    source: Node
+    target: Node
+
+
+@dataclass(frozen=True)
+class Rebalance(Generic[Partitioner]):
+    """A change of nodes. `before` and `after` are copies of the partitioner as it was then."""
+
+    before: Partitioner
+    after: Partitioner
+
+    def moves(self: Rebalance[_Partitioner[Node]], keys: Iterable[Key]) -> list[KeyMove[Key, Node]]:
+        """Return a move for each of `keys` whose owner changes."""
+        moves = (
+            KeyMove(key, self.before.owner(key), self.after.owner(key)) for key in collection("keys", keys)
+        )
+        return [move for move in moves if move.source != move.target]
+
+    def ranges(self: Rebalance[_ShardMap[Node]]) -> list[RangeMove[Node]]:
+        """Return the ranges of keys or hash slots that move, in ascending order.
+
+        Raises `TypeError` for a `ConsistentHashPartitioner`, which has no ranges.
+        """
+        if not isinstance(self.before, _ShardMap):
+            raise TypeError("consistent hashing has no ranges: use moves(keys)")
+        return self.before._moved_ranges(self.after)  # noqa: SLF001
+
+
+def _name(node: object) -> str:
+    if isinstance(node, bool) or not isinstance(node, int | str):
+        raise TypeError(f"a node's name must be a string or an integer, not {node!r}")
+    return node if isinstance(node, str) else str(node)
+
+
+def _distinct(nodes: Iterable[Node]) -> tuple[Node, ...]:
+    names = tuple(collection("nodes", nodes))
     integer("the number of nodes", len(names), high=SLOTS)
-    if len({text_bytes("a node's name", name) for name in names}) < len(names):
+    if len({_name(name) for name in names}) < len(names):
         raise ValueError("nodes must have distinct names")
     return names
 
 
-def _ordered(nodes: Sequence[str]) -> tuple[str, ...]:
+def _ordered(nodes: Iterable[Node]) -> tuple[Node, ...]:
     if isinstance(nodes, set | frozenset):
         raise TypeError("nodes must be a list, because the order of a set differs between processes")
     return _distinct(nodes)
 
 
-class _ShardMap:
-    def __init__(self, partition: str, nodes: tuple[str, ...], starts: Sequence[bytes] = ()) -> None:
-        self._nodes = nodes
-        self._shards = initial_shards(partition, range(len(nodes)), starts)
+class _Partitioner(Generic[Node]):
+    """A change replaces attributes and never alters their values, so a shallow copy is a snapshot."""
 
-    def owner(self, key: str | bytes) -> str:
+    _nodes: tuple[Node, ...]
+
+    def __init__(self, *layout: Any) -> None:
+        self._lock = CopyableLock()
+        self._place(*layout)
+
+    @property
+    def nodes(self) -> tuple[Node, ...]:
+        """The current nodes."""
+        return self._nodes
+
+    def owner(self, key: str | bytes) -> Node:
         """Return the node that stores a key."""
-        return self._nodes[self._shards.group_of(key_bytes(key))]
+        raise NotImplementedError
+
+    def remove_node(self, node: Node) -> Rebalance[Self]:
+        """Remove a node, and return what moves. Raises `ValueError` for an unknown node or the only one."""
+        with self._lock:
+            names = [_name(each) for each in self._nodes]
+            if _name(node) not in names:
+                raise ValueError(f"{node!r} is not one of the nodes")
+            if len(names) == 1:
+                raise ValueError(f"{node!r} is the only node: add another before you remove it")
+            return self._remove(names.index(_name(node)))
+
+    def _remove(self, index: int) -> Rebalance[Self]:
+        return self._change(self._nodes[:index] + self._nodes[index + 1 :])
+
+    def _change(self, *layout: Any) -> Rebalance[Self]:
+        before = copy.copy(self)
+        self._place(*layout)
+        return Rebalance(before, copy.copy(self))
+
+    def _place(self, *layout: Any) -> None:
+        """Check the constructor's arguments, and then adopt them."""
+        raise NotImplementedError
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({list(self._nodes)})"
 
 
-class RangePartitioner(_ShardMap):
-    """Gives each node a range of keys in byte order. Each boundary is the first key of the next node."""
+class _ShardMap(_Partitioner[Node]):
+    _shards: Shards
+    _edges: dict[bytes | None, Any]
+    """How a `RangeMove` shows each shard's start, and under None the end of the last shard."""
 
-    def __init__(self, nodes: Sequence[str], boundaries: Sequence[str | bytes]) -> None:
-        reject_single_string("boundaries", boundaries)
-        names, starts = _ordered(nodes), [key_bytes(each) for each in boundaries]
-        if len(starts) != len(names) - 1:
+    def owner(self, key: str | bytes) -> Node:
+        """Return the node that stores a key."""
+        with self._lock:
+            return self._nodes[self._shards.group_of(key_bytes(key))]
+
+    def _owner_of_point(self, point: bytes) -> Node:
+        return self._nodes[bisect_right(self._shards.starts, point) - 1]
+
+    def _moved_ranges(self, after: _ShardMap[Node]) -> list[RangeMove[Node]]:
+        edges, starts = self._edges | after._edges, sorted({*self._shards.starts, *after._shards.starts})
+        moves = (
+            RangeMove(edges[start], edges[end], self._owner_of_point(start), after._owner_of_point(start))
+            for start, end in zip(starts, [*starts[1:], None], strict=True)
+        )
+        return [move for move in moves if move.source != move.target]
+
+
+class RangePartitioner(_ShardMap[Node]):
+    """Gives each node a range of keys in byte order. Each boundary is the first key of the next node.
+
+    The range of a removed node goes to the node before it, or from the first node to the second.
+    """
+
+    def __init__(self, nodes: Sequence[Node], boundaries: Sequence[str | bytes]) -> None:
+        super().__init__(nodes, boundaries)
+
+    @property
+    def boundaries(self) -> tuple[str | bytes, ...]:
+        """The first key of each node but the first."""
+        return self._boundaries
+
+    def add_node(self, node: Node, boundary: str | bytes) -> Rebalance[Self]:
+        """Split the range that contains `boundary`, give `node` its upper part, and return what moves.
+
+        Raises `ValueError` if the node or the boundary exists.
+        """
+        with self._lock:
+            if key_bytes(boundary) in self._shards.starts:
+                raise ValueError(f"a range already starts at {boundary!r}")
+            index = self._shards.group_of(key_bytes(boundary))
+            nodes, boundaries = list(self._nodes), list(self._boundaries)
+            nodes.insert(index + 1, node)
+            boundaries.insert(index, boundary)
+            return self._change(nodes, boundaries)
+
+    def _remove(self, index: int) -> Rebalance[Self]:
+        nodes, boundaries = list(self._nodes), list(self._boundaries)
+        del nodes[index], boundaries[max(0, index - 1)]
+        return self._change(nodes, boundaries)
+
+    def _place(self, *layout: Any) -> None:
+        nodes, boundaries = _ordered(layout[0]), tuple(collection("boundaries", layout[1]))
+        starts = [key_bytes(each) for each in boundaries]
+        if len(starts) != len(nodes) - 1:
             raise ValueError(
-                f"the number of boundaries must be {len(names) - 1}, one less than that of nodes"
+                f"the number of boundaries must be {len(nodes) - 1}, one less than that of nodes"
             )
         if any(low >= high for low, high in pairwise([b"", *starts])):
             raise ValueError("boundaries must be non-empty keys in ascending order")
-        super().__init__(RANGE, names, starts)
+        self._nodes, self._shards = nodes, initial_shards(RANGE, range(len(nodes)), starts)
+        self._boundaries: tuple[str | bytes, ...] = boundaries
+        self._edges = {b"": None, None: None, **dict(zip(starts, boundaries, strict=True))}
+
+    def __repr__(self) -> str:
+        with self._lock:
+            return f"{type(self).__name__}({list(self._nodes)}, {list(self._boundaries)})"
 
 
-class HashPartitioner(_ShardMap):
-    """Divides Redis Cluster's hash slots evenly. Keys with the same `{hash tag}` share a node."""
+class HashPartitioner(_ShardMap[Node]):
+    """Divides Redis Cluster's hash slots evenly. Keys with the same `{hash tag}` share a node.
 
-    def __init__(self, nodes: Sequence[str]) -> None:
-        super().__init__(HASH, _ordered(nodes))
+    A change of nodes divides the slots again, so keys also move between the nodes that stay.
+    """
+
+    def __init__(self, nodes: Sequence[Node]) -> None:
+        super().__init__(nodes)
+
+    def add_node(self, node: Node) -> Rebalance[Self]:
+        """Add a node after the others, and return what moves. Raises `ValueError` if it exists."""
+        with self._lock:
+            return self._change([*self._nodes, node])
+
+    def _place(self, *layout: Any) -> None:
+        self._nodes = _ordered(layout[0])
+        self._shards = initial_shards(HASH, range(len(self._nodes)))
+        self._edges = {None: SLOTS, **{start: int.from_bytes(start) for start in self._shards.starts}}
 
 
-class ConsistentHashPartitioner:
+class ConsistentHashPartitioner(_Partitioner[Node]):
     """Rendezvous hashing (Thaler and Ravishankar 1998): adding or removing a node moves only its own keys.
 
     The order of `nodes` does not matter. A lookup takes one hash for each node.
     """
 
-    def __init__(self, nodes: Sequence[str]) -> None:
-        self._names = {xxh3_64_intdigest(name.encode()): name for name in _distinct(nodes)}
+    def __init__(self, nodes: Iterable[Node]) -> None:
+        super().__init__(nodes)
 
-    def owner(self, key: str | bytes) -> str:
+    def owner(self, key: str | bytes) -> Node:
         """Return the node that stores a key."""
         return self.replicas(key, 1)[0]
 
-    def replicas(self, key: str | bytes, count: int) -> list[str]:
+    def replicas(self, key: str | bytes, count: int) -> list[Node]:
         """Return `count` distinct nodes for a key, beginning with its owner."""
-        integer("count", count, high=len(self._names))
-        return [self._names[node] for node in preference(key_bytes(key), list(self._names))[:count]]
+        nodes = self._nodes_by_hash
+        integer("count", count, high=len(nodes))
+        return [nodes[each] for each in preference(key_bytes(key), list(nodes))[:count]]
+
+    def add_node(self, node: Node) -> Rebalance[Self]:
+        """Add a node, and return what moves. Raises `ValueError` if it exists."""
+        with self._lock:
+            return self._change([*self._nodes, node])
+
+    def _place(self, *layout: Any) -> None:
+        self._nodes = _distinct(layout[0])
+        self._nodes_by_hash: dict[int, Node] = {
+            xxh3_64_intdigest(_name(node).encode()): node for node in self._nodes
+        }

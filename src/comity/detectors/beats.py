@@ -147,6 +147,11 @@ class BeatDetector(Detector):
             peer.beat_ns = NEVER
             self.reset_intervals(sender)
         peer.sequence = message.sequence
+        self.on_heartbeat(now_ns, sender)
+
+    def on_heartbeat(self, now_ns: int, sender: NodeId) -> None:
+        """Record a new heartbeat of `sender`, which must be a member."""
+        peer = self._peers[sender]
         # An outage is not a sample of the heartbeat interval, and would inflate the timeouts.
         if peer.beat_ns != NEVER and peer.status is not Status.DEAD:
             self.record_interval(sender, now_ns - peer.beat_ns)

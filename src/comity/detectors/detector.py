@@ -11,7 +11,7 @@ from __future__ import annotations
 import abc
 import enum
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -19,11 +19,17 @@ from comity.replica import NEVER, InvariantBroken, NodeId, Send
 
 
 class Status(enum.IntEnum):
-    """A member's presumed status. Within one incarnation, a higher value overrides a lower one."""
+    """A member's presumed status. Within one incarnation, a higher value overrides a lower one.
+
+    Testing its truth raises `TypeError`, because the number of a live member is 0.
+    """
 
     ALIVE = 0
     SUSPECT = 1
     DEAD = 2
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("a status is neither true nor false: use is_alive(node), or `status is Status.ALIVE`")
 
 
 class Transition(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -30,7 +30,7 @@ class Candidate(Protocol):
         """A stable identifier of the node."""
 
     @property
-    def in_flight(self) -> int:
+    def in_flight(self) -> float:
         """The number of this client's unanswered requests to the node."""
 
     @property
@@ -53,10 +53,10 @@ class Balancer(Protocol):
 
 
 class RoundRobin:
-    """Chooses the nodes in turn, regardless of load."""
+    """Chooses the nodes in turn, regardless of load, from the index `first` or else a random one."""
 
-    def __init__(self, draw: RandomSource) -> None:
-        self._next = int(1000 * draw())
+    def __init__(self, draw: RandomSource, first: int | None = None) -> None:
+        self._next = int(1000 * draw()) if first is None else first - 1
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
         self._next += 1

@@ -27,7 +27,7 @@ CALLS = {
     "amount must be an integer": lambda: PNCounter(1).increment(0.5),
     "twice interval_s": lambda: HeartbeatDetector(1, [2], timeout_s=1),
     "interval_s must be from": lambda: PhiAccrualDetector(1, [2], interval_s=float("nan")),
-    "member must be an integer": lambda: SwimDetector(1, ["b"]),
+    "member must be a string or an integer": lambda: SwimDetector(1, [2.5]),
     "message is malformed": lambda: SwimDetector(1, [2]).receive(2, b"junk"),
     "number of nodes": lambda: HashPartitioner([]),
     "single string": lambda: HashPartitioner("abc"),
