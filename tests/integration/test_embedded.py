@@ -34,6 +34,10 @@ def test_data_persists_across_reopen(tmp_path: Path) -> None:
         assert store.expire("c", 100_000)
         assert not store.expire("none", 100_000)
         assert 90_000 < store.execute("PTTL", "c") <= 100_000
+        assert store.expire("c", seconds=60)
+        assert 50_000 < store.execute("PTTL", "c") <= 60_000
+        with pytest.raises(TypeError, match="either seconds or milliseconds"):
+            store.expire("c", 1, seconds=1)
         assert store.get("gone") is None
 
 

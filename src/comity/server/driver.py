@@ -105,6 +105,10 @@ class AsyncioDriver(HostLoop):
             )
         )
 
+    def cluster_key(self) -> bytes:
+        """Return the key with which peers authenticate each other, or b"" if it is not known yet."""
+        return self._cluster_key.key
+
     def start(self) -> None:
         """Start the node, perform its first batch of I/O, and fill the ballast file (reserved disk space)."""
         self.enter(self.host.start)

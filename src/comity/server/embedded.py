@@ -1,7 +1,8 @@
 """Embedded mode, `comity.open(path)`: a node inside the caller's process.
 
 The node runs an event loop on its own thread. A command takes the same path as that of a network client (log,
-fsync, apply), so it is as durable as with `comity serve`, which can later use the same directory.
+fsync, apply), so it is as durable as with `comity serve`, which can later use the same directory. With
+`peers`, the node also listens for other nodes, and forms a cluster with them.
 """
 
 from __future__ import annotations
@@ -11,11 +12,14 @@ import atexit
 import contextlib
 import json
 import logging
+import math
 import socket
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
+from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -35,22 +39,29 @@ from comity.formats.calls import (
 from comity.keyspaces.catalogue import ACTIVE
 from comity.observe.log import LEVELS, level_of
 from comity.observe.messages import message_of, shown_fields
+from comity.replica import AddMember, Member, Operation, PromoteMember, RemoveMember
 from comity.server.clients import Loopback
 from comity.server.config import load
+from comity.server.embedded_peers import Membership, Peers, peer_settings, reject_single_node_directory
 from comity.server.embedded_socket import PrivateSocket, client_options
 from comity.server.embedded_txn import ConflictError, Transaction
 from comity.server.errors import SettingsError, StartError
+from comity.server.listener import split_address
 from comity.server.node import Node
+from comity.server.pki_dir import ADMIN
 
 if TYPE_CHECKING:
     from redis import Redis
     from redis.asyncio import Redis as AsyncRedis
 
     from comity.node import Host
+    from comity.server.driver import AsyncioDriver
 
 Result = TypeVar("Result")
 
 READY_TIMEOUT_S = 30.0
+EARLY_COMMAND_WAIT_S = 5.0
+"""How long a command waits for a node with peers to become ready for the first time."""
 _SESSION_COMMANDS = frozenset({b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"UNWATCH"})
 _CONNECTION_COMMANDS = frozenset({b"HELLO", b"RESET", b"QUIT"})
 
@@ -70,6 +81,8 @@ class Session:
         self._reader = hiredis.Reader(replyError=error_of)
         self._pending_batches: deque[tuple[int, list[Any], Future[list[Any]]]] = deque()
         self._loopback: Loopback | None = None
+        self._early: deque[tuple[bytes, int, Future[list[Any]]]] = deque()
+        """The commands that wait for the cluster to form."""
 
     def execute(self, *command: Argument) -> Any:
         """Execute one command and return its reply as bytes, int, None or a list.
@@ -114,10 +127,25 @@ class Session:
             return
         if self._loopback is None:
             assert self._store.node.driver is not None
-            self._loopback = self._store.node.driver.clients.loopback(self._on_reply_data)
             self._store.sessions.add(self)
+            if self._store.is_forming:  # The node could not log the session in yet.
+                self._early.append((data, count, future))
+                asyncio.get_running_loop().call_later(EARLY_COMMAND_WAIT_S, self._reject_early, future)
+                return
+            self._loopback = self._store.node.driver.clients.loopback(self._on_reply_data, self._store.user)
         self._pending_batches.append((count, [], future))
         self._loopback.send(data)
+
+    def send_early_commands(self) -> None:
+        """Send the commands that have waited for the cluster to form. Applications do not need it."""
+        while self._early:
+            self._send(*self._early.popleft())
+
+    def _reject_early(self, future: Future[list[Any]]) -> None:
+        while self._early and not future.done():
+            self._early.popleft()[2].set_exception(
+                CommandError(f"LOADING {self._store.unready_reason()}: nothing was done")
+            )
 
     def _on_reply_data(self, data: bytes) -> None:
         self._reader.feed(data)
@@ -134,6 +162,8 @@ class Session:
     def leave(self) -> None:
         """Disconnect from the node, and fail unanswered commands as indeterminate."""
         self._store.sessions.discard(self)
+        while self._early:
+            self._early.popleft()[2].set_exception(self._store.over or _closed())
         if self._loopback is not None:
             self._loopback.close()
             self._loopback = None
@@ -149,9 +179,19 @@ class Embedded:
     It is thread-safe. Used as a context manager, it closes at the end of the block.
     """
 
-    def __init__(self, path: str, settings: Mapping[str, Any]) -> None:
+    def __init__(self, path: str, settings: Mapping[str, Any], peers: Peers | None = None) -> None:
+        if peers is not None:
+            settings = peer_settings(peers, settings)
         loaded = load(None, {"data": path, "admin": "", **settings}, {})
+        if peers is not None:
+            reject_single_node_directory(loaded)
         self.path = path
+        self.is_forming = self._has_peers = peers is not None
+        """Whether the node has peers, and has not been ready yet."""
+        self.user = ADMIN.encode() if self._has_peers and loaded.secrets else b""
+        """The ACL user of this process's sessions; b"" for the default user."""
+        self._serves_clients = bool(settings.get("redis"))
+        self._membership: Membership | None = None
         self.node = Node(loaded, _log_event)
         self.over: CommandError | None = None
         """The error that commands fail with once the store has closed or failed; None while it is open."""
@@ -263,8 +303,19 @@ class Embedded:
         """Add `by` to the integer in a key and return the new value."""
         return int(self._shared_session.execute("INCRBY", key, by))
 
-    def expire(self, key: Argument, milliseconds: int) -> bool:
-        """Set a key's TTL. Return False if the key does not exist."""
+    def expire(self, key: Argument, milliseconds: int | None = None, *, seconds: float | None = None) -> bool:
+        """Set a key's TTL, as in `expire(key, seconds=60)`. Return False if the key does not exist.
+
+        Unlike in redis-py, a duration without a keyword is in milliseconds.
+        """
+        if seconds is not None and milliseconds is None:
+            if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+                raise TypeError(f"seconds must be a number, not {seconds!r}")
+            if not math.isfinite(seconds):
+                raise ValueError(f"seconds must be finite, not {seconds}")
+            milliseconds = max(round(seconds * 1000), int(seconds > 0))
+        elif milliseconds is None or seconds is not None:
+            raise TypeError("pass either seconds or milliseconds")
         return bool(self._shared_session.execute("PEXPIRE", key, milliseconds))
 
     # -- the change feed
@@ -390,6 +441,58 @@ class Embedded:
         found: dict[str, Any] = json.loads(self.execute("KEYSPACE", "EXPLAIN", name, "JSON"))
         return found
 
+    # -- peers
+
+    def peers(self) -> dict[int, str]:
+        """Return the addresses of the cluster's voting members by node ID, as far as this node knows."""
+        members = self._membership_when_ready(time.monotonic() + EARLY_COMMAND_WAIT_S).members
+        return {each.node: each.peer for each in members.known if members.votes(each.node)}
+
+    def add_peer(self, node: int, address: str, *, timeout_s: float = 60.0) -> None:
+        """Add a process that runs with `joining=True`, and wait until it has caught up and votes.
+
+        Raises `CommandError` if the cluster rejects the change, and its subclass `IndeterminateError` after
+        `timeout_s`. It is safe to repeat.
+        """
+        if not isinstance(address, str):
+            raise TypeError(f"address must be a string, not {address!r}")
+        split_address(address)
+        self._change_members(node, (AddMember(Member(node, address, "")), PromoteMember(node)), timeout_s)
+
+    def remove_peer(self, node: int, *, timeout_s: float = 60.0) -> None:
+        """Remove another node for good. Its replacement needs a new node ID. Fails as `add_peer` does."""
+        if node == self.node.settings.node:
+            raise ValueError(f"node {node} cannot remove itself; call remove_peer in another process")
+        self._change_members(node, (RemoveMember(node),), timeout_s)
+
+    def _change_members(self, node: int, operations: Iterable[Operation], timeout_s: float) -> None:
+        if type(node) is not int or node < 1:
+            raise ValueError(f"node must be a positive integer, not {node!r}")
+        if not timeout_s > 0:
+            raise ValueError(f"timeout_s must be positive, not {timeout_s}")
+        deadline_s = time.monotonic() + timeout_s
+        membership = self._membership_when_ready(deadline_s)
+        assert self._loop is not None
+        for operation in operations:
+            change = membership.change(operation, deadline_s - time.monotonic())
+            try:
+                asyncio.run_coroutine_threadsafe(change, self._loop).result()
+            except CancelledError:
+                raise IndeterminateError("INDETERMINATE the store was closed during the change") from None
+
+    def _membership_when_ready(self, deadline_s: float) -> Membership:
+        if not self._has_peers:
+            raise ValueError("this store was opened without peers")
+        while self._membership is None and self.over is None and time.monotonic() < deadline_s:
+            time.sleep(0.01)
+        if self._membership is None or self.over is not None:
+            raise self.over or CommandError("LOADING the cluster has not formed yet: nothing was done")
+        return self._membership
+
+    def unready_reason(self) -> str:
+        """Return why the node cannot serve. Call it on the node's loop. Applications do not need it."""
+        return self.node.driver.host.health()[1] if self.node.driver is not None else "not started"
+
     # -- lifecycle
 
     @property
@@ -448,16 +551,24 @@ class Embedded:
     async def _main(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._close_requested = asyncio.Event()
-        node = self.node
+        node, forming = self.node, None
         try:
-            driver = await node.open(listen=False)
-            await asyncio.wait_for(node.wait_until_ready(), READY_TIMEOUT_S)
-            await asyncio.wait_for(_wait_for_configured_keyspaces(driver.host), READY_TIMEOUT_S)
+            driver = await node.open(listen=self._has_peers, peers_only=not self._serves_clients)
+            if self._has_peers:  # The others may start much later.
+                await node.open_admin()
+                forming = self._loop.create_task(self._serve_once_formed(driver))
+            else:
+                await asyncio.wait_for(node.wait_until_ready(), READY_TIMEOUT_S)
+                await asyncio.wait_for(_wait_for_configured_keyspaces(driver.host), READY_TIMEOUT_S)
             self._ready.set_result(None)
             failed = self._loop.create_task(driver.ended.wait())
             closed = self._loop.create_task(self._close_requested.wait())
             await asyncio.wait((failed, closed), return_when=asyncio.FIRST_COMPLETED)
-            if driver.fatal is not None:
+            if forming is not None:
+                forming.cancel()
+            if node.restart_due or (driver.fatal is not None and node.order_repair(None)):
+                self.over = CommandError("FAILED open the store again, to repair its data: nothing was done")
+            elif driver.fatal is not None:
                 self.over = CommandError(f"FAILED the embedded node failed: {driver.fatal}: nothing was done")
             else:
                 self.over = _closed()
@@ -465,7 +576,7 @@ class Embedded:
             failed.cancel()
             closed.cancel()
         except TimeoutError:
-            reason = node.driver.host.health()[1] if node.driver is not None else "not started"
+            reason = self.unready_reason()
             raise StartError(
                 f"the store in {self.path} is not ready after {READY_TIMEOUT_S:g} s: {reason}",
                 "if the directory belongs to a node of a cluster, start that cluster instead",
@@ -474,6 +585,17 @@ class Embedded:
             for session in list(self.sessions):
                 session.leave()
             await node.close()
+
+    async def _serve_once_formed(self, driver: AsyncioDriver) -> None:
+        await self.node.wait_until_ready()
+        try:
+            await _wait_for_configured_keyspaces(driver.host)
+        except SettingsError as error:
+            _LOG.error("%s", error)
+        self._membership = Membership(driver, self.user)
+        self.is_forming = False
+        for session in list(self.sessions):
+            session.send_early_commands()
 
 
 async def _wait_for_configured_keyspaces(host: Host) -> None:
@@ -527,11 +649,15 @@ def _reject_stateful(command: Command) -> None:
         )
 
 
-def open(path: str, **settings: Any) -> Embedded:  # noqa: A001 - comity.open, as one opens a file
+def open(path: str | PathLike[str], *, peers: Peers | None = None, **settings: Any) -> Embedded:  # noqa: A001
     """Start an embedded node with its data in the directory `path`, which is created if necessary.
 
     It accepts node settings that do not concern ports, such as engine, cache_bytes, encryption_key, cluster,
     node, keyspaces, keyspace, bounds and raft. Raises `StartError` if a setting is invalid, or if the
     directory is in use, is corrupt, or belongs to another node.
+
+    With `peers`, several processes form a cluster. It lists the host:port of nodes 1, 2 and so on, or is a
+    dict by node ID, and `node` is this process's ID. Addresses that other machines can reach require
+    `secrets` or `insecure`, as for `comity serve`. It does not wait for the other processes; commands do.
     """
-    return Embedded(str(path), settings)
+    return Embedded(str(path), settings, peers)

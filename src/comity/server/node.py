@@ -99,10 +99,10 @@ class Node:
         self.restart_due = False
         """Whether the node has stopped in order to start again, before or after a repair."""
 
-    async def open(self, *, listen: bool = True) -> AsyncioDriver:
+    async def open(self, *, listen: bool = True, peers_only: bool = False) -> AsyncioDriver:
         """Recover the data directory, start the host and, with `listen`, open the ports.
 
-        Raises `StartError`.
+        With `peers_only`, the ports for clients stay closed. Raises `StartError`.
         """
         try:
             load_stemmer()  # Any log entry may need it, so fail before touching the data.
@@ -116,7 +116,8 @@ class Node:
                 # The members of an existing cluster are changed with `comity member`.
                 self.log_event("members of the settings are for a new node only", given=given)
         config = settings.host_config(__version__)
-        if listen:
+        serves_clients = listen and not peers_only
+        if serves_clients:
             # An embedded node has no network clients, and must not change its process's limits.
             config = self._fit_descriptors(config)
         if listen and settings.secrets:
@@ -168,7 +169,8 @@ class Node:
             self._notifier = AlertNotifier(config.cluster, driver)
             Exporter(config.cluster, driver).start()
             self.peer_port = driver.peers.listen(settings.peer)
-        if listen and not config.is_stopped_for_repair:  # Clients go to other nodes if the port is closed.
+        # During a repair, clients go to other nodes because the port is closed.
+        if serves_clients and not config.is_stopped_for_repair:
             self.redis_port = driver.clients.listen(settings.redis, self._tls)
             if settings.cluster_address:
                 self.cluster_port = driver.clients.listen_on_cluster_port(settings.cluster_address)
