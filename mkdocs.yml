@@ -55,6 +55,7 @@ nav:
       - Leases: developing/leases.md
   - Library:
       - library/README.md
+      - Replicated objects: library/replicated-objects.md
       - Clocks: library/clocks.md
       - Quorums: library/quorums.md
       - Partitioners: library/partitioners.md

@@ -17,6 +17,7 @@ _NAMES_BY_MODULE = {
     "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
     "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",
     "quorums": "QuorumSystem Quorums",
+    "replicated": "CopyStoppedError DivergedError ReplicatedObject read_only",
     "tokens": "Claims InvalidTokenError TokenSigner",
 }
 
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from comity.blocks.partitioners import *
     from comity.blocks.quorums import Quorums as Quorums
     from comity.blocks.quorums import QuorumSystem as QuorumSystem
+    from comity.blocks.replicated import *
     from comity.blocks.tokens import *
 else:
     _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}

@@ -1,0 +1,11 @@
+"""A plain Python object with a copy in each of several processes; see docs/library/replicated-objects.md.
+
+The calls are kept in a stream (`entries`), which every copy applies in order. The store supplies consensus
+and durability. `copy` has the protocol and performs no I/O, so `threaded` and `simulated` run the same code.
+"""
+
+from comity.blocks.replicated.calls import CopyStoppedError, DivergedError
+from comity.blocks.replicated.handle import ReplicatedObject
+from comity.blocks.replicated.methods import read_only
+
+__all__ = ["CopyStoppedError", "DivergedError", "ReplicatedObject", "read_only"]

@@ -1,0 +1,69 @@
+"""A call on its way from the caller to a copy, and the ways in which it can fail."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from typing import Any
+
+from comity.client.errors import NotDoneError, UnknownOutcomeError
+
+
+class CopyStoppedError(Exception):
+    """The local copy of a replicated object is closed or cannot go on. The call was not executed."""
+
+
+class DivergedError(CopyStoppedError):
+    """The local copy has stopped, because its state differs from that of another copy."""
+
+
+class Call:
+    """A write (`encoded`), a read (`read`), or neither, which waits for a snapshot. Thread-safe."""
+
+    __slots__ = ("_claim", "deadline_s", "encoded", "future", "name", "owner", "read")
+
+    def __init__(
+        self,
+        name: str,
+        future: Future[Any],
+        deadline_s: float,
+        encoded: bytes = b"",
+        read: Callable[[Any], Any] | None = None,
+        owner: object = None,
+    ) -> None:
+        self.name = name
+        self.future = future
+        self.deadline_s = deadline_s
+        self.encoded = encoded
+        self.read = read
+        self.owner = owner
+        """Keeps the copy alive while the call waits. A copy that nothing refers to is closed."""
+        self._claim = threading.Lock()
+        """Held while the call may be in the log, and for ever once it was reported as not executed."""
+
+    def claim(self) -> bool:
+        """Return True if the call may be sent. It then has an unknown outcome until `release`."""
+        return self._claim.acquire(blocking=False)
+
+    def release(self) -> None:
+        """Record that a claimed call is certainly not executed."""
+        self._claim.release()
+
+    def succeed(self, result: object) -> None:
+        """Give the caller a result, unless it already has an outcome."""
+        with suppress(InvalidStateError):
+            self.future.set_result(result)
+
+    def fail(self, error: BaseException) -> None:
+        """Give the caller an exception, unless it already has an outcome."""
+        with suppress(InvalidStateError):
+            self.future.set_exception(error)
+
+    def abandon(self, reason: str, definite: type[Exception] = NotDoneError) -> None:
+        """Fail the call: with `definite` if it can still be withdrawn, and otherwise as unknown."""
+        if self.claim():
+            self.fail(definite(f"{self.name} was not executed: {reason}"))
+        else:
+            self.fail(UnknownOutcomeError(f"{self.name} may have been executed, or may still be: {reason}"))

@@ -1,0 +1,104 @@
+"""The commands on a replicated object's stream, as generators that perform no I/O.
+
+A generator yields a command, and is sent the reply or thrown a `CommandError`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator
+from typing import Any, NamedTuple, TypeVar
+
+from comity.blocks.replicated import entries
+from comity.blocks.replicated.calls import CopyStoppedError
+from comity.blocks.replicated.entries import Entry, Snapshot
+from comity.client.errors import TRANSIENT_ERRORS
+from comity.formats.calls import Command, CommandError, IndeterminateError
+
+T = TypeVar("T")
+
+PAGE_ENTRIES = 256
+DELETED = "its stream was deleted, evicted or restored to an earlier time"
+_CREATE = "if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('XADD', KEYS[1], '*', ARGV[1], ARGV[2]) end"
+
+
+class Pause(NamedTuple):
+    """Yielded instead of a command, to let time pass. A new call ends an idle pause."""
+
+    seconds: float
+    is_idle: bool = False
+
+
+Steps = Generator[Command | Pause, Any, T]
+
+
+def is_transient(error: CommandError) -> bool:
+    """Return whether the same command may succeed later."""
+    return isinstance(error, IndeterminateError) or error.prefix in (*TRANSIENT_ERRORS, "BUSY")
+
+
+class Stream:
+    """The stream in the key `key`. Its methods raise `CopyStoppedError` if it has been replaced."""
+
+    def __init__(self, key: str) -> None:
+        self.key = key
+        self._epoch = 0
+
+    def open(self, initial: Snapshot | None) -> Steps[None]:
+        """Check that the store is safe for the stream, and create it with `initial` unless it exists."""
+        yield from self._check_keyspace()
+        if not (yield from self._last_id())[0] and initial is not None:
+            yield ("EVAL", _CREATE, 1, self.key, entries.FORMAT, entries.encode(initial))
+        self._epoch, _ = yield from self._last_id()
+        if not self._epoch:
+            raise CopyStoppedError("it does not exist in this store")
+
+    def last_index(self, at_least: int) -> Steps[int]:
+        """Return the index of the last entry. Every append that has returned is included."""
+        epoch, index = yield from self._last_id()
+        if epoch != self._epoch or index < at_least:
+            raise CopyStoppedError(DELETED)
+        return index
+
+    def append(self, entry: bytes) -> Steps[int | None]:
+        """Append an encoded entry and return its index, or None if the stream does not exist."""
+        reply = yield ("XADD", self.key, "NOMKSTREAM", f"{self._epoch}-*", entries.FORMAT, entry)
+        return None if reply is None else entries.parse_id(reply)[1]
+
+    def read(self, first: int) -> Steps[list[tuple[int, Entry]]]:
+        """Return some of the entries from the index `first` on, with their indexes."""
+        command = ("COMITY.AT", "linearizable", "XRANGE", self.key, f"{self._epoch}-{first}", self._epoch)
+        try:
+            reply = yield (*command, "COUNT", PAGE_ENTRIES)
+        except CommandError as error:
+            if is_transient(error):
+                raise
+            reply = yield (*command, "COUNT", 1)  # The page may have been too large.
+        try:
+            return [(entries.parse_id(text)[1], entries.decode(fields)) for text, fields in reply]
+        except ValueError as error:
+            raise CopyStoppedError(f"an entry of its stream cannot be read: {error}") from error
+
+    def trim(self, first: int) -> Steps[None]:
+        """Remove the entries before the index `first`."""
+        yield ("XTRIM", self.key, "MINID", f"{self._epoch}-{first}")
+
+    def _last_id(self) -> Steps[tuple[int, int]]:
+        (text,) = yield ("COMITY.AT", "linearizable", "COMITY.LASTID", self.key)
+        return entries.parse_id(text)
+
+    def _check_keyspace(self) -> Steps[None]:
+        """Reject a keyspace that may lose or evict the stream, as far as the user may inspect it."""
+        try:
+            prefix = self.key.partition(":")[0]
+            names = [row[0].decode() for row in (yield ("KEYSPACE", "LIST"))]
+            name = prefix if prefix in names and ":" in self.key else "default"
+            if json.loads((yield ("KEYSPACE", "EXPLAIN", name, "JSON")))["loss"]["possible"]:
+                raise CopyStoppedError(f"keyspace {name!r} can lose acknowledged writes; use a raft keyspace")
+            reply = yield ("CONFIG", "GET", ("" if name == "default" else f"{name}:") + "maxmemory-policy")
+        except CommandError as error:
+            if error.prefix != "NOPERM":
+                raise
+            return
+        if any(each.startswith(b"allkeys") for each in (reply.values() if type(reply) is dict else reply)):
+            raise CopyStoppedError(f"keyspace {name!r} evicts keys; use one with the policy noeviction")

@@ -1,0 +1,123 @@
+"""A replicated object on a simulated cluster, with partitions and crashes of nodes and copies."""
+
+import itertools
+import random
+
+import pytest
+from tests.support.replicated_objects import Registers, check, outcome_of, random_call
+
+from comity.blocks import ReplicatedObject, SimulatedCluster
+from comity.blocks.replicated import copy as protocol
+from comity.blocks.replicated import entries
+from comity.blocks.replicated.machine import Machine
+
+NODES = (1, 2, 3)
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    """Make snapshots, trims, reloads and late batches frequent."""
+    monkeypatch.setattr(protocol, "CHECKPOINT_BYTES", 400)
+    monkeypatch.setattr(protocol, "VOTING_S", 0.3)
+    monkeypatch.setattr(entries, "WINDOW", 12)
+
+
+def simulate(seed):
+    rng, cluster = random.Random(seed), SimulatedCluster(seed=seed)
+    events, numbers, idle = [], itertools.count(), set(itertools.product(NODES, (1, 2)))
+
+    def new_copy(node):
+        return ReplicatedObject(Registers, cluster.client(node), timeout_s=rng.choice((0.5, 3, 30)))
+
+    def start_calls():
+        for client in sorted(idle):
+            method, arguments = random_call(rng, next(numbers))
+            idle.remove(client)
+            events.append((client, "invoke", (method.__name__, arguments)))
+            future = copies[client[0]].submit(method, *arguments)
+            future.add_done_callback(lambda future, client=client: complete(client, future))
+
+    def complete(client, future):
+        events.append((client, *outcome_of(future)))
+        idle.add(client)
+
+    copies = {node: new_copy(node) for node in NODES}
+    for _ in range(6):
+        start_calls()
+        cluster.run(rng.uniform(0.001, 0.006))  # The fault strikes while calls are in flight.
+        victims = rng.choice(([cluster.leader() or 1], [rng.choice(NODES)], NODES))
+        fault = rng.choice(("partition", "node", "process"))
+        for node in victims:
+            if fault != "partition":
+                cluster.crash(node)
+            elif node == victims[0]:
+                cluster.partition(node)
+            if fault == "process":
+                copies[node].close()
+                copies[node] = new_copy(node)
+        for _ in range(10):
+            start_calls()
+            cluster.run(rng.choice((0.002, 0.02, 0.2, 0.6)))
+        cluster.heal()
+        for node in victims if fault != "partition" else ():
+            cluster.restart(node)
+        for _ in range(5):
+            start_calls()
+            cluster.run(rng.choice((0.002, 0.02, 0.2)))
+    cluster.run_until(lambda: len(idle) == 2 * len(NODES), 60)
+    cluster.run(3)
+    writes = ReplicatedObject(Registers, cluster.client(1)).proxy.writes
+    check(events, writes)
+    assert all(copy.proxy.writes == writes for copy in copies.values())
+    return events
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 200))]
+)
+def test_calls_are_linearizable_and_executed_once(seed):
+    assert sum(kind == "ok" for _, kind, _ in simulate(seed)) >= 30
+
+
+def test_same_seed_gives_same_history():
+    assert simulate(7) == simulate(7)
+
+
+def forget_callers(monkeypatch):
+    apply_batch = Machine.apply_batch
+
+    def planted(machine, *arguments):
+        machine.callers.clear()
+        return apply_batch(machine, *arguments)
+
+    monkeypatch.setattr(Machine, "apply_batch", planted)
+
+
+def read_without_catching_up(monkeypatch):
+    submit = protocol.Copy.submit
+
+    def planted(copy, call):
+        if call.name == "read" and copy._machine is not None:
+            call.succeed(call.read(copy._machine.state))
+        else:
+            submit(copy, call)
+
+    monkeypatch.setattr(protocol.Copy, "submit", planted)
+
+
+def take_unknown_for_failed(monkeypatch):
+    monkeypatch.setattr(protocol, "_NOT_EXECUTED", protocol._NOT_EXECUTED | {"INDETERMINATE"})
+
+
+@pytest.mark.parametrize(
+    ("plant", "symptom"),
+    [
+        (read_without_catching_up, "not linearizable"),
+        (take_unknown_for_failed, "executed twice|failed call was executed"),
+        pytest.param(forget_callers, "executed twice", marks=pytest.mark.soak),
+    ],
+)
+def test_planted_bug_fails(plant, symptom, monkeypatch):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=symptom):
+        list(map(simulate, range(20)))

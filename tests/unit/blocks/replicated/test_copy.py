@@ -1,0 +1,229 @@
+"""Copies of a replicated object in virtual time: outcomes, snapshots, divergence and unsafe stores."""
+
+import itertools
+from dataclasses import dataclass
+
+import pytest
+
+import comity
+from comity.blocks import CopyStoppedError, DivergedError, ReplicatedObject, SimulatedCluster, read_only
+from comity.blocks.replicated import copy as protocol
+from comity.blocks.replicated import entries
+from comity.blocks.replicated.entries import Batch, Snapshot
+from comity.blocks.replicated.machine import Machine
+from comity.blocks.replicated.methods import Methods
+
+pytestmark = pytest.mark.slow
+NAMES = (f"object-{number}" for number in itertools.count())
+
+
+@dataclass
+class Item:
+    name: str
+
+
+class Shelf:
+    def __init__(self):
+        self.items = []
+
+    def add(self, item):
+        self.items.append(item)
+        return self.items
+
+    def add_and_fail(self, item):
+        self.items.append(item)
+        raise KeyError(self.items)
+
+    def add_function(self):
+        self.items.append(len)
+
+    def clear(self):
+        self.items.clear()
+
+    @read_only
+    def count(self, item):
+        return self.items.count(item)
+
+    def __len__(self):
+        return len(self.items)
+
+
+class FaultyShelf(Shelf):
+    def add(self, item):
+        return super().add("wrong")
+
+
+class NewerShelf(Shelf):
+    def add(self, item, *, times=1):
+        self.items += [item] * times
+
+    def reverse(self):
+        self.items.reverse()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    return SimulatedCluster()
+
+
+@pytest.fixture
+def name():
+    return next(NAMES)
+
+
+@pytest.fixture
+def start(cluster, name):
+    copies = []
+
+    def start(cls=Shelf, node=1, name=name, **options):
+        copies.append(ReplicatedObject(cls, cluster.client(node), name, **options))
+        return copies[-1]
+
+    yield start
+    for each in copies:
+        each.close()
+    cluster.heal()
+
+
+def test_arguments_results_and_exceptions_share_nothing_with_the_state(start):
+    shelf, other, item = start().proxy, start(node=2).proxy, Item("a")
+    shelf.add(item).append("result")
+    item.name = "changed"
+    shelf.items.append("attribute")
+    with pytest.raises(KeyError) as raised:
+        shelf.add_and_fail((1, 2))
+    raised.value.args[0].append("exception")
+    assert shelf.items == other.items == [Item("a"), (1, 2)]
+
+
+def test_reads_and_rejected_calls_write_nothing(cluster, start, name):
+    shelf = start().proxy
+    assert (shelf.count(1), len(shelf), shelf.items) == (0, 0, [])
+    with pytest.raises(TypeError, match="cannot be replicated"):
+        shelf.add(object())
+    with pytest.raises(TypeError, match="missing a required argument"):
+        shelf.add()
+    with pytest.raises(AttributeError, match="only a method"):
+        shelf.items = []
+    assert not hasattr(shelf, "missing")
+    assert cluster.execute(1, "XLEN", name) == 1
+
+
+def test_concurrent_calls_share_an_entry_and_keep_their_order(cluster, start, name):
+    copy = start()
+    futures = [copy.submit(Shelf.add, number) for number in range(50)]
+    assert futures[-1].result() == list(range(50))
+    assert cluster.execute(1, "XLEN", name) == 2
+
+
+def test_call_without_quorum_is_unknown_once_sent_and_otherwise_not_done(cluster, start):
+    node = cluster.leader()
+    shelf = start(node=node, timeout_s=0.5).proxy
+    shelf.add("before")
+    cluster.partition(node)
+    with pytest.raises(comity.UnknownOutcomeError):
+        shelf.add("sent")
+    with pytest.raises(comity.NotDoneError):
+        shelf.add("queued")
+    with pytest.raises(comity.NotDoneError):
+        shelf.count("before")
+    cluster.heal()
+    cluster.run(8)
+    assert shelf.items in (["before"], ["before", "sent"])
+
+
+def test_log_stays_short_and_copy_behind_a_trim_reloads(cluster, start, name):
+    follower = cluster.leader() % 3 + 1
+    behind, writers = start(node=follower), [start(node=cluster.leader()) for _ in range(2)]
+    behind.proxy.add(-1)
+    cluster.partition(follower)
+    for number in range(12):
+        writers[0].proxy.add(number)
+        writers[0].snapshot()
+    assert cluster.execute(cluster.leader(), "XLEN", name) < 20  # Two intervals, of about 6 entries.
+    cluster.heal()
+    assert behind.proxy.items == start().proxy.items == list(range(-1, 12))
+
+
+def test_late_and_repeated_batches_are_ignored_and_old_callers_forgotten(monkeypatch):
+    monkeypatch.setattr(entries, "WINDOW", 3)
+    methods = Methods(Shelf, ())
+    machine = Machine(methods, Snapshot(0, methods.codec.encode(Shelf()), {}))
+    first = Batch(b"first", 1, 0, [methods.encode("add", (1,), {})], checkpoint=False)
+    assert [machine.apply_batch(first) for _ in range(4)] == [True, False, False, False]
+    assert machine.apply_batch(Batch(b"second", 1, machine.index, [], checkpoint=True))
+    assert list(machine.callers) == [b"second"]
+    assert not machine.apply_batch(first)
+    assert machine.state.items == [1]
+
+
+def test_outvoted_copy_stops_and_its_state_is_not_stored(cluster, start):
+    faulty, *others = start(FaultyShelf).proxy, start(node=2).proxy, start(node=3).proxy
+    faulty.add("right")
+    cluster.run(3)
+    with pytest.raises(DivergedError):
+        faulty.count("right")
+    assert [each.items for each in (*others, start(FaultyShelf).proxy)] == [["right"]] * 3
+
+
+def test_two_copies_that_differ_both_stop_and_a_third_decides(cluster, start):
+    shelves = start(FaultyShelf).proxy, start(node=2).proxy
+    shelves[0].add("right")
+    cluster.run(3)
+    for each in shelves:
+        with pytest.raises(DivergedError):
+            each.count("right")
+    assert start().proxy.items == ["right"]
+
+
+@pytest.mark.parametrize("call", [lambda shelf: shelf.reverse(), lambda shelf: shelf.add(1, times=2)])
+def test_copy_with_older_code_stops_instead_of_skipping_a_call(start, call):
+    old, new = start().proxy, start(NewerShelf).proxy
+    old.add(0)
+    call(new)
+    with pytest.raises(CopyStoppedError, match="cannot apply a logged call"):
+        old.count(0)
+    assert new.count(0) == 1
+
+
+def test_state_that_cannot_be_encoded_is_reported_and_calls_go_on(start, caplog):
+    copy = start()
+    copy.proxy.add_function()
+    with pytest.raises(TypeError, match=r"Shelf\.items: a value of type builtin_function"):
+        copy.snapshot()
+    assert "Shelf has no snapshot" in caplog.text
+    assert len(start().proxy) == 1
+    copy.proxy.clear()
+    copy.snapshot()
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+@pytest.mark.parametrize("method", ["add", "count"])
+def test_copies_stop_when_their_stream_is_deleted(cluster, start, name, method, is_recreated):
+    shelf = start().proxy
+    shelf.add(1)
+    cluster.execute(1, "DEL", name)
+    with pytest.raises(CopyStoppedError, match="does not exist"):
+        start(create=False).proxy.count(1)
+    if is_recreated:
+        assert start().proxy.add(2) == [2]
+    with pytest.raises(CopyStoppedError, match="was deleted"):
+        getattr(shelf, method)(1)
+    assert start().proxy.items == [2] * is_recreated
+
+
+def test_keyspace_that_evicts_or_loses_writes_is_rejected(cluster, start):
+    cluster.create_keyspace("cache")
+    cluster.create_keyspace("weak", "gossip")
+    cluster.execute(1, "CONFIG", "SET", "cache:maxmemory-policy", "allkeys-lru")
+    with pytest.raises(CopyStoppedError, match="evicts keys"):
+        start(name="cache:shelf").proxy.add(1)
+    with pytest.raises(CopyStoppedError, match="can lose acknowledged writes"):
+        start(name="weak:shelf").proxy.add(1)
+
+
+def test_idle_copy_keeps_up(cluster, start):
+    idle, writer = start(node=2), start()
+    writer.proxy.add(1)
+    cluster.run(2 * protocol.MAX_POLL_S)
+    assert idle._driver.copy._machine.state.items == [1]
