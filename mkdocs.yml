@@ -61,6 +61,8 @@ nav:
       - Partitioners: library/partitioners.md
       - Failure detectors: library/failure-detectors.md
       - Load balancers: library/load-balancers.md
+      - Eventual consistency: library/eventual-consistency.md
+      - Authentication: library/authentication.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

@@ -13,12 +13,13 @@ _NAMES_BY_MODULE = {
     "balancers": "LoadBalancer RoundRobinLB Server",
     "clocks": "Causality ClockDriftExceeded HybridClock LamportClock VectorClock VectorTime",
     "cluster": "CommandError IndeterminateError SimulatedCluster",
-    "crdts": "LWWRegister ORMap ORSet PNCounter",
+    "crdts": "EventualStore LWWRegister ORMap ORSet PNCounter",
     "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
     "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",
     "quorums": "QuorumSystem Quorums",
     "replicated": "CopyStoppedError DivergedError ReplicatedObject read_only",
-    "tokens": "Claims InvalidTokenError TokenSigner",
+    "tokens": "AuthService Claims ExpiredTokenError ForgedTokenError InvalidTokenError RevokedTokenError "
+    "TokenSigner",
 }
 
 if TYPE_CHECKING:

@@ -1,150 +1,302 @@
-"""The conflict-free replicated data types of `gossip` keyspaces (Almeida, Shoker and Baquero 2018).
-
-As in a keyspace, a counter or a register is one cell of `comity.store.crdt.cell`, and a collection has a cell
-for each element.
-"""
+"""The conflict-free replicated data types of `gossip` keyspaces (Almeida, Shoker and Baquero 2018)."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import ClassVar
+from collections.abc import (
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    MutableSet,
+    ValuesView,
+)
+from typing import TYPE_CHECKING, Any, Generic
 
-import msgspec
-
-from comity.blocks._arguments import integer, text_bytes
-from comity.clocks import HybridTime
+from comity.blocks._arguments import integer
+from comity.blocks._crdt_replica import Replica
+from comity.blocks._json_values import decode, encode, hashable, identity
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
-from comity.store.crdt import cell, cells
+from comity.store.crdt.cell import Entries
 from comity.store.crdt.cells import OWN_CELL_NAME
-from comity.store.crdt.changes import Change
 from comity.store.errors import CommandError
 
-__all__ = ["LWWRegister", "ORMap", "ORSet", "PNCounter"]
+__all__ = ["EventualStore", "LWWRegister", "ORMap", "ORSet", "PNCounter"]
+
+if TYPE_CHECKING:  # With these defaults, `ORMap(1)` needs no annotation.
+    from typing_extensions import TypeVar
+
+    K = TypeVar("K", bound=str | int, default=Any)
+    V = TypeVar("V", default=Any)
+else:
+    from typing import TypeVar
+
+    K, V = TypeVar("K"), TypeVar("V")
+
+_MISSING: Any = object()
 
 
-class _Replica:
-    _TAG: ClassVar[str]
-    """The name of the type in an encoded state."""
-
-    def __init__(self, node: int) -> None:
-        """Create an empty replica with a unique, positive ID.
-
-        A replica may reuse its ID after a restart only if it first merges its own latest state.
-        """
-        self._node = integer("node", node, high=INTEGER_MAX)
-        self._cells: dict[bytes, cell.Entries] = {}
-
-    def state(self) -> bytes:
-        """Return the whole state, to store or to send to another replica."""
-        encoded = {name: cell.encode(self._cells[name]) for name in sorted(self._cells)}
-        return msgspec.msgpack.encode((self._TAG, encoded))
-
-    def merge(self, state: bytes) -> None:
-        """Merge a replica's `state()`, in any order and any number of times.
-
-        Raises `ValueError`, and changes nothing, if the state is malformed or of another type.
-        """
-        if not isinstance(state, bytes):
-            raise TypeError(f"merge takes the bytes that state() returns, not {type(state).__name__}")
-        try:
-            tag, encoded = msgspec.msgpack.decode(state, type=tuple[str, dict[bytes, bytes]])
-            arrived = {name: cell.decode(each) for name, each in encoded.items()}
-        except (msgspec.DecodeError, ValueError) as error:
-            raise ValueError(f"the state is malformed: {error}") from None
-        if tag != self._TAG:
-            raise ValueError(f"cannot merge a {tag} into a {self._TAG}")
-        self._cells = dict(cells.join(self._cells, arrived))
-
-    @contextmanager
-    def _change(self, name: bytes = OWN_CELL_NAME) -> Iterator[Change]:
-        entries = self._cells.get(name, {})
-        # No tombstone is ever dropped, so the cell itself tells the last dot of this node.
-        last_dot = entries[self._node].last // 2 if self._node in entries else 0
-        stamp = HybridTime().tick(time.time_ns()).pack()
-        change = Change(entries, self._node, last_dot + 1, stamp, now_ms=0)
-        yield change
-        if change.entries:
-            self._cells[name] = change.entries
-
-    def _contents(self) -> dict[str, str]:
-        found = ((name, cell.content(entries)) for name, entries in sorted(self._cells.items()))
-        return {name.decode(): data.decode() for name, data in found if data is not None}
-
-
-class PNCounter(_Replica):
-    """A counter whose concurrent increments and decrements add up."""
+class PNCounter(Replica):
+    """A counter whose concurrent increments and decrements add up. `int`, `==` and `bool` use its value."""
 
     _TAG = "counter"
 
     @property
     def value(self) -> int:
         """The sum of the increments that this replica has seen."""
-        return int(self._contents().get("", 0))
+        return int(self._live.get(OWN_CELL_NAME, 0))
+
+    def __int__(self) -> int:
+        return self.value
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
 
     def increment(self, amount: int = 1) -> None:
         """Add `amount`, which may be negative. Raises `OverflowError` if this node's sum exceeds 64 bits."""
         try:
-            with self._change() as change:
-                change.increment(integer("amount", amount, INTEGER_MIN, INTEGER_MAX))
+            with self._changes() as change:
+                change(OWN_CELL_NAME).increment(integer("amount", amount, INTEGER_MIN, INTEGER_MAX))
         except CommandError:
             raise OverflowError("the sum of this replica's increments would exceed 64 bits") from None
 
+    def decrement(self, amount: int = 1) -> None:
+        """Subtract `amount`."""
+        self.increment(-integer("amount", amount, -INTEGER_MAX, INTEGER_MAX))
 
-class LWWRegister(_Replica):
-    """A string. A write replaces those it has seen, and the system clocks order concurrent writes."""
+    def _check_cell(self, name: bytes, entries: Entries) -> None:
+        if name != OWN_CELL_NAME or any(entry.register for entry in entries.values()):
+            raise ValueError("a counter has only increments")
+
+
+class LWWRegister(Replica, Generic[V]):
+    """A JSON value. A write replaces those it has seen, and the clocks order concurrent writes.
+
+    `==` and `bool` use its value.
+    """
 
     _TAG = "register"
 
     @property
-    def value(self) -> str | None:
-        """The winning value, or None before the first write."""
-        return self._contents().get("")
+    def value(self) -> V | None:
+        """A copy of the winning value, or None before the first write."""
+        data = self._live.get(OWN_CELL_NAME)
+        return None if data is None else decode(data)
 
-    def set(self, value: str) -> None:
-        """Write a value."""
-        with self._change() as change:
-            change.overwrite(text_bytes("value", value), expires_ms=0)
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+    def set(self, value: V) -> None:
+        """Write a copy of a value."""
+        with self._changes() as change:
+            change(OWN_CELL_NAME).overwrite(encode("value", value), expires_ms=0)
 
 
-class ORSet(_Replica):
-    """An observed-remove set of strings: an addition survives a concurrent removal."""
+class _Collection(Replica):
+    """A CRDT with a cell for each element or key."""
+
+    def __len__(self) -> int:
+        with self._lock:
+            return len(self._live)
+
+    def __contains__(self, key: object) -> bool:
+        return _cell_name(key) in self._live
+
+    def clear(self) -> None:
+        """Remove everything that this replica has seen."""
+        with self._changes() as change:
+            for name in self._live:
+                change(name).remove()
+
+    def _sorted(self) -> list[tuple[Any, bytes]]:
+        """Return each key with its cell's content: numbers first, and in the same order at every replica."""
+        with self._lock:
+            live = sorted(self._live.items())
+        found = [(decode(name), data) for name, data in live]
+        return sorted(found, key=lambda item: (0, item[0]) if isinstance(item[0], int | float) else (1, 0))
+
+    def _remove(self, key: object) -> bytes | None:
+        """Remove a key, and return the content that it had."""
+        with self._changes() as change:
+            if (name := _cell_name(key)) is None or name not in self._live:
+                return None
+            change(name).remove()
+            return self._live[name]
+
+    def _remove_any(self) -> tuple[Any, bytes]:
+        with self._changes() as change:
+            if not self._live:
+                raise KeyError(f"the {self._TAG} is empty")
+            name = next(reversed(self._live))
+            change(name).remove()
+            return decode(name), self._live[name]
+
+
+def _cell_name(key: object) -> bytes | None:
+    """Return the name of a key's cell, or None for what cannot be a key."""
+    try:
+        return identity("key", key)
+    except (TypeError, ValueError):
+        return None
+
+
+class ORSet(_Collection, MutableSet[V]):
+    """An observed-remove set of JSON values: an addition survives a concurrent removal.
+
+    It is a `MutableSet`. As in a `set`, 1, 1.0 and True are one element. Operators such as `|` return a
+    `frozenset`.
+    """
 
     _TAG = "set"
 
     @property
-    def value(self) -> frozenset[str]:
-        """The current elements."""
-        return frozenset(self._contents())
+    def value(self) -> frozenset[V]:
+        """A copy of the current elements."""
+        return frozenset(self)
 
-    def add(self, element: str) -> None:
-        """Add an element."""
-        with self._change(text_bytes("element", element)) as change:
-            change.overwrite(b"", expires_ms=0)
+    def __iter__(self) -> Iterator[V]:
+        return iter([_element(key, data) for key, data in self._sorted()])
 
-    def discard(self, element: str) -> None:
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} at node {self._node!r}: {{{', '.join(map(repr, self))}}}>"
+
+    def add(self, element: V) -> None:
+        """Add a copy of an element."""
+        name, data = identity("element", element), encode("element", element)
+        with self._changes() as change:
+            change(name).overwrite(b"" if data == name else data, expires_ms=0)
+
+    def discard(self, element: V) -> None:
         """Undo the additions of an element that this replica has seen."""
-        with self._change(text_bytes("element", element)) as change:
-            change.remove()
+        self._remove(element)
+
+    def remove(self, element: V) -> None:
+        """Like `discard`, but raises `KeyError` if the element is missing."""
+        if self._remove(element) is None:
+            raise KeyError(element)
+
+    def pop(self) -> V:
+        """Remove and return any element. Raises `KeyError` if there is none."""
+        element: V = _element(*self._remove_any())
+        return element
+
+    @classmethod
+    def _from_iterable(cls, elements: Iterable[Any]) -> frozenset[Any]:
+        return frozenset(map(hashable, elements))
 
 
-class ORMap(_Replica):
-    """A map of strings, whose keys merge like an `ORSet` and whose values merge like an `LWWRegister`."""
+def _element(key: object, data: bytes) -> Any:
+    """Return an element as it was added. Its cell has content only if that differs from its normal form."""
+    return hashable(decode(data) if data else key)
+
+
+class ORMap(_Collection, MutableMapping[K, V]):
+    """A map whose keys merge like an `ORSet` and whose values merge like an `LWWRegister`.
+
+    It is a `MutableMapping` from strings or integers to JSON values. Values are copied in and out, so assign
+    a list or dict again after you change it.
+    """
 
     _TAG = "map"
 
     @property
-    def value(self) -> dict[str, str]:
+    def value(self) -> dict[K, V]:
         """A copy of the current items."""
-        return self._contents()
+        return {key: decode(data) for key, data in self._sorted()}
 
-    def set(self, key: str, value: str) -> None:
+    def __iter__(self) -> Iterator[K]:
+        return iter([key for key, _ in self._sorted()])
+
+    def __getitem__(self, key: K) -> V:
+        if (name := _cell_name(key)) is None or (data := self._live.get(name)) is None:
+            raise KeyError(key)
+        value: V = decode(data)
+        return value
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self.set(key, value)
+
+    def __delitem__(self, key: K) -> None:
+        self.pop(key)
+
+    def set(self, key: K, value: V) -> None:
         """Write a key's value."""
-        with self._change(text_bytes("key", key)) as change:
-            change.overwrite(text_bytes("value", value), expires_ms=0)
+        with self._changes() as change:
+            change(_map_key(key)).overwrite(encode("value", value), expires_ms=0)
 
-    def discard(self, key: str) -> None:
+    def discard(self, key: K) -> None:
         """Undo the writes to a key that this replica has seen."""
-        with self._change(text_bytes("key", key)) as change:
-            change.remove()
+        self._remove(key)
+
+    def _check_cell(self, name: bytes, entries: Entries) -> None:
+        super()._check_cell(name, entries)
+        _map_key(decode(name))
+
+    if not TYPE_CHECKING:  # These are atomic, unlike the inherited methods, whose types they keep.
+
+        def items(self) -> ItemsView[K, V]:
+            """Return the items as they are now."""
+            return self.value.items()
+
+        def values(self) -> ValuesView[V]:
+            """Return the values as they are now."""
+            return self.value.values()
+
+        def pop(self, key: K, default: V = _MISSING) -> V:
+            """Remove a key and return its value. If it is missing, return `default` or raise `KeyError`."""
+            if (data := self._remove(key)) is None and default is _MISSING:
+                raise KeyError(key)
+            return default if data is None else decode(data)
+
+        def popitem(self) -> tuple[K, V]:
+            """Remove and return any item. Raises `KeyError` if there is none."""
+            key, data = self._remove_any()
+            return key, decode(data)
+
+        def setdefault(self, key: K, default: V | None = None) -> V:
+            """Write `default` if this replica lacks the key, and return a copy of the key's value."""
+            with self._changes() as change:
+                if (data := self._live.get(name := _map_key(key))) is None:
+                    change(name).overwrite(data := encode("default", default), expires_ms=0)
+            return decode(data)
+
+
+def _map_key(key: object) -> bytes:
+    if isinstance(key, bool) or not isinstance(key, str | int):
+        raise TypeError(f"key must be a string or an integer, not {type(key).__name__}")
+    return identity("key", key)
+
+
+class EventualStore(ORMap[K, V]):
+    """An `ORMap` that hands each local write or deletion to a function, which sends it to the others."""
+
+    def __init__(
+        self,
+        node: str | int,
+        replicate: Callable[[bytes], object] | None = None,
+        *,
+        clock: Callable[[], float] | None = None,
+        seed: int | None = None,
+    ) -> None:
+        """After each change, the thread that made it calls `replicate` with an update for `merge`.
+
+        Updates may be reordered or repeated, and merging a whole `state()` makes up for lost ones. If
+        `replicate` raises an error, the change stays and its caller gets the error.
+        """
+        if replicate is not None and not callable(replicate):
+            raise TypeError(f"replicate must be a function that takes bytes, not {type(replicate).__name__}")
+        super().__init__(node, clock=clock, seed=seed)
+        self._replicate = replicate
+
+    def write(self, key: K, value: V) -> None:
+        """Write a key's value, like `store[key] = value`."""
+        self.set(key, value)
+
+    def read(self, key: K) -> V | None:
+        """Return a key's value at this replica, or None."""
+        return self.get(key)
+
+    def _publish(self, changed: Mapping[bytes, Entries]) -> None:
+        if self._replicate is not None:
+            self._replicate(self._encode(changed))

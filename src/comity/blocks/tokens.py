@@ -4,22 +4,46 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from comity.blocks._arguments import duration_ns, integer, text_bytes
+from comity.blocks._revocations import Store, kept_in
 from comity.security import tokens
 from comity.units import MILLISECOND_NS
 
-__all__ = ["Claims", "InvalidTokenError", "TokenSigner"]
+__all__ = [
+    "AuthService",
+    "Claims",
+    "ExpiredTokenError",
+    "ForgedTokenError",
+    "InvalidTokenError",
+    "RevokedTokenError",
+    "TokenSigner",
+]
 
 _MIN_KEY_BYTES = 32
 _MAX_USER_BYTES = 512
 """This keeps a token below `tokens.MAX_TOKEN_BYTES`."""
+_KEEP_REVOKED_MS = 2 * tokens.MAX_CLOCK_SKEW_MS
+"""How long a revocation outlasts its token: a signer accepts a token late, and its clock may be behind."""
 
 
 class InvalidTokenError(ValueError):
-    """A token is malformed, has expired, or was signed with another key."""
+    """A token is not valid. The subclass tells why."""
+
+
+class ForgedTokenError(InvalidTokenError):
+    """A token is malformed, was altered, or was signed with another key, whatever expiry time it claims."""
+
+
+class ExpiredTokenError(InvalidTokenError):
+    """A token is genuine, but has expired. It may also have been revoked."""
+
+
+class RevokedTokenError(InvalidTokenError):
+    """A token is genuine and has not expired, but was revoked."""
 
 
 @dataclass(frozen=True)
@@ -27,39 +51,121 @@ class Claims:
     """The content of a valid token."""
 
     user: str
+    """The user to whom the token was issued."""
     token_id: str
-    """A random ID, which the caller can look up in a list of revoked tokens."""
+    """A random ID, which is safe to log."""
     expires_s: float
     """The expiry time, in Unix seconds."""
 
 
 class TokenSigner:
-    """Issues and verifies tokens with HMAC-SHA256. `clock` returns the Unix time in seconds."""
+    """Issues, verifies and revokes tokens with HMAC-SHA256.
 
-    def __init__(self, key: str, *, clock: Callable[[], float] = time.time) -> None:
-        if len(text_bytes("key", key)) < _MIN_KEY_BYTES:
+    To allow for clock skew, it accepts a token for 5 seconds after it expires. It is thread-safe if
+    `revocations` is, as the default is.
+    """
+
+    _LEEWAY_MS: ClassVar[int] = tokens.MAX_CLOCK_SKEW_MS
+
+    def __init__(
+        self,
+        key: str,
+        *,
+        clock: Callable[[], float] = time.time,
+        revocations: MutableMapping[str, int] | Store | None = None,
+    ) -> None:
+        """`key` is a secret of at least 32 bytes, and `clock` returns the Unix time in seconds.
+
+        Revocations are kept in this object, unless `revocations` is a place to share them: a mapping, a
+        synchronous Redis client such as that of `comity.connect`, or the result of `comity.open`.
+        """
+        if not isinstance(key, str):
+            raise TypeError(f"key must be a string, not {type(key).__name__}; use secrets.token_hex()")
+        if any("\ud800" <= each <= "\udfff" for each in key):  # A UnicodeEncodeError would hold the key.
+            raise ValueError("key must be valid Unicode; use secrets.token_hex()")
+        if len(key.encode()) < _MIN_KEY_BYTES:
             raise ValueError(f"key must have at least {_MIN_KEY_BYTES} bytes; use secrets.token_hex()")
+        if not callable(clock):
+            raise TypeError(f"clock must be a function that returns seconds, not {type(clock).__name__}")
         self._key, self._clock = key, clock
+        self._revoked = kept_in({} if revocations is None else revocations)
+        self._revoked_in = "memory" if revocations is None else f"a {type(revocations).__name__}"
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} with a hidden key and revocations in {self._revoked_in}>"
 
     def issue(self, user: str, lifetime_s: float = 3600) -> str:
         """Return a token that is valid for up to 366 days. It is not encrypted, so it reveals the user."""
         name = text_bytes("user", user)
         integer("the length of user in bytes", len(name), high=_MAX_USER_BYTES)
+        if not isinstance(lifetime_s, int | float):  # Show no value, which could be a misplaced secret.
+            raise TypeError(f"lifetime_s must be a number of seconds, not {type(lifetime_s).__name__}")
         lifetime_ms = duration_ns("lifetime_s", lifetime_s, tokens.MAX_LIFETIME_MS // 1000) // MILLISECOND_NS
         now_ms = self._now_ms()
         token = tokens.Token(name, secrets.token_hex(16), now_ms + lifetime_ms, now_ms)
         return tokens.issue(self._key, token).decode()
 
     def verify(self, token: str) -> Claims:
-        """Return a token's claims, or raise `InvalidTokenError`.
+        """Return a token's claims, or raise `ForgedTokenError`, `ExpiredTokenError` or `RevokedTokenError`.
 
-        To allow for clock skew, a token is accepted for 5 seconds after it expires.
+        If the revocations cannot be read, their error is raised.
         """
-        is_ascii = isinstance(token, str) and token.isascii()
-        found = tokens.read(self._key, token.encode(), self._now_ms()) if is_ascii else None
-        if found is None:
-            raise InvalidTokenError("the token is malformed, has expired, or was signed with another key")
+        found = self._read(token)
+        if self._now_ms() > found.expires_ms + self._LEEWAY_MS:
+            raise ExpiredTokenError("the token has expired")
+        if found.number in self._revoked:
+            raise RevokedTokenError("the token was revoked")
         return Claims(found.user.decode(), found.number, found.expires_ms / 1000)
+
+    def revoke(self, token: str) -> None:
+        """Make a token invalid for all who share these revocations. Raises `ForgedTokenError`.
+
+        It is no error if the token has expired or is already revoked.
+        """
+        found, now_ms = self._read(token), self._now_ms()
+        if now_ms < (until_ms := found.expires_ms + _KEEP_REVOKED_MS):
+            self._revoked.add(found.number, until_ms, now_ms)
+
+    def _read(self, token: str) -> tokens.Token:
+        is_ascii = isinstance(token, str) and token.isascii()
+        found = tokens.read_signed(self._key, token.encode()) if is_ascii else None
+        if found is None:
+            raise ForgedTokenError("the token is malformed, was altered, or was signed with another key")
+        return found
 
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
+
+
+class AuthService(TokenSigner):
+    """A `TokenSigner` that can make its own key, and accepts no token after its expiry time."""
+
+    _LEEWAY_MS = 0
+
+    def __init__(
+        self,
+        key: str | None = None,
+        *,
+        clock: Callable[[], float] = time.time,
+        revocations: MutableMapping[str, int] | Store | None = None,
+    ) -> None:
+        """Without a `key`, it makes a random one, so only this object accepts its tokens."""
+        if key is None and revocations is not None:
+            raise ValueError("revocations need a key, or no other process would accept the tokens")
+        super().__init__(secrets.token_hex() if key is None else key, clock=clock, revocations=revocations)
+
+    def issue_token(self, user_id: str, lifetime_s: float = 3600) -> str:
+        """Return a token for a user, like `issue`."""
+        return self.issue(user_id, lifetime_s)
+
+    def validate_token(self, token: str) -> bool:
+        """Return whether a token is valid. `verify` also tells its user, or why it is invalid."""
+        try:
+            self.verify(token)
+        except InvalidTokenError:
+            return False
+        return True
+
+    def revoke_token(self, token: str) -> None:
+        """Make a token invalid, like `revoke`."""
+        self.revoke(token)

@@ -62,13 +62,18 @@ def _signature(key: str, payload: bytes) -> bytes:
 
 def read(key: str, password: bytes, now_ms: int) -> Token | None:
     """Verify and decode a token. Return None if it is malformed, expired or not signed with `key`."""
+    token = read_signed(key, password)
+    return token if token is not None and now_ms <= token.expires_ms + MAX_CLOCK_SKEW_MS else None
+
+
+def read_signed(key: str, password: bytes) -> Token | None:
+    """Decode a token, even an expired one. Return None if it is malformed or not signed with `key`."""
     if not key or not password.startswith(PREFIX) or len(password) > MAX_TOKEN_BYTES:
         return None
     payload, _, signature = password.removeprefix(PREFIX).partition(b".")
     if not hmac.compare_digest(signature, _signature(key, payload)):
         return None
     try:
-        token = _decode(base64.urlsafe_b64decode(payload + b"=" * (-len(payload) % 4)))
+        return _decode(base64.urlsafe_b64decode(payload + b"=" * (-len(payload) % 4)))
     except (binascii.Error, msgspec.MsgspecError):
         return None
-    return token if now_ms <= token.expires_ms + MAX_CLOCK_SKEW_MS else None
