@@ -61,8 +61,12 @@ nav:
       - Partitioners: library/partitioners.md
       - Failure detectors: library/failure-detectors.md
       - Load balancers: library/load-balancers.md
+<<<<<<< HEAD
       - Eventual consistency: library/eventual-consistency.md
       - Authentication: library/authentication.md
+=======
+      - Two-phase commit: library/two-phase-commit.md
+>>>>>>> 75d8f637 (Add two-phase commit for a program's own resources)
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

@@ -13,6 +13,10 @@ _NAMES_BY_MODULE = {
     "balancers": "LoadBalancer RoundRobinLB Server",
     "clocks": "Causality ClockDriftExceeded HybridClock LamportClock VectorClock VectorTime",
     "cluster": "CommandError IndeterminateError SimulatedCluster",
+    "commit": (
+        "ClusterDecisionLog DatabaseParticipant DecisionLogError FileDecisionLog Participant Recovery "
+        "Transaction TransactionAbortedError TwoPhaseCoordinator"
+    ),
     "crdts": "EventualStore LWWRegister ORMap ORSet PNCounter",
     "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
     "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",
@@ -26,6 +30,7 @@ if TYPE_CHECKING:
     from comity.blocks.balancers import *
     from comity.blocks.clocks import *
     from comity.blocks.cluster import *
+    from comity.blocks.commit import *
     from comity.blocks.crdts import *
     from comity.blocks.detectors import *
     from comity.blocks.partitioners import *
