@@ -64,6 +64,7 @@ nav:
       - Eventual consistency: library/eventual-consistency.md
       - Authentication: library/authentication.md
       - Two-phase commit: library/two-phase-commit.md
+      - Connection pools: library/connection-pools.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

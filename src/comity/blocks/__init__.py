@@ -20,6 +20,7 @@ _NAMES_BY_MODULE = {
     "crdts": "EventualStore LWWRegister ORMap ORSet PNCounter",
     "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
     "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",
+    "pools": "AsyncConnectionPool ConnectionPool PoolClosedError PoolTimeoutError",
     "quorums": "QuorumSystem Quorums",
     "replicated": "CopyStoppedError DivergedError ReplicatedObject read_only",
     "tokens": "AuthService Claims ExpiredTokenError ForgedTokenError InvalidTokenError RevokedTokenError "
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from comity.blocks.crdts import *
     from comity.blocks.detectors import *
     from comity.blocks.partitioners import *
+    from comity.blocks.pools import *
     from comity.blocks.quorums import Quorums as Quorums
     from comity.blocks.quorums import QuorumSystem as QuorumSystem
     from comity.blocks.replicated import *

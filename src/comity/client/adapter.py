@@ -25,7 +25,7 @@ import redis.asyncio
 from redis import exceptions
 from redis.backoff import EqualJitterBackoff, NoBackoff
 
-from comity.client.blocking import run_blocking
+from comity.pooling.blocking import run_blocking
 
 OLDEST_SUPPORTED, FIRST_UNSUPPORTED = (5, 2), (9, 0)
 """The oldest supported redis-py version and the first unsupported one. pyproject.toml has the same range."""

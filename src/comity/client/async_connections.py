@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any
 
 import redis
@@ -15,20 +14,8 @@ from comity.client.executor import CommandExecutor
 from comity.client.failover import FailoverMixin
 from comity.client.options import Options
 from comity.client.sessions import Session
+from comity.pooling.waiters import TaskWaiter
 from comity.system.dialing import connect_to_any, resolve
-
-
-class _Waiter:
-    def __init__(self) -> None:
-        self._woken = asyncio.Event()
-
-    def wake(self) -> None:
-        self._woken.set()
-
-    async def wait(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._woken.wait()
 
 
 class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
@@ -125,7 +112,7 @@ class AsyncConnectionPool(redis.asyncio.ConnectionPool):
     def __init__(self, like: redis.asyncio.ConnectionPool, options: Options) -> None:
         super().__init__(like.connection_class, like.max_connections, **like.connection_kwargs)
         self.caller = CommandExecutor(
-            self, options, FAILOVER_CLASSES[self.connection_class], _Waiter, Session()
+            self, options, FAILOVER_CLASSES[self.connection_class], TaskWaiter, Session()
         )
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 

@@ -15,7 +15,6 @@ from redis.retry import Retry
 from comity.changes import Changes
 from comity.client import adapter
 from comity.client.arguments import advice_for_unknown_keywords, checked_keywords
-from comity.client.blocking import run_blocking
 from comity.client.changes import execute, reader_for
 from comity.client.connections import FAILOVER_CLASSES, ConnectionPool
 from comity.client.executor import ExecutorMixin
@@ -24,6 +23,7 @@ from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin, with_pipelines_of
 from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
+from comity.pooling.blocking import run_blocking
 
 
 class Client(ExecutorMixin, redis.Redis):

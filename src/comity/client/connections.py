@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,26 +12,15 @@ from typing import Any
 import redis
 
 from comity.client import adapter
-from comity.client.blocking import run_blocking
 from comity.client.executor import CommandExecutor
 from comity.client.failover import FailoverMixin
 from comity.client.options import Options
 from comity.client.sessions import Session
+from comity.pooling.blocking import run_blocking
+from comity.pooling.waiters import ThreadWaiter
 
 SEND_PIECE_BYTES = 256 << 10
 """The timeout for sending applies to each piece of this size."""
-
-
-class _Waiter:
-    def __init__(self) -> None:
-        self._wakeup_lock = threading.Lock()
-        self._wakeup_lock.acquire()
-
-    def wake(self) -> None:
-        self._wakeup_lock.release()
-
-    async def wait(self, seconds: float) -> None:
-        self._wakeup_lock.acquire(timeout=min(seconds, threading.TIMEOUT_MAX))
 
 
 class _TcpConnection(FailoverMixin, adapter.Connection):
@@ -134,7 +122,7 @@ class ConnectionPool(redis.ConnectionPool):
         self.pid = os.getpid()
         session = Session(self.caller.session.tokens) if hasattr(self, "caller") else Session()
         self.caller = CommandExecutor(
-            self, self._cluster_options, FAILOVER_CLASSES[self.connection_class], _Waiter, session
+            self, self._cluster_options, FAILOVER_CLASSES[self.connection_class], ThreadWaiter, session
         )
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 

@@ -20,11 +20,12 @@ from comity.client.errors import INDETERMINATE, TRANSIENT_ERRORS, NotDoneError, 
 from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
 from comity.client.near_cache import MISSING, NearCache
 from comity.client.options import Options
-from comity.client.pool import Pool, PoolWaiter
+from comity.client.pool import Pool
 from comity.client.retry import REPEAT_AFTER_S, RetryBudget, RetryState
 from comity.client.sessions import SESSION_COMMAND, TOKENLESS_LEVELS, Session, Tokens
 from comity.client.topology import ClusterTopology, Member, parse_address
 from comity.parsing.addresses import is_loopback
+from comity.pooling.waiters import Waiter
 
 POLL_INTERVAL_S = 0.002
 """How often a call checks whether the first topology refresh has finished, or whether a node's limit on
@@ -63,7 +64,7 @@ class CommandExecutor:
     """
 
     def __init__(
-        self, like: Any, options: Options, kind: Any, waiter_class: type[PoolWaiter], session: Session
+        self, like: Any, options: Options, kind: Any, waiter_class: type[Waiter], session: Session
     ) -> None:
         given, encoder = like.connection_kwargs, like.get_encoder()
         seeds = list(map(parse_address, options.nodes)) or [(given["host"], int(given["port"]))]

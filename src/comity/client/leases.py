@@ -21,8 +21,8 @@ from typing import Any, Generic, Self, TypeVar
 import redis
 import redis.asyncio
 
-from comity.client.blocking import run_blocking
 from comity.client.retry import REPEAT_AFTER_S
+from comity.pooling.blocking import run_blocking
 from comity.system.elapsed import elapsed_s
 
 _CLOCK_ERROR_MS = 7 * 86_400_000

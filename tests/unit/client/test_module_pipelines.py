@@ -5,8 +5,8 @@ import inspect
 import pytest
 
 import comity
-from comity.client.blocking import run_blocking
 from comity.client.pipeline import PipelineMixin
+from comity.pooling.blocking import run_blocking
 
 
 @pytest.mark.parametrize("kind", [comity.Client, comity.AsyncClient])

@@ -1,4 +1,4 @@
-"""Runs the client's shared coroutines for the threaded client, where they block instead of suspending."""
+"""Runs coroutines that threads share with asyncio. For a thread, they block instead of suspending."""
 
 from __future__ import annotations
 

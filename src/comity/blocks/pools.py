@@ -1,0 +1,413 @@
+"""Pools for any kind of connection, with threads or asyncio. They share their queue with comity's client."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import time
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from typing import Any, ClassVar, Generic, NoReturn, Self, TypeVar
+
+from comity.blocks._arguments import integer
+from comity.pooling.blocking import run_blocking
+from comity.pooling.fair_pool import FairPool
+from comity.pooling.waiters import TaskWaiter, ThreadWaiter, Waiter
+
+__all__ = ["AsyncConnectionPool", "ConnectionPool", "PoolClosedError", "PoolTimeoutError"]
+
+T = TypeVar("T")
+_log = logging.getLogger(__name__)
+
+
+class PoolTimeoutError(TimeoutError):
+    """Every connection of the pool stayed in use until the timeout."""
+
+
+class PoolClosedError(RuntimeError):
+    """The pool is closed, so it lends no more connections."""
+
+
+@dataclass(eq=False, slots=True)
+class _Slot:
+    """The right to have one connection. Its holder opens, checks and closes it, outside the pool's lock."""
+
+    connection: Any = None
+    opened_s: float = 0.0
+
+
+@dataclass(eq=False, slots=True)
+class _Loan(Generic[T]):
+    """One period in which a caller holds a connection."""
+
+    connection: T
+    slot: _Slot
+
+
+class _Slots(FairPool[_Slot, None]):
+    """The slots and loans of a pool in one process. It calls none of the user's connection functions."""
+
+    def __init__(self, size: int, waiter_class: type[Waiter], clock: Callable[[], float]) -> None:
+        super().__init__(size, lambda _: _Slot(), waiter_class, clock)
+        self.closed = False
+        self.loans: dict[int, _Loan[Any]] = {}
+        """The loans by the `id` of their connections, which may be unhashable or equal."""
+
+    async def acquire(self, within_s: float) -> _Slot:
+        with self._lock:
+            self.require_open()
+            # The longest idle comes first, so that every connection gets checked and renewed.
+            if (slot := self._take(0 if self.free else -1, None)) is not None:
+                return slot
+            waiter = self._enqueue()
+        if (slot := await self._wait(waiter, within_s)) is not None:
+            return slot
+        self.require_open()
+        raise PoolTimeoutError(
+            f"all {self.max_connections} connections were in use for {within_s:g} s: "
+            "return connections sooner, or raise max_connections or timeout_s"
+        )
+
+    def require_open(self) -> None:
+        if self.closed:
+            raise PoolClosedError("the connection pool is closed")
+
+    def release(self, item: _Slot) -> None:
+        with self._lock:
+            if self._put_back(item) and item.connection is None:
+                self.free.remove(item)
+
+    def is_in_another_slot(self, slot: _Slot) -> bool:
+        with self._lock:
+            others = (*self.free, *self.in_use)
+        return any(other is not slot and other.connection is slot.connection for other in others)
+
+    def end_loan(self, loan: _Loan[Any]) -> bool:
+        """End a loan. Return False if it has ended already."""
+        with self._lock:
+            if self.loans.get(id(loan.connection)) is not loan:
+                return False
+            del self.loans[id(loan.connection)]
+            return True
+
+    def close(self) -> None:
+        with self._lock:
+            self.closed = True
+            self._dismiss_waiters()
+
+    def take_leftover(self) -> _Slot | None:
+        """Take an idle slot of a closed pool."""
+        with self._lock:
+            return self._take(0, None) if self.closed and self.free else None
+
+
+def _seconds(name: str, value: float) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(f"{name} must be a number of seconds, not {value!r}")
+    if not value >= 0:
+        raise ValueError(f"{name} must be at least 0 seconds, not {value}")
+    return value
+
+
+class _Pool(Generic[T]):
+    """The life cycle of connections, as coroutines that both pools run."""
+
+    _waiter_class: ClassVar[type[Waiter]]
+    _close_methods: ClassVar[tuple[str, ...]]
+
+    def __init__(
+        self,
+        create_connection: Callable[[], object],
+        max_connections: int,
+        timeout_s: float,
+        check: Callable[[T], object] | None,
+        close: Callable[[T], object] | None,
+        max_age_s: float | None,
+        clock: Callable[[], float],
+    ) -> None:
+        optional = {name: each for name, each in (("check", check), ("close", close)) if each is not None}
+        for name, function in {"create_connection": create_connection, "clock": clock, **optional}.items():
+            if not callable(function):
+                raise TypeError(f"{name} must be a function, not {type(function).__name__}")
+            if self._waiter_class is ThreadWaiter and inspect.iscoroutinefunction(function):
+                raise TypeError(f"{name} is a coroutine function; use AsyncConnectionPool")
+        self._create, self._check, self._close, self._clock = create_connection, check, close, clock
+        self._timeout_s = _seconds("timeout_s", timeout_s)
+        self._max_age_s = None if max_age_s is None else _seconds("max_age_s", max_age_s)
+        self._slots = _Slots(integer("max_connections", max_connections), self._waiter_class, clock)
+        self._inherited: list[_Slots] = []
+        """The slots of parent processes. They are kept so that no destructor ends a parent's session."""
+        _POOLS.add(self)
+
+    @property
+    def max_connections(self) -> int:
+        """The bound, which includes connections that are being opened, checked or closed."""
+        return self._slots.max_connections
+
+    @property
+    def gauges(self) -> dict[str, float]:
+        """Statistics: `open`, `free` and `in_use` connections, `waiting` callers, and `longest_wait_s`."""
+        return self._slots.gauges
+
+    def __repr__(self) -> str:
+        usage = "{in_use} of {0} in use, {free} free, {waiting} waiting".format(
+            self.max_connections, **self.gauges
+        )
+        return f"<{type(self).__name__} {usage}{', closed' if self._slots.closed else ''}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a connection pool cannot be copied or pickled; create another one")
+
+    async def _call(self, function: Callable[..., object], *arguments: object) -> Any:
+        """Call one of the user's functions, and return its result."""
+        result = function(*arguments)
+        if self._waiter_class is TaskWaiter:
+            return await result if inspect.isawaitable(result) else result
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError("a function of the pool returned a coroutine; use AsyncConnectionPool")
+        return result
+
+    async def _borrow(self, timeout_s: float | None) -> _Loan[T]:
+        within_s = self._timeout_s if timeout_s is None else _seconds("timeout_s", timeout_s)
+        slots, slot = self._slots, None
+        try:
+            slot = await slots.acquire(within_s)
+            if slot.connection is not None and not await self._is_reusable(slot):
+                await self._empty(slot)
+            slots.require_open()
+            if slot.connection is None:
+                await self._fill(slots, slot)
+                slots.require_open()
+            loan = slots.loans[id(slot.connection)] = _Loan(slot.connection, slot)
+        except BaseException:
+            if slot is not None:
+                await self._discard(slots, slot)
+            await self._close_leftovers(slots)  # An interrupted wait may have left one.
+            raise
+        return loan
+
+    async def _fill(self, slots: _Slots, slot: _Slot) -> None:
+        slot.connection = await self._call(self._create)
+        if slot.connection is None:
+            raise TypeError("create_connection returned None instead of a connection")
+        if slots.is_in_another_slot(slot):
+            slot.connection = None
+            raise ValueError("create_connection must return a new connection, but the pool has this one")
+        slot.opened_s = self._clock()
+
+    def _is_expired(self, slot: _Slot) -> bool:
+        return self._max_age_s is not None and self._clock() - slot.opened_s >= self._max_age_s
+
+    async def _is_reusable(self, slot: _Slot) -> bool:
+        if self._is_expired(slot):
+            return False
+        if self._check is None:
+            return True
+        try:
+            result = await self._call(self._check, slot.connection)
+            return result is None or bool(result)
+        except Exception as error:  # noqa: BLE001 - any failure of the user's check condemns the connection
+            _log.warning("replacing a pooled connection, because its check raised %r", error)
+            return False
+
+    async def _empty(self, slot: _Slot) -> None:
+        """Close the slot's connection, if it has one."""
+        connection, slot.connection = slot.connection, None
+        if connection is None:
+            return
+        try:
+            if self._close is not None:
+                await self._call(self._close, connection)
+            elif name := next((each for each in self._close_methods if hasattr(connection, each)), None):
+                await self._call(getattr(connection, name))
+        except Exception as error:  # noqa: BLE001 - it must not replace the caller's own result or error
+            _log.warning("closing a pooled connection raised %r", error)
+
+    async def _discard(self, slots: _Slots, slot: _Slot) -> None:
+        try:
+            await self._empty(slot)
+        finally:
+            slots.release(slot)
+
+    async def _close_leftovers(self, slots: _Slots) -> None:
+        while (slot := slots.take_leftover()) is not None:
+            await self._discard(slots, slot)
+
+    async def _end(self, loan: _Loan[T], discard: bool) -> bool:
+        """End a loan of this process. Return False if it is none, or has ended already."""
+        slots = self._slots
+        if not slots.end_loan(loan):
+            return False
+        if discard or self._is_expired(loan.slot):
+            await self._discard(slots, loan.slot)
+        else:
+            slots.release(loan.slot)
+        await self._close_leftovers(slots)
+        return True
+
+    async def _return(self, connection: T, discard: bool) -> None:
+        if not isinstance(discard, bool):
+            raise TypeError(f"discard must be True or False, not {discard!r}")
+        loan = self._slots.loans.get(id(connection))
+        if loan is not None and await self._end(loan, discard):
+            return
+        if not any(id(connection) in slots.loans for slots in self._inherited):
+            raise ValueError(
+                f"this {type(connection).__name__} was already returned, or is not from this pool"
+            )
+
+    async def _shut_down(self) -> None:
+        self._slots.close()
+        await self._close_leftovers(self._slots)
+
+    def _forget_parent(self) -> None:
+        """Start empty in a forked child. A thread that is gone may hold the old lock."""
+        old, self._slots = self._slots, _Slots(self.max_connections, self._waiter_class, self._clock)
+        self._slots.closed = old.closed
+        self._inherited.append(old)
+
+
+class ConnectionPool(_Pool[T]):
+    """A thread-safe pool of connections, which it opens on demand and lends first come, first served.
+
+    Args:
+        create_connection: Opens a new connection. Its errors reach the caller who needed the connection.
+        max_connections: The most connections that are open at once.
+        timeout_s: The longest wait while all are in use. It may be 0 or `math.inf`. It does not limit the
+            three functions, which run in the caller's thread and delay no other caller.
+        check: Tests a connection before each reuse. If it raises, or returns a false value other than None,
+            the connection is replaced.
+        close: Closes a connection. The default calls its `close` method, if it has one. Errors are logged.
+        max_age_s: A connection of this age is closed when it is next borrowed or returned.
+        clock: Returns the time in seconds, for ages and statistics.
+
+    In a forked child the pool starts empty, and leaves the parent's connections alone.
+
+    """
+
+    _waiter_class = ThreadWaiter
+    _close_methods = ("close",)
+
+    def __init__(
+        self,
+        create_connection: Callable[[], T],
+        max_connections: int = 10,
+        *,
+        timeout_s: float = 5.0,
+        check: Callable[[T], object] | None = None,
+        close: Callable[[T], object] | None = None,
+        max_age_s: float | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        super().__init__(create_connection, max_connections, timeout_s, check, close, max_age_s, clock)
+
+    def get_connection(self, timeout_s: float | None = None) -> T:
+        """Borrow a connection, which you must pass to `return_connection`.
+
+        `timeout_s` overrides the pool's. Raises `PoolTimeoutError`, `PoolClosedError`, or the error of
+        `create_connection`.
+        """
+        return run_blocking(self._borrow(timeout_s)).connection
+
+    def return_connection(self, connection: T, *, discard: bool = False) -> None:
+        """Give a borrowed connection back. With `discard`, it is closed instead of reused.
+
+        Raises `ValueError` if it is not on loan from this pool.
+        """
+        run_blocking(self._return(connection, discard))
+
+    @contextmanager
+    def connection(self, timeout_s: float | None = None) -> Iterator[T]:
+        """Borrow a connection for a `with` block, like `get_connection`.
+
+        If the block raises, the connection is discarded, because it may be in the middle of a request.
+        """
+        loan, failed = run_blocking(self._borrow(timeout_s)), True
+        try:
+            yield loan.connection
+            failed = False
+        finally:
+            run_blocking(self._end(loan, failed))
+
+    def close(self) -> None:
+        """Close the idle connections now, and the borrowed ones when they are returned.
+
+        Waiting and later callers get `PoolClosedError`. Leaving `with pool:` calls this.
+        """
+        run_blocking(self._shut_down())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+class AsyncConnectionPool(_Pool[T]):
+    """A `ConnectionPool` for the tasks of one event loop. It is not thread-safe.
+
+    It takes the same arguments, and awaits what the three functions return if that is awaitable. The default
+    for `close` calls a connection's `aclose` or `close` method. A cancelled task loses no connection.
+    """
+
+    _waiter_class = TaskWaiter
+    _close_methods = ("aclose", "close")
+
+    def __init__(
+        self,
+        create_connection: Callable[[], Awaitable[T]],
+        max_connections: int = 10,
+        *,
+        timeout_s: float = 5.0,
+        check: Callable[[T], object] | None = None,
+        close: Callable[[T], object] | None = None,
+        max_age_s: float | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        super().__init__(create_connection, max_connections, timeout_s, check, close, max_age_s, clock)
+
+    async def get_connection(self, timeout_s: float | None = None) -> T:
+        """Borrow a connection; see `ConnectionPool.get_connection`."""
+        return (await self._borrow(timeout_s)).connection
+
+    async def return_connection(self, connection: T, *, discard: bool = False) -> None:
+        """Give a borrowed connection back; see `ConnectionPool.return_connection`."""
+        await self._return(connection, discard)
+
+    @asynccontextmanager
+    async def connection(self, timeout_s: float | None = None) -> AsyncIterator[T]:
+        """Borrow a connection for an `async with` block. It is discarded if the block raises or is
+        cancelled.
+        """
+        loan, failed = await self._borrow(timeout_s), True
+        try:
+            yield loan.connection
+            failed = False
+        finally:
+            await self._end(loan, failed)
+
+    async def close(self) -> None:
+        """Close the pool; see `ConnectionPool.close`. Leaving `async with pool:` calls this."""
+        await self._shut_down()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.close()
+
+
+_POOLS: weakref.WeakSet[_Pool[Any]] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for pool in list(_POOLS):
+        pool._forget_parent()  # noqa: SLF001
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)
