@@ -65,6 +65,7 @@ nav:
       - Authentication: library/authentication.md
       - Two-phase commit: library/two-phase-commit.md
       - Connection pools: library/connection-pools.md
+      - Tracing: library/tracing.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

@@ -25,6 +25,7 @@ _NAMES_BY_MODULE = {
     "replicated": "CopyStoppedError DivergedError ReplicatedObject read_only",
     "tokens": "AuthService Claims ExpiredTokenError ForgedTokenError InvalidTokenError RevokedTokenError "
     "TokenSigner",
+    "tracing": "Span Trace",
 }
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from comity.blocks.quorums import QuorumSystem as QuorumSystem
     from comity.blocks.replicated import *
     from comity.blocks.tokens import *
+    from comity.blocks.tracing import *
 else:
     _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
     __all__ = list(_MODULE_BY_NAME)

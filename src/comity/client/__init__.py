@@ -7,8 +7,8 @@ threaded client (`client`, `connections`) these coroutines block and never suspe
 `topology` tracks the nodes, `discovery` refreshes it, and `commands` picks a node for a command. `call`
 decides what may be retried, using `request_ids`, `retry` and `errors`. `sessions` preserves session
 guarantees, and `near_cache` caches replies in the client's process. `leases` works with any
-redis-py client. `arguments`, `options` and `urls` check what the constructors are given. `adapter` isolates
-all dependence on the redis-py version.
+redis-py client. `arguments`, `options` and `urls` check what the constructors are given. `tracing` adds
+calls to the caller's trace. `adapter` isolates all dependence on the redis-py version.
 """
 
 from comity.client.adapter import IncompatibleRedisError

@@ -56,8 +56,17 @@ class Call:
         """The final replies. An error reply is stored as an exception."""
         self.writes = [request for request in requests if not request.info.idempotent]
         """The requests that are not safe to repeat, including commands that the client does not know."""
-        self.changes_database = any(request.info.changes_database for request in requests)
+        self.changes_database = False
         """Whether the call contains SELECT. Resending a part of it would reach another database."""
+        self.is_modal = False
+        """Whether it contains a command that applies to later ones, such as a MULTI of the application."""
+        for request in requests:
+            if request.info.changes_database:
+                self.changes_database = True
+            elif request.info.may_be_modal and request.is_modal():
+                self.is_modal = True
+        self.traceparent = ""
+        """The trace context to send ahead of the commands, if any."""
         self.has_request_ids = (
             bool(self.writes) and not (pinned or self.changes_database) and self._can_use_request_ids()
         )

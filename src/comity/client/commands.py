@@ -20,6 +20,9 @@ DATABASE_COMMANDS = frozenset({"SELECT", "RESET"})
 
 TRANSACTION_OPENERS = frozenset({"MULTI", "WATCH"})
 """Commands that change what the later commands on their connection do."""
+MODAL_COMMANDS = frozenset({"MULTI", "ASKING", "CLIENT"})
+"""Commands after which an inserted command could change a result. Of CLIENT, only `MODAL_SUBCOMMANDS` are."""
+MODAL_SUBCOMMANDS = frozenset({"CACHING", "REPLY"})
 SCRIPT_COMMANDS = frozenset({"EVAL", "EVALSHA", "FCALL"})
 """Commands that may write and then fail with any error."""
 
@@ -47,6 +50,8 @@ class CommandInfo(NamedTuple):
     """Whether the command is one of `TRANSACTION_OPENERS`."""
     runs_script: bool = False
     """Whether the command is one of `SCRIPT_COMMANDS`."""
+    may_be_modal: bool = False
+    """Whether the command is one of `MODAL_COMMANDS`."""
 
 
 UNKNOWN_COMMAND = CommandInfo()
@@ -64,6 +69,11 @@ class Request(NamedTuple):
     """The ID of the replication group that stores all keys; None if they span groups or are unknown."""
     raw: bool
     """Whether the reply is returned without decoding."""
+
+    def is_modal(self) -> bool:
+        """Return whether a command that `may_be_modal` is so with these arguments."""
+        name, *rest = (str(str_if_bytes(word)).upper() for word in self.args[:2])
+        return name != "CLIENT" or not MODAL_SUBCOMMANDS.isdisjoint(rest)
 
 
 class CommandRouter:
@@ -85,6 +95,9 @@ class CommandRouter:
         for name in TRANSACTION_OPENERS:
             info = self._info_by_name.get(name, UNKNOWN_COMMAND)
             self._info_by_name[name] = info._replace(opens_transaction=True)
+        for name in MODAL_COMMANDS:
+            info = self._info_by_name.get(name, UNKNOWN_COMMAND)
+            self._info_by_name[name] = info._replace(may_be_modal=True)
         self._info_by_name |= dict.fromkeys(SCRIPT_COMMANDS, CommandInfo(runs_script=True))
 
     def load_command_table(self, entries: Iterable[Sequence[Any]]) -> None:
@@ -106,6 +119,7 @@ class CommandRouter:
                 else slice(0),
                 opens_transaction=title in TRANSACTION_OPENERS,
                 runs_script=title in SCRIPT_COMMANDS,
+                may_be_modal=title in MODAL_COMMANDS,
             )
         self.table_loaded = True
 

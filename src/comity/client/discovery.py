@@ -114,13 +114,17 @@ class TopologyRefresher:
         )
         return FAST_REFRESH_INTERVAL_S if alert else REFRESH_INTERVAL_S
 
+    def connection_to(self, member: Member, timeout_s: float) -> Any:
+        """Return a blocking redis-py connection with the client's login, which connects on first use."""
+        times = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
+        return self._connection_class(
+            host=member.host, port=member.port, protocol=2, **times, **self._options
+        )
+
     def _fetch_routes(self, member: Member, connections: dict[Member, Any]) -> tuple[Any, Any] | None:
         """Return the nodes and keyspaces as this node sees them, or None if it does not respond."""
         if member not in connections:
-            times = {"socket_timeout": REPLY_TIMEOUT_S, "socket_connect_timeout": REPLY_TIMEOUT_S}
-            connections[member] = self._connection_class(
-                host=member.host, port=member.port, protocol=2, **times, **self._options
-            )
+            connections[member] = self.connection_to(member, REPLY_TIMEOUT_S)
         connection, member.suspected = connections[member], False
         try:
             routes = _query(connection, "COMITY.ROUTES")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
@@ -24,6 +25,8 @@ from comity.client.pool import Pool
 from comity.client.retry import REPEAT_AFTER_S, RetryBudget, RetryState
 from comity.client.sessions import SESSION_COMMAND, TOKENLESS_LEVELS, Session, Tokens
 from comity.client.topology import ClusterTopology, Member, parse_address
+from comity.client.tracing import OPENTELEMETRY, TRACE_COMMAND, CallTracer
+from comity.observe.trace_context import ACTIVE_SPAN
 from comity.parsing.addresses import is_loopback
 from comity.pooling.waiters import Waiter
 
@@ -91,6 +94,7 @@ class CommandExecutor:
         """The pool of the near cache's single connection."""
         self._waiter_class = waiter_class
         self._retry_budget = RetryBudget()
+        self._tracer = CallTracer(self.refresher)
         self._advice = LOCAL_CLUSTER_ADVICE if all(is_loopback(host) for host, _ in seeds) else ""
         """What to add to a connection error, until a connection has been opened."""
 
@@ -177,6 +181,7 @@ class CommandExecutor:
             connection.in_multi = connection.watching = False
             raise
         if name in ("EXEC", "DISCARD", "RESET") or (name == "UNWATCH" and not connection.in_multi):
+            connection.takes_trace_context |= connection.in_multi and not isinstance(reply, Exception)
             connection.in_multi = connection.watching = False
         elif not isinstance(reply, Exception):
             connection.in_multi |= name == "MULTI"
@@ -247,6 +252,11 @@ class CommandExecutor:
         With `bound`, the client's session tokens are sent and a new one is fetched, even if the call's
         consistency level does not need them.
         """
+        span = None
+        if (ACTIVE_SPAN.get() is not None or OPENTELEMETRY in sys.modules) and (
+            span := self._tracer.begin(call)
+        ):
+            call.traceparent = span.traceparent
         connection.current_call = call, retry_state
         try:
             while (error := await self._attempt(call, connection, retry_state, bound)) is not None:
@@ -254,13 +264,17 @@ class CommandExecutor:
                 if pause_s is None:
                     raise call.failure(self._with_advice(error))
                 await self._waiter_class().wait(pause_s)
-        except BaseException:
+        except BaseException as failure:
             connection.drop()  # Replies may still arrive, and the next call would mistake them for its own.
+            if span is not None:
+                self._tracer.end(span, call, connection.member, failure)
             raise
         finally:
             connection.current_call = None
             if self.near is not None and connection.near is None:
                 self.session.advance()
+        if span is not None:
+            self._tracer.end(span, call, connection.member)
         if call.changes_database:
             connection.follow_database_changes(call)
         if call.writes and not self.members.default.exists:
@@ -339,6 +353,8 @@ class CommandExecutor:
         """Send a call. With `tokens`, send them first and request a new session token afterwards."""
         began_s, within_s = time.monotonic(), max(MIN_TIMEOUT_S, retry_state.remaining_s())
         commands = call.commands_to_send(connection.request_ids)
+        if call.traceparent and connection.takes_trace_context:
+            commands = [(TRACE_COMMAND, call.traceparent), *commands]
         if tokens is not None:
             commands = [*((SESSION_COMMAND, token) for token in tokens), *commands, (SESSION_COMMAND,)]
         packed = connection.pack_commands(commands)
@@ -349,6 +365,12 @@ class CommandExecutor:
     async def _read_replies(
         self, call: Call, connection: FailoverMixin, retry_state: RetryState
     ) -> list[Any]:
+        if call.traceparent and connection.takes_trace_context:
+            reply = await connection.reply(True)
+            if isinstance(reply, Exception) and reply_code(reply) not in TRANSIENT_ERRORS:
+                connection.takes_trace_context = False
+        if call.is_modal:
+            connection.takes_trace_context = False
         requests, replies = call.requests, []
         for raw in [False] * (len(requests) + 2) if call.transaction else [each.raw for each in requests]:
             began_s = time.monotonic()

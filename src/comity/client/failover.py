@@ -64,6 +64,8 @@ class FailoverMixin:
         """Whether the consistency level and client tracking have been set up on the current socket."""
         self.in_multi = self.watching = False
         """Whether the application itself has an open MULTI, and an open WATCH, on this connection."""
+        self.takes_trace_context = True
+        """False once the node has rejected COMITY.TRACE on this socket, or a modal command was sent on it."""
         self.current_call: tuple[Call, RetryState] | None = None
         """The call that is using this connection, with its retry state."""
 
@@ -138,6 +140,7 @@ class FailoverMixin:
         self.host, self.port = self.member.host, self.member.port
         self.tokens_on_node = frozenset()
         self.handshake_done = self.in_multi = self.watching = False
+        self.takes_trace_context = True
         self.opened_s = time.monotonic()
 
     async def open(self, retry_state: RetryState) -> None:

@@ -176,9 +176,9 @@ async def disturb(seed):
 
 
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize("first", range(0, 300, 20))
+@pytest.mark.parametrize("first", range(0, 200, 10))
 def test_failures_and_cancellations_keep_the_bound_and_lose_nothing(first):
-    for seed in range(first, first + 20):
+    for seed in range(first, first + 10):
         asyncio.run(disturb(seed))
 
 

@@ -12,6 +12,7 @@ from typing import Protocol
 import msgspec
 
 from comity.node.runtime.messages import Span
+from comity.observe.trace_context import SAMPLED, join_traceparent, split_traceparent
 
 MAX_FINISHED_SPANS = 4096
 """The capacity of the buffer of finished spans, and of the export queue."""
@@ -24,9 +25,6 @@ MAX_LINKS = 32
 CONVERT_BATCH_SPANS = 128
 """The number of ended spans that are collected before they are converted to `Span` messages."""
 UNFINISHED_SPAN_ERROR = "span did not finish"
-_TRACEPARENT = re.compile(
-    r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
-)
 _TRACE_ID = re.compile("[0-9a-f]{32}")
 
 
@@ -38,16 +36,13 @@ class SpanContext(msgspec.Struct, frozen=True, gc=False):
 
     def traceparent(self) -> str:
         """Return the `traceparent` header, see https://www.w3.org/TR/trace-context/."""
-        return f"00-{self.trace}-{self.span}-01"
+        return join_traceparent(self.trace, self.span)
 
 
 def parse_traceparent(text: str) -> tuple[SpanContext, bool] | None:
     """Parse a `traceparent` header into its context and its sampled flag. Return None if it is invalid."""
-    found = _TRACEPARENT.fullmatch(text)
-    if found is None:
-        return None
-    trace, span, flags, rest = found.groups()
-    return (SpanContext(trace, span), flags[1] in "13579bdf") if rest is None or text[:2] != "00" else None
+    found = split_traceparent(text)
+    return None if found is None else (SpanContext(found[0], found[1]), bool(found[2] & SAMPLED))
 
 
 def is_trace_id(name: str) -> bool:
