@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import os
 import time
 import weakref
@@ -12,7 +13,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, NoReturn, Self, TypeVar
 
-from comity.blocks._arguments import integer
+from comity.blocks._arguments import integer, number
 from comity.pooling.blocking import run_blocking
 from comity.pooling.fair_pool import FairPool
 from comity.pooling.waiters import TaskWaiter, ThreadWaiter, Waiter
@@ -105,11 +106,7 @@ class _Slots(FairPool[_Slot, None]):
 
 
 def _seconds(name: str, value: float) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{name} must be a number of seconds, not {value!r}")
-    if not value >= 0:
-        raise ValueError(f"{name} must be at least 0 seconds, not {value}")
-    return value
+    return value if value == math.inf else number(name, value)
 
 
 class _Pool(Generic[T]):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import math
 import random
 import re
 import threading
@@ -14,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Protocol, Self
 
-from comity.blocks._arguments import integer
+from comity.blocks._arguments import clock_function, duration_ns, integer, number
 from comity.observe.trace_context import (
     ACTIVE_SPAN,
     OPTIONAL_WHITESPACE,
@@ -84,11 +83,9 @@ class Trace:
         clock: Callable[[], float] = time.time,
         seed: int | None = None,
     ) -> None:
-        if not callable(clock):
-            raise TypeError(f"clock must be a function, not {type(clock).__name__}")
         if trace_id is not None and split_traceparent(_name("trace_id", trace_id)):
             raise ValueError("trace_id is a traceparent header; use Trace.from_headers")
-        self._max_spans, self._clock = integer("max_spans", max_spans), clock
+        self._max_spans, self._clock = integer("max_spans", max_spans), clock_function(clock)
         self._random = None if seed is None else random.Random(integer("seed", seed, -(1 << 64), 1 << 64))
         self._trace_id = self._wire_id = trace_id or self._new_id() + self._new_id()
         if not _W3C_TRACE_ID.fullmatch(self._trace_id):
@@ -184,12 +181,7 @@ class Trace:
         **attributes: object,
     ) -> Span:
         """Record a span that you timed yourself, in seconds. The other arguments are those of `span`."""
-        for name, value in (("start_time", start_time), ("end_time", end_time)):
-            if isinstance(value, bool) or not isinstance(value, int | float):
-                raise TypeError(f"{name} must be a number of seconds, not {value!r}")
-            if not math.isfinite(value):
-                raise ValueError(f"{name} must be finite, not {value}")
-        if end_time < start_time:
+        if number("start_time", start_time) > number("end_time", end_time):
             raise ValueError(f"end_time {end_time} is before start_time {start_time}")
         span = self._begin(operation, self._parent_id(parent), start_time, attributes)
         span.end_time = end_time
@@ -207,10 +199,7 @@ class Trace:
         It blocks for about 0.1 s per client, and gives up on each after about `timeout_s`. It returns False
         if a cluster did not answer or denied access. The printed tree then gives the reason.
         """
-        if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):
-            raise TypeError(f"timeout_s must be a number of seconds, not {timeout_s!r}")
-        if not 0 < timeout_s < math.inf:
-            raise ValueError(f"timeout_s must be positive and finite, not {timeout_s}")
+        duration_ns("timeout_s", timeout_s)
         with self._fetch_lock:
             with self._lock:
                 sources, self._has_unfetched_calls = list(self._sources), False
