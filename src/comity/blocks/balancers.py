@@ -112,6 +112,11 @@ class LoadBalancer(Generic[T]):
 
     @overload
     def __init__(
+        self, algorithm: str = ..., *, name: Callable[[T], str] | None = None, seed: int | None = None
+    ) -> None: ...
+
+    @overload
+    def __init__(
         self,
         servers: Iterable[T],
         algorithm: str = ...,
@@ -119,11 +124,6 @@ class LoadBalancer(Generic[T]):
         weights: Sequence[int] | Mapping[T, int] | None = None,
         name: Callable[[T], str] | None = None,
         seed: int | None = None,
-    ) -> None: ...
-
-    @overload
-    def __init__(
-        self, algorithm: str = ..., *, name: Callable[[T], str] | None = None, seed: int | None = None
     ) -> None: ...
 
     def __init__(

@@ -153,7 +153,8 @@ class VectorTime(dict[int | str, int]):
 
     def __init__(self, counts: _Counts) -> None:
         # `dataclasses.asdict` copies a dict by passing its class an iterator of pairs.
-        self._value = _vector(dict(counts) if isinstance(counts, Iterator) else counts)
+        given: object = counts
+        self._value = _vector(dict(given) if isinstance(given, Iterator) else given)
         super().__init__(self._value.entries)
 
     def compare(self, other: _Counts) -> Causality:
