@@ -264,6 +264,7 @@ class RoundRobinLB(LoadBalancer[T]):
     def __init__(
         self, servers: Iterable[T], *, weights: Sequence[int] | Mapping[T, int] | None = None
     ) -> None:
+        servers = servers if isinstance(servers, Mapping) else collection("servers", servers)
         super().__init__(servers=servers, algorithm="round-robin", weights=weights)
 
 
