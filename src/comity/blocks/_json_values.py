@@ -1,4 +1,4 @@
-"""JSON values as the bytes in a CRDT's cells.
+"""JSON values as bytes, such as those in a CRDT's cells.
 
 A string is its UTF-8. Any other value is `MARKER`, which no UTF-8 contains, and then its JSON text.
 """

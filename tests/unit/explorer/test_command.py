@@ -12,6 +12,8 @@ from xml.etree import ElementTree
 import pytest
 
 from comity.cli.main import main
+from comity.explorer import explore
+from comity.explorer.models.synod import Synod
 
 ROOT = Path(__file__).parents[3]
 ABD = ROOT / "examples/protocols/abd.py"
@@ -19,7 +21,9 @@ Run = Callable[[str], tuple[object, Any]]
 SHORTEST = [
     ("no-write-back", 9),
     ("builds-on-any-vote --crashes 0", 13),
-    ("forgets-promise --operations 2", 11),
+    ("forgets-promise --duplicates 0", 11),
+    ("reuses-ballot", 12),
+    ("counts-twice --crashes 0", 11),
     ("forgets-vote", 7),
     ("aborts-when-prepared", 5),
 ]
@@ -54,6 +58,13 @@ def test_each_mutant_has_a_shortest_counterexample(run: Run, mutant: str, steps:
 def test_all_unmutated_models_hold(run: Run, text: str) -> None:
     code, out = run(text)
     assert (code, out.count("HELD in every execution")) == (0, 4)
+
+
+@pytest.mark.soak
+def test_paxos_roles_hold_if_rejections_arrive() -> None:
+    model = Synod()
+    model.sends_rejections = True
+    assert explore(model).verdict == "held"
 
 
 def test_each_reduction_lowers_state_count(run: Run) -> None:

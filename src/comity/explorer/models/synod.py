@@ -1,36 +1,120 @@
-"""Single-decree Paxos (Lamport 1998). Each operation uses its number as both its ballot and its proposed
-value.
+"""Single-decree Paxos (Lamport 1998), run by the library's own proposer, acceptor and learner.
+
+Each node has all three roles, which exchange their messages at once. An operation proposes its own number.
+Between steps the roles are frozen with all their attributes, and a crash keeps only what they have saved.
 """
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from comity.explorer import Bounds, Model, Node, Operation, Turn
+import msgspec
+
+from comity.blocks.paxos import PaxosAcceptor, PaxosLearner, PaxosProposer
+from comity.explorer import Bounds, Model, Node, Operation, Turn, Violation
+from comity.protocols.paxos import Acceptance
+from comity.protocols.paxos.ballots import NONE, Ballot
 
 
-class Vote(NamedTuple):
-    """An accepted proposal. Ballot 0 means that none was accepted."""
+class FrozenDict(NamedTuple):
+    """A dictionary in a state or a message."""
 
-    ballot: int = 0
-    value: int = 0
+    items: frozenset[tuple[Any, Any]]
+
+    def __repr__(self) -> str:
+        fields = dict(self.items)
+        kind = fields.pop("type", "")
+        return f"{kind}({', '.join(sorted(f'{name}={value!r}' for name, value in fields.items()))})"
+
+
+class FrozenAcceptance(NamedTuple):
+    """An `Acceptance` in a state."""
+
+    fields: tuple[Any, ...]
+
+
+def frozen(value: Any) -> Any:
+    """Return plain data in immutable form. An acceptor's ID becomes a `Node`, for symmetry reduction."""
+    match value:
+        case dict():
+            return FrozenDict(frozenset(map(frozen, value.items())))
+        case list() | tuple():
+            return tuple(map(frozen, value))
+        case frozenset():
+            return frozenset(map(frozen, value))
+        case Acceptance():
+            return FrozenAcceptance(msgspec.structs.astuple(value))
+        case str() if value.startswith("node "):
+            return Node(int(value.removeprefix("node ")))
+    return value
+
+
+def thawed(value: Any) -> Any:
+    """The inverse of `frozen`, except that lists stay tuples."""
+    match value:
+        case FrozenDict():
+            return dict(map(thawed, value.items))
+        case FrozenAcceptance():
+            return Acceptance(*value.fields)
+        case tuple() | frozenset():
+            return type(value)(map(thawed, value))
+        case Node():
+            return repr(value)
+    return value
 
 
 class Priest(NamedTuple):
-    """The state of a combined proposer and acceptor (a "priest" in Lamport's paper).
+    """The state of a node (a "priest" in Lamport's paper)."""
 
-    `promised` and `vote` are durable. The other fields track the ballot that it leads, until it sees a higher
-    one.
-    """
+    roles: FrozenDict
+    """The attributes of each role. There is no proposer before the node's first operation."""
+    disk: FrozenDict
+    """The last state that each role has saved."""
+    wish: int = 0
+    """The value that the node wants chosen, until it has sent its accept message."""
 
-    promised: int = 0
-    vote: Vote = Vote()
-    awaited: str = ""
-    """The type of reply that the current phase waits for, or "" if the node leads no ballot."""
-    heard: frozenset[Node] = frozenset()
-    """The nodes that have replied in the current phase."""
-    best: Vote = Vote()
-    """The highest-ballot vote reported in the promises so far."""
+
+class Roles:
+    """The live objects of one node during one step."""
+
+    def __init__(self, model: Synod, turn: Turn, state: Priest) -> None:
+        self.model, self.turn, self.wish = model, turn, state.wish
+        self.disk: dict[str, Any] = thawed(state.disk)
+        self.live: dict[str, Any] = {}
+        for role, attributes in thawed(state.roles).items():
+            kind = getattr(model, role)
+            self.live[role] = kind.__new__(kind)
+            self.live[role].__setstate__(attributes | {"_save": self.saver(role)})
+
+    def saver(self, role: str) -> Any:
+        """Return the `save` function of a role."""
+        return lambda state: self.disk.update({role: state})
+
+    def start(self, role: str, *arguments: Any) -> None:
+        """Construct a proposer or an acceptor from what it has saved."""
+        kind = getattr(self.model, role)
+        self.live[role] = kind(*arguments, state=self.disk.get(role), save=self.saver(role))
+
+    def broadcast(self, message: dict[str, Any]) -> None:
+        """Send a proposer's message to all acceptors."""
+        self.turn.broadcast(frozen(message))
+        self.take_reply(self.live["acceptor"].receive(message))
+
+    def take_reply(self, reply: dict[str, Any]) -> None:
+        """Pass an acceptor's reply to the learner and the proposer."""
+        learner, proposer = self.live["learner"], self.live["proposer"]
+        if not learner.decided and learner.receive(reply):
+            if not learner.value:
+                raise Violation(f"validity violated: nobody proposed {learner.value}")
+            self.turn.decide("the decree", learner.value)
+        if proposer.receive(reply):
+            wish, self.wish = self.wish, 0
+            self.broadcast(proposer.accept(wish))
+
+    def state(self) -> Priest:
+        """Return the node's state after the step."""
+        roles = {role: each.__getstate__() | {"_save": None} for role, each in self.live.items()}
+        return Priest(frozen(roles), frozen(self.disk), self.wish)
 
 
 class Synod(Model[Priest]):
@@ -38,62 +122,92 @@ class Synod(Model[Priest]):
     reported.
     """
 
-    bounds = Bounds(operations=3, clients=3, crashes=1)
+    bounds = Bounds(operations=2, clients=3, crashes=1, duplicates=1)
     requests = ("proposal",)
+    proposer, acceptor, learner = PaxosProposer, PaxosAcceptor, PaxosLearner
+    sends_rejections = False
+    """Whether rejections reach other nodes. They only raise a round, and multiply the number of states."""
 
     def start(self, turn: Turn) -> Priest:
-        return Priest()
+        return self.crash(turn, Priest(frozen({}), frozen({})))
 
     def crash(self, turn: Turn, state: Priest) -> Priest:
-        return Priest(state.promised, state.vote)
+        roles = Roles(self, turn, Priest(frozen({}), state.disk))
+        roles.live["learner"] = self.learner(thawed(turn.nodes))
+        roles.start("acceptor", thawed(turn.node))
+        if "id" in roles.disk:
+            roles.start("proposer", roles.disk["id"], thawed(turn.nodes))
+        return roles.state()
 
     def request(self, turn: Turn, state: Priest, operation: Operation) -> Priest:
-        turn.broadcast(("prepare", operation.number))
-        return self.count(turn, Priest(operation.number, state.vote, "promise", best=state.vote), turn.node)
+        roles = Roles(self, turn, state._replace(wish=operation.number))
+        if "id" not in roles.disk:
+            # Ballots are ordered by their proposers' IDs, so node numbers as IDs would break the symmetry.
+            roles.disk["id"] = operation.number
+            roles.start("proposer", operation.number, thawed(turn.nodes))
+        roles.broadcast(roles.live["proposer"].prepare())
+        return roles.state()
 
     def receive(self, turn: Turn, state: Priest, sender: Node, message: Any) -> Priest:
-        match message:
-            case "prepare", ballot if ballot > state.promised:
-                turn.send(sender, ("promise", ballot, state.vote))
-                return Priest(ballot, state.vote)
-            case "accept", vote if vote.ballot >= state.promised:
-                turn.send(sender, ("accepted", vote.ballot))
-                return Priest(vote.ballot, vote)
-            case state.awaited, state.promised, *votes:
-                return self.count(turn, state._replace(best=self.latest([state.best, *votes])), sender)
-        return state
+        roles = Roles(self, turn, state)
+        if self.kind(message) in ("prepare", "accept"):
+            reply = roles.live["acceptor"].receive(thawed(message))
+            if self.sends_rejections or reply["type"] != "rejected":
+                turn.send(sender, frozen(reply))
+        else:
+            roles.take_reply(thawed(message))
+        return roles.state()
 
-    def latest(self, votes: list[Vote]) -> Vote:
-        """Return the vote whose value the proposer must adopt: the one with the highest ballot."""
-        return max(votes)
-
-    def count(self, turn: Turn, state: Priest, node: Node) -> Priest:
-        """Count a reply from `node`, and end the current phase on a majority."""
-        ballot, responders = state.promised, state.heard | {node}
-        if len(responders) < turn.majority:
-            return state._replace(heard=responders)
-        if state.awaited == "accepted":
-            turn.decide("the decree", state.vote.value)
-            turn.answer(Operation("proposal", ballot), state.vote.value)
-            return Priest(ballot, state.vote)
-        vote = Vote(ballot, state.best.value or ballot)
-        turn.broadcast(("accept", vote))
-        return self.count(turn, Priest(ballot, vote, "accepted"), turn.node)
+    def kind(self, message: Any) -> str:
+        return str(dict(message.items)["type"])
 
 
 class AnyVote(Synod):
-    """A mutant whose proposer adopts the first reported vote instead of the one with the highest ballot."""
+    """A mutant whose proposer adopts the oldest reported vote instead of the one with the highest ballot."""
 
-    def latest(self, votes: list[Vote]) -> Vote:
-        return next((vote for vote in votes if vote.ballot), Vote())
+    class OldestVoteProposer(PaxosProposer):
+        def _found(self) -> tuple[Ballot, bytes | None]:
+            return min((vote for vote in self._promises.values() if vote[0] > NONE), default=(NONE, None))
+
+    bounds = Bounds(operations=3, clients=3)
+    proposer = OldestVoteProposer
 
 
 class ForgetsPromise(Synod):
-    """A mutant that persists its votes but not its promises."""
+    """A mutant whose acceptor saves its votes but not its promises."""
 
-    def crash(self, turn: Turn, state: Priest) -> Priest:
-        return Priest(state.vote.ballot, state.vote)
+    class ForgetfulAcceptor(PaxosAcceptor):
+        def _state_of(self, held: Acceptance) -> dict[str, Any]:
+            return super()._state_of(Acceptance(held.accepted, held.accepted, held.value))
+
+    acceptor = ForgetfulAcceptor
+
+
+class ReusesBallot(Synod):
+    """A mutant whose proposer does not save its round."""
+
+    class ForgetfulProposer(PaxosProposer):
+        def state(self) -> dict[str, Any]:
+            return super().state() | {"round": 0}
+
+    proposer = ForgetfulProposer
+
+
+class CountsTwice(Synod):
+    """A mutant whose learner takes a repeated reply for that of another acceptor."""
+
+    class CountingLearner(PaxosLearner):
+        def _count(self, acceptor: Any, ballot: Ballot) -> frozenset[Any]:
+            is_repeated = acceptor in self._voters.get(ballot, ())
+            return self._acceptors if is_repeated else super()._count(acceptor, ballot)
+
+    learner = CountingLearner
 
 
 MODEL = Synod()
-MUTANTS = {"builds-on-any-vote": AnyVote(), "forgets-promise": ForgetsPromise()}
+MUTANTS = {
+    "builds-on-any-vote": AnyVote(),
+    "forgets-promise": ForgetsPromise(),
+    "reuses-ballot": ReusesBallot(),
+    "counts-twice": CountsTwice(),
+}
