@@ -1,28 +1,45 @@
-"""Raft, Paxos and two-phase commit: real nodes on the simulator's network, disks and clocks."""
+"""Real comity nodes on the simulator's network, disks and clocks."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-import hiredis
+import msgspec
 
-from comity.blocks._arguments import duration_ns, integer, text_bytes
-from comity.formats.calls import Argument, CommandError, IndeterminateError, encode_command, error_of
-from comity.node import NodeLimits
+from comity.blocks._arguments import duration_ns, integer, key_bytes, reject_single_string, text_bytes
+from comity.blocks._cluster_client import Connection, SimulatedClient, wait_until
+from comity.blocks._cluster_history import CommandHistory
+from comity.blocks._cluster_inspection import LogEntry, MessageLog, SimulatedMessage, log_of
+from comity.checkers import History
+from comity.formats.calls import Argument, CommandError, IndeterminateError, encode_command
+from comity.formats.keyspace_names import key_prefix, keyspace_of_group
+from comity.formats.versions import SUPPORTED
+from comity.keyspaces.catalogue import KeyspaceError, check_name
+from comity.node import Host, NodeLimits
+from comity.node.groups.local import Replica
+from comity.protocols.byzantine import ByzantineCore, ByzantineOptions
 from comity.protocols.raft import RaftOptions
+from comity.simulator.byzantine.charters import faulty_node_for, signed_charter
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import SMALL_NODE_LIMITS, SMALL_OPTIONS, Process
 from comity.simulator.settings import Case, Settings
-from comity.simulator.workloads.connection import RespConnection
-from comity.units import MICROSECOND_NS, SECOND_NS
+from comity.units import SECOND_NS
 
-__all__ = ["CommandError", "IndeterminateError", "SimulatedClient", "SimulatedCluster"]
+__all__ = [
+    "CommandError",
+    "IndeterminateError",
+    "LogEntry",
+    "SimulatedClient",
+    "SimulatedCluster",
+    "SimulatedMessage",
+]
 
 _MAX_NODES = 15
-_STEP_NS = 250 * MICROSECOND_NS
-"""How often a condition is checked. A message takes longer than this to reach another node."""
+_LEVELS = ("linearizable", "sequential", "causal", "session", "eventual")
+_LIES = ("equivocate", "mutate", "replay", "delay", "withhold")
+"""The simulator's attacks, without forged requests: a replica that serves Redis clients may write anyway."""
 _SERVER_SETTINGS = Settings(
     bounds={name: getattr(NodeLimits(), name) for name in SMALL_NODE_LIMITS},
     options={name: getattr(RaftOptions(), name) for name in SMALL_OPTIONS},
@@ -34,68 +51,33 @@ def _is_ready(process: Process) -> bool:
     return process.host is not None and process.host.health()[0]
 
 
-def _is_reply(parsed: Any) -> bool:
-    """Return False for a RESP3 push that answers no command, such as an invalidation."""
-    return not isinstance(parsed, hiredis.PushNotification) or parsed[0].endswith(b"subscribe")
-
-
-class _Connection(RespConnection):
-    """A connection with one command at a time."""
-
-    def __init__(self, cluster: Cluster, node: int) -> None:
-        super().__init__(cluster, node)
-        if not self.node_is_listening:
-            raise ConnectionRefusedError(f"node {node} is down, so the command was not sent")
-        self.open("127.0.0.1:1")
-        self._reader = hiredis.Reader(replyError=error_of)
-        self.replies: list[Any] = []
-
-    def received(self, connection: int, data: bytes) -> None:
-        self.replies.extend(filter(_is_reply, self.parse_replies(data)))
-
-    def disconnected(self) -> None:
-        self.connection = 0
-
-
-class SimulatedClient:
-    """A connection to one simulated node, which is opened again after it was lost. Not thread-safe."""
-
-    def __init__(self, cluster: SimulatedCluster, node: int) -> None:
-        self.cluster = cluster
-        self.node = cluster._process(node).number
-        self._connection: _Connection | None = None
-
-    def execute(self, *command: Argument) -> Any:
-        """Send a Redis command and wait for its reply. Raises the errors of `SimulatedCluster.execute`."""
-        request = encode_command(command)
-        process = self.cluster._process(self.node)
-        connection = self._connection
-        if connection is None or not connection.connection or connection.generation != process.generation:
-            connection = self._connection = _Connection(self.cluster._cluster, self.node)
-        connection.replies.clear()
-        connection.write(request)
-        return self.cluster._wait_for_reply(connection)
-
-    def close(self) -> None:
-        """Close the connection. A later command opens another."""
-        if self._connection is not None:
-            self._connection.close()
+def _checked_level(consistency: str) -> str:
+    if consistency not in _LEVELS:
+        raise ValueError(f"consistency must be one of {', '.join(_LEVELS)}, not {consistency!r}")
+    return consistency
 
 
 class SimulatedCluster:
     """A cluster in memory, with nodes numbered from 1. The same seed and calls give the same run.
 
     Time is virtual, and passes only while a method waits. The constructor waits until all nodes serve.
+    A cluster is not thread-safe.
     """
 
     def __init__(self, nodes: int = 3, *, seed: int = 0) -> None:
         integer("nodes", nodes, high=_MAX_NODES)
         integer("seed", seed, 0, 1 << 64)
         self._cluster = Cluster(Case(seed=seed, nodes=nodes, settings=_SERVER_SETTINGS))
-        self._clients = {node: self.client(node) for node in self._cluster.processes}
+        self._connections: dict[int, Connection] = {}
+        self._history = CommandHistory(lambda: self._cluster.world.now_ns)
+        self._messages = MessageLog(self._cluster)
         for process in self._cluster.processes.values():
             process.boot()
         self.run_until(lambda: all(map(_is_ready, self._cluster.processes.values())))
+
+    def __repr__(self) -> str:
+        case = self._cluster.case
+        return f"<SimulatedCluster of {case.nodes} nodes, seed {case.seed}, at {self.now_s:.3f} s>"
 
     # -- commands
 
@@ -105,56 +87,116 @@ class SimulatedCluster:
         Raises `CommandError` for an error reply, its subclass `IndeterminateError` if the outcome is unknown,
         and `ConnectionRefusedError` if the node is down.
         """
-        return self._clients[self._process(node).number].execute(*command)
-
-    def client(self, node: int) -> SimulatedClient:
-        """Return a client with its own connection to a node, for code that expects a store."""
-        return SimulatedClient(self, node)
+        connection = self._connections.get(self._process(node).number)
+        if connection is None or not connection.is_open:
+            connection = self._connections[node] = self._connect(node)
+        connection.send(command)
+        return connection.reply()
 
     def submit(self, node: int, *command: Argument) -> Callable[[], Any]:
         """Send a command on a new connection, and return a function that waits for it as `execute` does."""
-        request = encode_command(command)
-        connection = _Connection(self._cluster, self._process(node).number)
-        connection.write(request)
+        encode_command(command)  # Reject a wrong argument before there is a connection to close.
+        connection = self._connect(self._process(node).number)
+        connection.send(command)
 
         def result() -> Any:
             try:
-                return self._wait_for_reply(connection)
+                return connection.reply()
             finally:
                 connection.close()
 
         return result
 
+    def client(self, node: int, *, consistency: str | None = None) -> SimulatedClient:
+        """Return a client with its own connection to a node, for code that expects a store.
+
+        `consistency` is the level of its commands, by default that of each keyspace.
+        """
+        self._process(node)
+        level = None if consistency is None else _checked_level(consistency)
+        return SimulatedClient(self, node, lambda: self._connect(node, level))
+
+    def _connect(self, node: int, level: str | None = None) -> Connection:
+        connection = Connection(self._cluster, self._history, node)
+        if level is not None:
+            connection.send(("COMITY.CONSISTENCY", level))
+            connection.reply()
+        return connection
+
+    # -- keyspaces
+
     def create_keyspace(
-        self, name: str, replication: str = "raft", *, nodes: Iterable[int] | None = None
+        self,
+        name: str,
+        replication: str = "raft",
+        *,
+        nodes: Iterable[int] | None = None,
+        consistency: str | None = None,
+        r: int | None = None,
+        w: int | None = None,
+        options: Mapping[str, object] | None = None,
     ) -> None:
         """Replicate the keys that begin with `name:` on the given nodes, by default on all.
 
-        Waits until every node serves the keyspace, so all must be running and connected.
+        `consistency` is the default level, `r` and `w` are the quorum sizes of the mode `quorum`, and
+        `options` are the mode's other options. Raises `CommandError` if the cluster rejects them.
+
+        Waits until every node serves the keyspace, so all must be running and connected. A cluster can have
+        one `byzantine` keyspace, on all of at least four nodes, which restart to load its charter.
         """
         processes = self._cluster.processes
-        holders = [str(self._process(node).number) for node in (processes if nodes is None else nodes)]
+        text_bytes("name", name)
+        reject_single_string("nodes", nodes or ())
+        holders = [self._process(node).number for node in (processes if nodes is None else nodes)]
         if not holders:
             raise ValueError("nodes must not be empty")
+        sizes = {
+            key: integer(key, size, high=len(holders))
+            for key, size in (("r", r), ("w", w))
+            if size is not None
+        }
+        if sizes and replication != "quorum":
+            raise ValueError(f"only the mode quorum takes r and w, and the mode is {replication!r}")
+        level = () if consistency is None else ("CONSISTENCY", _checked_level(consistency))
         is_cut = any(link.cuts for link in self._cluster.network.links.values())
         if is_cut or any(process.host is None for process in processes.values()):
             raise RuntimeError("heal the network and restart all nodes before you create a keyspace")
-        options = ("REPLICATION", replication, "REPLICAS", len(holders), "NODES", ",".join(holders))
-        self.execute(1, "KEYSPACE", "CREATE", text_bytes("name", name), *options)
+        if replication == "byzantine":
+            if consistency not in (None, "linearizable") or set(holders) != processes.keys():
+                raise ValueError(
+                    "a byzantine keyspace is on all nodes, and its default level is linearizable"
+                )
+            self._add_charter(name, msgspec.convert(options or {}, ByzantineOptions))
+            return
+        words: list[Argument] = ["REPLICAS", len(holders), "NODES", ",".join(map(str, holders)), *level]
+        for option, value in {**(options or {}), **sizes}.items():
+            words += ["OPTION", option, str(value).lower() if isinstance(value, bool) else str(value)]
+        with self.client(1) as client:
+            client.execute("KEYSPACE", "CREATE", name, "REPLICATION", replication, *words)
         self.run_until(lambda: self._cluster.serves(name))
 
-    def _wait_for_reply(self, connection: _Connection) -> Any:
+    def _add_charter(self, name: str, options: ByzantineOptions) -> None:
+        cluster = self._cluster
+        if cluster.added_charter is not None:
+            raise ValueError("a simulated cluster can have only one byzantine keyspace")
         try:
-            self.run_until(lambda: connection.replies or not connection.connection)
-        except TimeoutError:
-            connection.close()
-        if not connection.replies:
-            raise IndeterminateError(
-                f"INDETERMINATE node {connection.node} did not reply; the command may have been executed"
-            )
-        if isinstance(reply := connection.replies[0], CommandError):
-            raise reply
-        return reply
+            check_name(name)
+        except KeyspaceError as error:
+            raise ValueError(str(error)) from None
+        charter = signed_charter(name, dict.fromkeys(cluster.processes, True), options, SUPPORTED.newest)
+        if reason := charter.invalid_reason(None):
+            raise ValueError(f"cannot create {name!r}: {reason}")
+        with self.client(1) as client:
+            is_taken = any(row[0] == name.encode() for row in client.execute("KEYSPACE", "LIST"))
+            if is_taken or any(key.startswith(key_prefix(name)) for key in client.execute("KEYS", "*")):
+                raise ValueError(f"a byzantine keyspace would hide the keyspace or the keys of {name!r}")
+        cluster.added_charter = charter
+        processes = cluster.processes.values()
+        for process in processes:
+            process.stop()
+        self.run_until(
+            lambda: all(_is_ready(each) and each.host and each.host.byzantine_replicas for each in processes)
+        )
 
     # -- faults
 
@@ -180,6 +222,21 @@ class SimulatedCluster:
         with suppress(TimeoutError):  # It may have no quorum.
             self.run_until(lambda: _is_ready(process), timeout_s=5)
 
+    def lie(self, node: int, *lies: str) -> None:
+        """Make a node tamper with its messages in the `byzantine` keyspace, until it crashes or restarts.
+
+        `lies` chooses among "equivocate", "mutate", "replay", "delay" and "withhold", by default all.
+        """
+        process, host = self._process(node), self._host(node)
+        if unknown := [each for each in lies if each not in _LIES]:
+            raise ValueError(f"a lie must be one of {', '.join(_LIES)}, not {unknown[0]!r}")
+        if not host.byzantine_replicas:
+            raise RuntimeError("a node can lie only in a byzantine keyspace: create one first")
+        if process.faulty_node is None:
+            case = msgspec.structs.replace(self._cluster.case, liars=(node,))
+            process.faulty_node = faulty_node_for(case, host, control=False)
+        process.faulty_node.misbehaviors = lies or _LIES
+
     # -- time
 
     @property
@@ -194,19 +251,59 @@ class SimulatedCluster:
 
     def run_until(self, condition: Callable[[], object], timeout_s: float = 30) -> None:
         """Let virtual time pass until `condition()` is true, or raise `TimeoutError`."""
-        world = self._cluster.world
-        deadline_ns = world.now_ns + duration_ns("timeout_s", timeout_s)
-        while not condition():
-            if world.now_ns >= deadline_ns:
-                raise TimeoutError(f"the condition is still false after {timeout_s} virtual seconds")
-            world.run_until(world.now_ns + _STEP_NS)
+        if not wait_until(self._cluster, condition, duration_ns("timeout_s", timeout_s)):
+            raise TimeoutError(f"the condition is still false after {timeout_s} virtual seconds")
 
     # -- inspection
 
-    def leader(self) -> int | None:
-        """Return the Raft leader of the default keyspace that has the highest term, or None."""
-        process = self._cluster.leader_of("default")
-        return None if process is None else process.number
+    def leader(self, keyspace: str = "default") -> int | None:
+        """Return the node that leads a keyspace in the highest term, or None if no running node leads it."""
+        self._check_keyspace(keyspace)
+        claims = []
+        for node, process in self._cluster.processes.items():
+            if process.host is not None and (replica := self._find_replica(process.host, keyspace)):
+                core: Any = replica.core
+                if replica.has_log and core.leader == node:
+                    claims.append(node)
+        if len(claims) > 1:
+            claims.sort(key=lambda node: -self.term(node, keyspace))
+        return claims[0] if claims else None
+
+    def term(self, node: int, keyspace: str = "default") -> int:
+        """Return a node's current term: the Raft term, or the epoch of a chain or a primary.
+
+        Raises `ValueError` if it has none for that keyspace, and `ConnectionRefusedError` if it is down.
+        """
+        core = self._replica_with_log(node, keyspace).core
+        if isinstance(core, ByzantineCore):
+            raise ValueError("a byzantine keyspace has no terms; its log shows the round of each block")
+        return int(core.status()["term"])
+
+    def log(self, node: int, keyspace: str = "default") -> list[LogEntry]:
+        """Return a node's log of a keyspace, without the entries that it has compacted.
+
+        Raises `ValueError` if it has no such log, and `ConnectionRefusedError` if it is down.
+        """
+        return log_of(self._replica_with_log(node, keyspace))
+
+    def messages(self, keyspace: str | None = None, *, since_s: float = 0) -> list[SimulatedMessage]:
+        """Return the replication messages of one keyspace or of all, from the virtual time `since_s` on.
+
+        The cluster keeps the latest 10,000, up to 16 MiB.
+        """
+        if type(since_s) not in (int, float) or not since_s >= 0:
+            raise ValueError(f"since_s must be a value of now_s, not {since_s!r}")
+        if keyspace is not None:
+            self._check_keyspace(keyspace)
+        return self._messages.messages(keyspace, since_s)
+
+    def history(self, *keys: str | bytes) -> History:
+        """Return all clients' commands on the given keys, by default on all, for `check_history`.
+
+        Raises `comity.checkers.UnsuitableHistory` if a command that the checker cannot model has used one of
+        the keys, or after 100,000 commands or 64 MiB.
+        """
+        return self._history.history([key_bytes(key) for key in keys])
 
     def is_prepared(self, node: int) -> bool:
         """Return whether a node is running and holds locks for a two-phase commit in which it voted yes."""
@@ -217,3 +314,35 @@ class SimulatedCluster:
 
     def _process(self, node: int) -> Process:
         return self._cluster.processes[integer("node", node, high=len(self._cluster.processes))]
+
+    def _host(self, node: int) -> Host:
+        if (host := self._process(node).host) is None:
+            raise ConnectionRefusedError(f"node {node} is down")
+        return host
+
+    def _check_keyspace(self, keyspace: str) -> None:
+        """Reject a name that no node knows, if all are running."""
+        name = text_bytes("keyspace", keyspace)
+        if keyspace != "default" and not any(
+            (host := process.host) is None
+            or host.metadata_group.catalogue.has_keyspace(keyspace)
+            or not host.metadata_group.ready
+            or name in host.router.byzantine_replicas
+            for process in self._cluster.processes.values()
+        ):
+            raise ValueError(f"there is no keyspace {keyspace!r}")
+
+    def _find_replica(self, host: Host, keyspace: str) -> Replica | None:
+        if keyspace == "default":
+            return host.default
+        found = [each for each in host.router.replicas.values() if keyspace_of_group(each.name) == keyspace]
+        if len(found) > 1:
+            raise ValueError(f"keyspace {keyspace!r} has several shards, each with its own leader and log")
+        return found[0] if found else None
+
+    def _replica_with_log(self, node: int, keyspace: str) -> Replica:
+        self._check_keyspace(keyspace)
+        replica = self._find_replica(self._host(node), keyspace)
+        if replica is None or not replica.has_log:
+            raise ValueError(f"node {node} has no log of keyspace {keyspace!r}")
+        return replica

@@ -116,6 +116,7 @@ class SimulatedDriver(RespConnection):
                 return
             self.open("127.0.0.1:1")
             self._reader = hiredis.Reader(replyError=error_of)
+        self._simulation._history.leave_out(command, "a replicated object")  # noqa: SLF001
         self.write(encode_command(command))
         self.cluster.world.after(round(REPLY_TIMEOUT_S * SECOND_NS), self._give_up, self._step_count)
 

@@ -100,6 +100,9 @@ class ProtocolAttacker(FaultyNode):
 
     # -- outgoing messages
 
+    def targets(self, group: int) -> bool:
+        return group == self.log.number
+
     def rewrite(self, peer: NodeId, body: bytes) -> list[bytes]:
         """Return the messages to send to `peer` in place of `body`."""
         if self.has_gone_silent:

@@ -7,6 +7,7 @@ Ed25519 would dominate the run time, and the unit and chaos tests cover it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cache
 from hashlib import sha256
 
@@ -63,24 +64,31 @@ def charter_of(case: Case) -> Charter:
     accepted them could issue valid writes of its own, which no client history would contain.
     """
     stock = bool(case.rounds) or not all(client.doubts for client in case.clients)
+    return signed_charter(
+        NAME,
+        {node: stock and node not in case.liars for node in range(1, case.nodes + 1)},
+        ByzantineOptions(**case.settings.options) if case.rounds else SMALL_LOG_OPTIONS,
+        SUPPORTED.newest if case.seed % 3 == 2 else ORIGINAL_FORMAT,
+    )
+
+
+def signed_charter(
+    name: str, is_open: Mapping[int, bool], options: ByzantineOptions, format_: int
+) -> Charter:
+    """Return a signed charter. `is_open` says for each replica whether it accepts ordinary clients."""
     replicas = {
-        node: Replica(
-            _public_key_of(signing_key_of(node)),
-            f"node{node}:1",
-            f"node{node}:2",
-            stock and node not in case.liars,
-        )
-        for node in range(1, case.nodes + 1)
+        node: Replica(_public_key_of(signing_key_of(node)), f"node{node}:1", f"node{node}:2", is_open[node])
+        for node in is_open
     }
     return (
         Charter(
-            name=NAME,
+            name=name,
             identity=bytes(32),
             operator=_public_key_of(signing_key_of("operator")),
             replicas=replicas,
             clients={"client": _public_key_of(signing_key_of("client"))},
-            options=ByzantineOptions(**case.settings.options) if case.rounds else SMALL_LOG_OPTIONS,
+            options=options,
         )
-        .in_format(SUPPORTED.newest if case.seed % 3 == 2 else ORIGINAL_FORMAT)
+        .in_format(format_)
         .signed(signing_key_of("operator"))
     )

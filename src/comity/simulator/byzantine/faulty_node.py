@@ -69,13 +69,17 @@ class FaultyNode:
             self._favoured[peer] = self.stream.chance(0.5)
         return self._favoured[peer]
 
+    def targets(self, group: int) -> bool:
+        """Return True if the messages of the group with this number are tampered with."""
+        return self.targets_metadata_group == (group == 0)
+
     def tamper(self, turn: Turn) -> Turn:
         """Rewrite the outgoing frames of `turn` in place, and return it."""
         frames: dict[NodeId, list[Any]] = {}
         said: list[Outgoing] = []
         for peer, envelopes in turn.frames:
             for number, kind, body in envelopes:
-                if kind == KIND_CORE and self.targets_metadata_group == (number == 0):
+                if kind == KIND_CORE and self.targets(number):
                     said += [(peer, number, each) for each in self.rewrite(peer, bytes(body))]
                 else:
                     frames.setdefault(peer, []).append((number, kind, body))

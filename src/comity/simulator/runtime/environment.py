@@ -15,6 +15,7 @@ from comity.node import Envelope, Host
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.protocols import load
+from comity.protocols.byzantine.charter import Charter
 from comity.protocols.plugins import read
 from comity.replica import Codec, KeyedProtocol, Member, Protocol
 from comity.simulator.errors import ViolationFound
@@ -74,6 +75,8 @@ class Environment(ABC):
         """The initial cluster membership."""
         self.honest_nodes = [member.node for member in self.members if member.node not in case.liars]
         """The non-Byzantine nodes, the only ones that ordinary clients connect to."""
+        self.added_charter: Charter | None = None
+        """The Byzantine keyspace that nodes serve from their next start, in a case that tests none."""
         self.world = EventLoop()
         """The event loop, which keeps virtual time."""
         self.oracle = Oracle()

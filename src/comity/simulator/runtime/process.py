@@ -217,7 +217,7 @@ class Process:
             records_destructive=case.settings.records_destructive and not self.byzantine_only,
             formats=self.formats,
             machine=self._machine,
-            charters=(write_charters([charter_of(case)]),) if self.environment.trial.chartered else (),
+            charters=self._charters(),
             signing_key=signing_key_of(self.number),
             charters_only=self.byzantine_only,
             repair=self.repair.order,
@@ -258,6 +258,12 @@ class Process:
         self.environment.record_event(self.number, "boot")
         self._schedule_turn()
 
+    def _charters(self) -> tuple[bytes, ...]:
+        charter = (
+            charter_of(self.case) if self.environment.trial.chartered else self.environment.added_charter
+        )
+        return () if charter is None else (write_charters([charter]),)
+
     def _connect(self, host: Host) -> None:
         host.fast_path.connect(self._step_output.functions)
 
@@ -273,6 +279,7 @@ class Process:
             return
         self.generation += 1
         self.host = None
+        self.faulty_node = None
         self.listening = False
         self.paused = False
         self.crash_in_turn = False

@@ -1,0 +1,153 @@
+"""The client side of a simulated cluster: connections, and waiting in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Self
+
+import hiredis
+
+from comity.blocks._cluster_history import CommandHistory, diverts
+from comity.checkers import Event
+from comity.formats.calls import (
+    Argument,
+    Command,
+    CommandError,
+    IndeterminateError,
+    argument_bytes,
+    encode_command,
+    error_of,
+)
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.workloads.connection import RespConnection
+from comity.units import MICROSECOND_NS, SECOND_NS
+
+if TYPE_CHECKING:
+    from comity.blocks.cluster import SimulatedCluster
+
+_STEP_NS = 250 * MICROSECOND_NS
+"""How often a condition is checked. A message takes longer than this to reach another node."""
+_REPLY_TIMEOUT_NS = 30 * SECOND_NS
+
+
+def wait_until(cluster: Cluster, condition: Callable[[], object], timeout_ns: int) -> bool:
+    """Let virtual time pass until `condition()` is true, and return whether that happened in time."""
+    world = cluster.world
+    deadline_ns = world.now_ns + timeout_ns
+    while not condition():
+        if world.now_ns >= deadline_ns:
+            return False
+        world.run_until(world.now_ns + _STEP_NS)
+    return True
+
+
+def _is_reply(parsed: Any) -> bool:
+    """Return False for a RESP3 push that answers no command, such as an invalidation."""
+    return not isinstance(parsed, hiredis.PushNotification) or parsed[0].endswith(b"subscribe")
+
+
+class Connection(RespConnection):
+    """A connection with one command at a time, which it records in the history."""
+
+    def __init__(self, cluster: Cluster, history: CommandHistory, node: int) -> None:
+        super().__init__(cluster, node)
+        if not self.node_is_listening:
+            raise ConnectionRefusedError(f"node {node} is down, so the command was not sent")
+        self.open("127.0.0.1:1")
+        self._reader = hiredis.Reader(replyError=error_of)
+        self._history = history
+        self._replies: list[Any] = []
+        self._invocation: Event | None = None
+        self._diverted_by = ""
+        self.transaction: set[bytes] = set()
+        """Which of WATCH and MULTI are in effect."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection leads to the node's current process."""
+        return bool(self.connection) and self.generation == self.cluster.processes[self.node].generation
+
+    def send(self, command: Command) -> None:
+        """Send a command, whose reply `reply` waits for."""
+        request, words = encode_command(command), list(map(argument_bytes, command))
+        name = words[0].upper()
+        if diverts(words):
+            self._diverted_by = name.decode()
+        after = self._diverted_by or ("MULTI" if b"MULTI" in self.transaction else "")
+        self._invocation = self._history.invoke(words, after)
+        if name in (b"WATCH", b"MULTI"):
+            self.transaction.add(name)
+        elif len(words) == 1:
+            ends_multi = name in (b"EXEC", b"DISCARD") and b"MULTI" in self.transaction
+            if ends_multi or name == b"RESET":
+                self.transaction.clear()
+            elif name == b"UNWATCH":
+                self.transaction.discard(b"WATCH")
+        self._replies.clear()
+        self.write(request)
+
+    def reply(self) -> Any:
+        """Wait for the reply and return it. Raises `CommandError`."""
+        if not wait_until(self.cluster, lambda: self._replies or not self.connection, _REPLY_TIMEOUT_NS):
+            self.close()
+        if not self._replies:
+            self.transaction.clear()
+            raise IndeterminateError(
+                f"INDETERMINATE node {self.node} did not reply; the command may have been executed"
+            )
+        if isinstance(reply := self._replies[0], CommandError):
+            raise reply
+        return reply
+
+    def received(self, connection: int, data: bytes) -> None:
+        self._replies.extend(filter(_is_reply, self.parse_replies(data)))
+        if self._replies and self._invocation is not None:
+            self._history.complete(self._invocation, self._replies[0])
+            self._invocation = None
+
+    def disconnected(self) -> None:
+        self.connection = 0
+
+
+class SimulatedClient:
+    """A connection to one node of a `SimulatedCluster`, whose method `client` creates it. Not thread-safe.
+
+    It connects when it is first used, and again after the connection was lost.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, node: int, connect: Callable[[], Connection]) -> None:
+        self.cluster, self.node = cluster, node
+        self._connect = connect
+        self._connection: Connection | None = None
+
+    def execute(self, *command: Argument) -> Any:
+        """Send a Redis command, and wait for its reply.
+
+        Raises the errors of `SimulatedCluster.execute`. If the connection was lost after WATCH or MULTI, it
+        raises `ConnectionResetError` once, instead of sending the command outside its transaction.
+        """
+        if (lost := self._connection) is not None and not lost.is_open:
+            self._connection = None
+            if lost.transaction:
+                raise ConnectionResetError(
+                    f"the transaction on node {self.node} was lost, so the command was not sent"
+                )
+        if self._connection is None:
+            self._connection = self._connect()
+        self._connection.send(command)
+        return self._connection.reply()
+
+    def close(self) -> None:
+        """Close the connection, and discard any open transaction. A later command opens another."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<SimulatedClient of node {self.node}>"
