@@ -66,6 +66,8 @@ nav:
       - Two-phase commit: library/two-phase-commit.md
       - Connection pools: library/connection-pools.md
       - Tracing: library/tracing.md
+      - Paxos: library/paxos.md
+      - Simulated cluster: library/simulated-cluster.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

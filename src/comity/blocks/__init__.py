@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 _NAMES_BY_MODULE = {
     "balancers": "LoadBalancer RoundRobinLB Server",
     "clocks": "Causality ClockDriftExceeded HybridClock LamportClock VectorClock VectorTime",
-    "cluster": "CommandError IndeterminateError SimulatedCluster",
+    "cluster": "CommandError IndeterminateError LogEntry SimulatedClient SimulatedCluster SimulatedMessage",
     "commit": (
         "ClusterDecisionLog DatabaseParticipant DecisionLogError FileDecisionLog Participant Recovery "
         "Transaction TransactionAbortedError TwoPhaseCoordinator"
@@ -20,6 +20,7 @@ _NAMES_BY_MODULE = {
     "crdts": "EventualStore LWWRegister ORMap ORSet PNCounter",
     "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
     "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",
+    "paxos": "PaxosAcceptor PaxosLearner PaxosProposer",
     "pools": "AsyncConnectionPool ConnectionPool PoolClosedError PoolTimeoutError",
     "quorums": "QuorumSystem Quorums",
     "replicated": "CopyStoppedError DivergedError ReplicatedObject read_only",
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from comity.blocks.crdts import *
     from comity.blocks.detectors import *
     from comity.blocks.partitioners import *
+    from comity.blocks.paxos import *
     from comity.blocks.pools import *
     from comity.blocks.quorums import Quorums as Quorums
     from comity.blocks.quorums import QuorumSystem as QuorumSystem
