@@ -56,7 +56,7 @@ class HashStore:
                 reply = script(*map(self.lua.table_from, tables))
                 return reply if isinstance(reply, str | int | None) else list(reply.values())
             case "KEYSPACE":
-                return [["default", "raft", "linearizable", "active"]]
+                return [["default", "raft", "linearizable"]]
             case "CLIENT":
                 return "id=1 db=0"
             case "CONFIG":

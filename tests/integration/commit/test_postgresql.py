@@ -244,9 +244,10 @@ def test_asynchronous_connection_is_rejected(bank):
 def test_embedded_store_keeps_decisions_across_a_restart(tmp_path):
     ledger = Ledger()
     ledger.commit = failing()
-    with comity.open(tmp_path / "store") as store, TwoPhaseCoordinator(
-        {"a": ledger}, ClusterDecisionLog(store, "log")
-    ).transaction() as transaction:
+    with (
+        comity.open(tmp_path / "store") as store,
+        TwoPhaseCoordinator({"a": ledger}, ClusterDecisionLog(store, "log")).transaction() as transaction,
+    ):
         pass
     del ledger.commit
     with comity.open(tmp_path / "store") as store:

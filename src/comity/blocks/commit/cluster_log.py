@@ -50,7 +50,8 @@ class ClusterDecisionLog(DecisionLog):
 
     `store` is a `comity.Client`, the result of `comity.open`, or a client of a `SimulatedCluster`. Any other
     object with `execute` must never send a command twice. The log is thread-safe if the store is.
-    Raises `ValueError` unless the key's keyspace is linearizable, runs scripts and does not evict.
+    Raises `ValueError` unless the key's keyspace is linearizable, runs scripts and does not evict. That
+    is checked only as far as the user's ACL allows KEYSPACE LIST, CLIENT INFO and CONFIG GET.
     """
 
     def __init__(self, store: _Store | Client, key: str) -> None:
@@ -58,7 +59,11 @@ class ClusterDecisionLog(DecisionLog):
         if not text_bytes("key", key):
             raise ValueError("key must not be empty")
         self._key = key
-        self._check_keyspace()
+        try:
+            self._check_keyspace()
+        except Exception as error:
+            if getattr(error, "prefix", None) != "NOPERM" and type(error).__name__ != "NoPermissionError":
+                raise
         stored_format, log_id = self._execute("EVAL", _OPEN, 1, key, new_log_id(), FORMAT)
         if stored_format is None or log_id is None:
             raise DecisionLogError(f"key {key!r} is not a decision log")

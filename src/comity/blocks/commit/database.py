@@ -27,18 +27,25 @@ class DatabaseParticipant:
     PostgreSQL server cannot prepare transactions.
     """
 
-    def __init__(self, connection: object) -> None:
+    def __init__(self, connection: Any) -> None:
         kind = f"{type(connection).__module__}.{type(connection).__name__}"
         for name in _METHODS:
             if not callable(getattr(connection, name, None)):
                 raise TypeError(f"{kind} does not support two-phase commit: it has no method {name}()")
-        self._connection: Any = connection
-        if inspect.iscoroutinefunction(self._connection.tpc_begin):
+        self._connection = connection
+        if inspect.iscoroutinefunction(connection.tpc_begin):
             raise TypeError(f"{kind} is asynchronous; use a synchronous connection")
         self._mutex = threading.Lock()
         self._current: str | None = None
         """The transaction that the connection is attached to."""
         self._database = None if self._status() is None else self._check_postgresql()
+        if self._database is None:
+            try:
+                connection.tpc_recover()
+            except Exception as error:
+                if type(error).__name__ == "NotSupportedError":  # Each driver defines its own class.
+                    raise TypeError(f"{kind} does not support two-phase commit: {error}") from error
+                raise
 
     def __repr__(self) -> str:
         return f"DatabaseParticipant({self._database or type(self._connection).__name__!r})"
@@ -62,7 +69,9 @@ class DatabaseParticipant:
             if self._current != transaction_id or status not in (None, _IN_TRANSACTION):
                 raise RuntimeError("a statement failed, or the transaction or its connection has ended")
             self._connection.tpc_prepare()
-            return status is not None or any(xid[1] == transaction_id for xid in self._prepared())
+            if status is None and all(xid[1] != transaction_id for xid in self._prepared()):
+                raise RuntimeError("tpc_recover() does not list the transaction as prepared")
+            return True
 
     def commit(self, transaction_id: str) -> None:
         """Commit a prepared transaction, unless that is already done."""

@@ -110,6 +110,14 @@ def test_numbered_database_that_evicts_is_rejected(cluster):
         ClusterDecisionLog(client, "decisions")
 
 
+def test_user_without_administrative_rights_can_commit():
+    client = SimulatedCluster(1).client(1)
+    client.execute("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all", "-@admin", "-config")
+    client.execute("AUTH", "app", "any")
+    coordinator = TwoPhaseCoordinator({"a": Ledger()}, ClusterDecisionLog(client, "decisions"))
+    assert transact(coordinator).outcome == "committed"
+
+
 def test_wrong_store_or_key_is_rejected(cluster):
     for store in cluster, "decisions", SimpleNamespace(execute_command=failing()):
         with pytest.raises(TypeError, match="store must be"):
