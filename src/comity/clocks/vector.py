@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -17,15 +17,12 @@ from comity.clocks.fields import canonical_entries, canonical_id, id_order, is_c
 
 
 class Causality(enum.Enum):
-    """The causal relation between two vector clocks. Testing its truth raises `TypeError`."""
+    """The causal relation between two vector clocks."""
 
     BEFORE = "before"
     AFTER = "after"
     EQUAL = "equal"
     CONCURRENT = "concurrent"
-
-    def __bool__(self) -> NoReturn:
-        raise TypeError(f"{self} is neither true nor false: test `relation is Causality.BEFORE`, or `a < b`")
 
 
 class DepartureNotSeen(ValueError):

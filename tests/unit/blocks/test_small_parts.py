@@ -77,8 +77,8 @@ def test_part_can_be_shown_copied_and_pickled(part):
     assert repr(copy.deepcopy(part)) == repr(pickle.loads(pickle.dumps(part))) == repr(part)
 
 
-@pytest.mark.parametrize("result", [*b.Status, *b.Causality], ids=lambda result: result.name)
-def test_result_with_several_meanings_has_no_truth_value(result):
+@pytest.mark.parametrize("result", b.Status, ids=lambda result: result.name)
+def test_status_has_no_truth_value(result):
     with pytest.raises(TypeError, match="neither true nor false"):
         bool(result)
 
