@@ -123,6 +123,7 @@ docs-generate: setup
 	$(BIN)/python tools/docs/replication_modes.py
 	$(BIN)/python tools/docs/mode_options.py
 	$(BIN)/python tools/docs/byzantine_table.py
+	$(BIN)/python -m tools.docs.library_reference
 	$(BIN)/python -m tools.docs.course_picture
 	$(BIN)/python -m tools.docs.evidence
 	$(BIN)/comity simulate --replay docs/images/space-time.case.json --diagram docs/images/space-time.svg \

@@ -133,6 +133,7 @@ nav:
       - Configuration: reference/configuration.md
       - Values and URLs: reference/values.md
       - Python API: reference/python-api.md
+      - Library: reference/library.md
       - Errors: reference/errors.md
       - Mode options: reference/mode-options.md
       - Limits: reference/limits.md

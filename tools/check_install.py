@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 import tomllib
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from pathlib import Path
@@ -111,6 +112,8 @@ def main() -> int:
         folder = Path(name)
         run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", ROOT, cwd=folder)
         (wheel,) = folder.glob("comity-*.whl")
+        if not zipfile.Path(wheel, "comity/py.typed").exists():
+            raise CheckError("the wheel has no py.typed, so type checkers would ignore its annotations")
         url = f"git+{ROOT.as_uri()}"
         installations = {
             "wheel, oldest, with arq and extras": ([str(wheel), *oldest(), ARQ], True),

@@ -30,8 +30,9 @@ def linked_from(index):
 
 
 def test_index_of_the_manual_links_every_page():
-    index, decisions = ROOT / "docs" / "README.md", ROOT / "docs" / "decisions" / "README.md"
-    linked = {index} | linked_from(index) | linked_from(decisions)  # The decisions have their own index.
+    index = ROOT / "docs" / "README.md"
+    own_indexes = [ROOT / "docs" / section / "README.md" for section in ("decisions", "library")]
+    linked = {index}.union(*map(linked_from, [index, *own_indexes]))
     assert sorted(set(index.parent.rglob("*.md")) - linked) == []
 
 
