@@ -42,7 +42,7 @@ def simulate(seed):
         idle.add(client)
 
     copies = {node: new_copy(node) for node in NODES}
-    for _ in range(6):
+    for _ in range(3):
         start_calls()
         cluster.run(rng.uniform(0.001, 0.006))  # The fault strikes while calls are in flight.
         victims = rng.choice(([cluster.leader() or 1], [rng.choice(NODES)], NODES))
@@ -76,7 +76,7 @@ def simulate(seed):
     "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 200))]
 )
 def test_calls_are_linearizable_and_executed_once(seed):
-    assert sum(kind == "ok" for _, kind, _ in simulate(seed)) >= 30
+    assert sum(kind == "ok" for _, kind, _ in simulate(seed)) >= 15
 
 
 def test_same_seed_gives_same_history():

@@ -316,10 +316,10 @@ class Copy:
                 raise CopyStoppedError(DELETED)
             if page[0][0] != position:  # A trim: the snapshot that allowed it may be beyond `last`.
                 last = yield from self._stream.last_index(last)
+            tail += page
             for _, entry in page:
                 if isinstance(entry, Snapshot) and (newest is None or entry.index > newest.index):
-                    newest = entry
-            tail = [each for each in (*tail, *page) if newest is None or each[0] > newest.index]
+                    newest, tail = entry, [each for each in tail if each[0] > entry.index]
             position = page[-1][0] + 1
         if newest is None or len(tail) != position - 1 - newest.index:
             raise CopyStoppedError("entries of its stream were removed by another program")

@@ -5,7 +5,15 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Iterator, MappingView
+from collections.abc import (
+    Callable,
+    Iterable,
+    Iterator,
+    MappingView,
+    MutableMapping,
+    MutableSequence,
+    MutableSet,
+)
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -36,6 +44,7 @@ class Methods:
     """Checks, encodes and executes the calls of one class."""
 
     def __init__(self, cls: type, types: Iterable[type]) -> None:
+        _reject_hidden_state(cls)
         self.cls = cls
         self.codec = Codec(cls, types)
         self.check = functools.lru_cache(maxsize=1024)(self._check)
@@ -45,8 +54,7 @@ class Methods:
         found = getattr(self.cls, name, None)
         is_special = name.startswith("__") and name not in (*READING_OPERATORS, *WRITING_OPERATORS)
         is_own = any(name in vars(base) for base in self.cls.__mro__)  # Not the metaclass's.
-        is_cached = isinstance(found, functools.cached_property)
-        return is_own and inspect.isroutine(found) and not (is_special or is_cached)
+        return is_own and inspect.isroutine(found) and not is_special
 
     def _check(self, name: str, count: int, keywords: tuple[str, ...]) -> bool:
         """Return whether a call is read-only. Raises `TypeError` if the class does not accept it."""
@@ -85,6 +93,21 @@ class Methods:
             raise CopyStoppedError(f"this process's code cannot apply a logged call: {error}") from error
         kwargs = dict(zip(keywords, args[count:], strict=True))
         run(lambda: getattr(state, name)(*args[:count], **kwargs), call)
+
+
+def _reject_hidden_state(cls: type) -> None:
+    """Raise `TypeError` for state that snapshots would miss, or that reads would change."""
+    for base in cls.__mro__:
+        for name, value in vars(base).items():
+            label = f"{base.__qualname__}.{name}"
+            if isinstance(value, functools.cached_property):
+                raise TypeError(f"{label} is a cached_property, which changes one copy; use a property")
+            is_mutable = isinstance(value, MutableSequence | MutableMapping | MutableSet)
+            if is_mutable and not (name.isupper() or name.startswith("__")):
+                raise TypeError(
+                    f"{label} belongs to the class, so it is not replicated; set it in __init__, or name it "
+                    "in capitals if it is a constant"
+                )
 
 
 def run(method: Callable[[], object], call: Call | None) -> None:

@@ -1,5 +1,6 @@
 """Copies of a replicated object in virtual time: outcomes, snapshots, divergence and unsafe stores."""
 
+import functools
 import itertools
 from dataclasses import dataclass
 
@@ -227,3 +228,10 @@ def test_idle_copy_keeps_up(cluster, start):
     writer.proxy.add(1)
     cluster.run(2 * protocol.MAX_POLL_S)
     assert idle._driver.copy._machine.state.items == [1]
+
+
+@pytest.mark.parametrize("value", [[], functools.cached_property(len)], ids=["list", "cached_property"])
+def test_class_with_state_outside_its_snapshots_is_rejected(start, value):
+    with pytest.raises(TypeError, match=r"Odd\.extra"):
+        start(type("Odd", (Shelf,), {"extra": value}))
+    assert start(type("Fine", (Shelf,), {"PRICES": {"a": 1}})).proxy.PRICES == {"a": 1}
