@@ -54,6 +54,13 @@ def test_threads_and_tasks_share_a_copy_that_survives_a_restart(tmp_path):
     until("the threads end", lambda: all(each.name != "comity-replicated" for each in threading.enumerate()))
 
 
+def test_copy_goes_on_after_the_node_disconnects_its_session(tmp_path):
+    with comity.open(tmp_path, engine="memory") as store, ReplicatedObject(Counter, store) as counter:
+        assert counter.add(1) == 1
+        assert store.execute("CLIENT", "KILL", "TYPE", "normal") == 1
+        assert counter.add(1) == 2
+
+
 def test_wrong_arguments_are_rejected_at_once(tmp_path):
     with comity.open(tmp_path, engine="memory") as store:
         for arguments in [(store, Counter), (Counter(), store), (Counter, "data"), (Counter, store, 1)]:

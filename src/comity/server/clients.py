@@ -98,6 +98,7 @@ class Loopback:
         self.number = number
         self.transport = self
         self.write = receive
+        self.on_closed_by_node: Callable[[], None] = lambda: None
         self._buffered_requests: list[bytes] | None = None
 
     def send(self, data: bytes) -> None:
@@ -395,6 +396,7 @@ class ClientPort:
         client = self.clients.get(number)
         if isinstance(client, Loopback):
             client.close()
+            self.driver.loop.call_soon(client.on_closed_by_node)
         elif client is not None and client.transport is not None and not client.is_closing:
             client.is_closing = True
             self._choose_paths(number)

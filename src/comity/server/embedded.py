@@ -73,7 +73,8 @@ class ClosedError(CommandError):
 class Session:
     """The equivalent of one client connection, with its own MULTI, WATCH and COMITY.CONSISTENCY state.
 
-    A session is thread-safe, and executes commands in the order in which they were submitted.
+    A session is thread-safe, and executes commands in the order in which they were submitted. If the
+    node disconnects it, as for CLIENT KILL, later commands raise `ConnectionResetError`.
     """
 
     def __init__(self, store: Embedded) -> None:
@@ -81,6 +82,7 @@ class Session:
         self._reader = hiredis.Reader(replyError=error_of)
         self._pending_batches: deque[tuple[int, list[Any], Future[list[Any]]]] = deque()
         self._loopback: Loopback | None = None
+        self._is_disconnected = False
         self._early: deque[tuple[bytes, int, Future[list[Any]]]] = deque()
         """The commands that wait for the cluster to form."""
 
@@ -121,7 +123,9 @@ class Session:
     # -- on the loop
 
     def _send(self, data: bytes, count: int, future: Future[list[Any]]) -> None:
-        reason = self._store.over
+        reason: Exception | None = self._store.over
+        if reason is None and self._is_disconnected:
+            reason = ConnectionResetError("the node has disconnected this session: nothing was done")
         if reason is not None:
             future.set_exception(reason)
             return
@@ -133,6 +137,7 @@ class Session:
                 asyncio.get_running_loop().call_later(EARLY_COMMAND_WAIT_S, self._reject_early, future)
                 return
             self._loopback = self._store.node.driver.clients.loopback(self._on_reply_data, self._store.user)
+            self._loopback.on_closed_by_node = self._on_disconnected
         self._pending_batches.append((count, [], future))
         self._loopback.send(data)
 
@@ -159,6 +164,10 @@ class Session:
             self._pending_batches.popleft()
             future.set_result(answers)
 
+    def _on_disconnected(self) -> None:
+        self._is_disconnected = self._store.over is None
+        self.leave()
+
     def leave(self) -> None:
         """Disconnect from the node, and fail unanswered commands as indeterminate."""
         self._store.sessions.discard(self)
@@ -169,7 +178,7 @@ class Session:
             self._loopback = None
         while self._pending_batches:
             self._pending_batches.popleft()[2].set_exception(
-                IndeterminateError("INDETERMINATE the store was closed before the outcome was known")
+                IndeterminateError("INDETERMINATE the session was closed before the outcome was known")
             )
 
 

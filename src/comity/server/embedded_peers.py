@@ -94,10 +94,8 @@ class Membership:
     def __init__(self, driver: AsyncioDriver, user: bytes) -> None:
         self._driver = driver
         self._replies: dict[bytes, _Reply | None] = {}
-        self._reader = hiredis.Reader()
-        self._publisher = driver.clients.loopback(lambda _: None, user)
-        self._subscriber = driver.clients.loopback(self._on_data, user)
-        self._subscriber.send(encode_command(("SUBSCRIBE", CHANNEL)))
+        self._user = user
+        self._subscribe()
 
     @property
     def members(self) -> Members:
@@ -123,12 +121,23 @@ class Membership:
         if reply.error:
             raise CommandError(f"ERR {reply.error}")
 
+    def _subscribe(self) -> None:
+        """Open the one connection. With RESP3, it can publish while it is subscribed."""
+        self._reader = hiredis.Reader()
+        self._connection = self._driver.clients.loopback(self._on_data, self._user)
+        self._connection.on_closed_by_node = self._subscribe_later
+        self._connection.send(encode_command(("HELLO", 3)) + encode_command(("SUBSCRIBE", CHANNEL)))
+
+    def _subscribe_later(self) -> None:
+        if not self._driver.host.context.stopping:
+            self._driver.loop.call_later(RETRY_S, self._subscribe)
+
     def _sign(self, body: bytes) -> bytes:
         return hmac.digest(self._driver.cluster_key(), CHANNEL.encode() + body, "sha256")
 
     def _publish(self, message: _Request | _Reply) -> None:
         body = msgspec.msgpack.encode(message)
-        self._publisher.send(encode_command(("PUBLISH", CHANNEL, self._sign(body) + body)))
+        self._connection.send(encode_command(("PUBLISH", CHANNEL, self._sign(body) + body)))
 
     def _on_data(self, data: bytes) -> None:
         self._reader.feed(data)

@@ -18,7 +18,7 @@ from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.copy import Copy
 from comity.blocks.replicated.machine import encode_state
 from comity.blocks.replicated.methods import READING_OPERATORS, WRITING_OPERATORS, Methods
-from comity.blocks.replicated.threaded import ThreadDriver, client_executor
+from comity.blocks.replicated.threaded import ClientLink, EmbeddedLink, ThreadDriver
 from comity.client import Client
 
 if TYPE_CHECKING:
@@ -162,11 +162,10 @@ def _start(
         return SimulatedDriver(new_copy, store)
     copy = new_copy(os.urandom(12), time.monotonic)
     if _is_instance(store, "comity.server.embedded", "Embedded"):
-        session = store.session()
-        return ThreadDriver(copy, session.execute, session.close)
+        return ThreadDriver(copy, EmbeddedLink(store))
     # Plain redis-py may repeat a command unnoticed, so its errors do not show that nothing was executed.
     if isinstance(store, Client) and not store._is_plain():  # noqa: SLF001
-        return ThreadDriver(copy, client_executor(store), lambda: None)
+        return ThreadDriver(copy, ClientLink(store))
     raise TypeError(
         "store must come from comity.open or SimulatedCluster.client, or be a comity.Client without a "
         f"connection pool of its own, not {type(store).__name__}"

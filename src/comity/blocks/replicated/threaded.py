@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import redis
@@ -16,22 +14,22 @@ from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.copy import Copy
 from comity.blocks.replicated.stream import Pause
 from comity.client.errors import NotDoneError, reply_code
-from comity.formats.calls import Argument, CommandError, IndeterminateError, error_of
+from comity.formats.calls import Argument, CommandError, IndeterminateError, argument_bytes, error_of
 
 if TYPE_CHECKING:
     from comity.client import Client
+    from comity.server.embedded import Embedded
 
 CLOSE_WAIT_S = 1.0
 """How long `stop` waits for a command in progress. The thread ends by itself after a slower one."""
 
 
 class ThreadDriver:
-    """Carries out the steps of a copy with `execute`, and calls `release` at the end. Thread-safe."""
+    """Carries out the steps of a copy on a thread of its own. Thread-safe."""
 
-    def __init__(self, copy: Copy, execute: Callable[..., Any], release: Callable[[], None]) -> None:
+    def __init__(self, copy: Copy, link: EmbeddedLink | ClientLink) -> None:
         self.copy = copy
-        self._execute = execute
-        self._release = release
+        self._link = link
         self._wake = threading.Event()
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="comity-replicated", daemon=True)
@@ -74,12 +72,12 @@ class ThreadDriver:
             step = next(steps)
             while True:
                 try:
-                    reply = self._pause(step) if isinstance(step, Pause) else self._execute(*step)
+                    reply = self._pause(step) if isinstance(step, Pause) else self._link.execute(*step)
                 except Exception as error:  # noqa: BLE001  # The copy handles it.
                     step = steps.throw(error)
                 else:
                     step = steps.send(reply)
-        self._release()
+        self._link.close()
 
     def _pause(self, pause: Pause) -> None:
         self._wake.clear()
@@ -87,18 +85,43 @@ class ThreadDriver:
             self._wake.wait(pause.seconds)
 
 
-def client_executor(client: Client) -> Callable[..., Any]:
-    """Return a function that executes a command through a client, as `Embedded.execute` does."""
-    return partial(_execute, client)
+class EmbeddedLink:
+    """Executes commands in a session of its own, so that it never waits behind the user's commands."""
+
+    def __init__(self, store: Embedded) -> None:
+        self._store = store
+        self._session = store.session()
+
+    def execute(self, *command: Argument) -> Any:
+        """Execute a command. Raises `CommandError`."""
+        try:
+            return self._session.execute(*command)
+        except ConnectionResetError as error:
+            self._session = self._store.session()
+            raise CommandError(f"TRYAGAIN {error}") from error
+
+    def close(self) -> None:
+        """Close the session."""
+        self._session.close()
 
 
-def _execute(client: Client, name: str, *arguments: Argument) -> Any:
-    try:
-        # redis-py converts no reply to a command whose name is bytes.
-        return client.execute_command(name.encode(), *arguments, NEVER_DECODE=True)
-    except NotDoneError as error:
-        raise CommandError(f"TRYAGAIN {error}") from error
-    except (redis.RedisError, OSError) as error:
-        if (code := reply_code(error)) is None:
-            raise IndeterminateError(f"INDETERMINATE {error}") from error
-        raise error_of(f"{code} {str(error).removeprefix(f'{code} ')}") from error
+class ClientLink:
+    """Executes commands through a client, with the replies and errors of an embedded store."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def execute(self, *command: Argument) -> Any:
+        """Execute a command. Raises `CommandError`."""
+        try:
+            # redis-py converts no reply to a command whose name is bytes.
+            return self._client.execute_command(argument_bytes(command[0]), *command[1:], NEVER_DECODE=True)
+        except NotDoneError as error:
+            raise CommandError(f"TRYAGAIN {error}") from error
+        except (redis.RedisError, OSError) as error:
+            if (code := reply_code(error)) is None:
+                raise IndeterminateError(f"INDETERMINATE {error}") from error
+            raise error_of(f"{code} {str(error).removeprefix(f'{code} ')}") from error
+
+    def close(self) -> None:
+        """Do nothing, because the client belongs to the user."""
