@@ -17,6 +17,8 @@ PROGRAMS = [
     "gossip_collections --requests 20 --rounds 1",
     "idle --seconds 2",
     "json_documents --rounds 1 --seconds 0.5",
+    "replicated rates --seconds 0.5",
+    "replicated growth --calls 10000",
     "scrub --rounds 1 --seconds 1",
     "search --sizes 2000 4000 --vectors 1000 --dimensions 8 --rounds 1",
     "shortcuts --rounds 1",
