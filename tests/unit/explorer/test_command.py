@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 import pytest
 
 from comity.cli.main import main
-from comity.explorer import explore
+from comity.explorer import Bounds, explore
 from comity.explorer.models.synod import Synod
 
 ROOT = Path(__file__).parents[3]
@@ -21,9 +21,9 @@ Run = Callable[[str], tuple[object, Any]]
 SHORTEST = [
     ("no-write-back", 9),
     ("builds-on-any-vote --crashes 0", 13),
-    ("forgets-promise --duplicates 0", 11),
+    ("forgets-promise --operations 2", 11),
     ("reuses-ballot", 12),
-    ("counts-twice --crashes 0", 11),
+    ("counts-twice", 11),
     ("forgets-vote", 7),
     ("aborts-when-prepared", 5),
 ]
@@ -60,11 +60,11 @@ def test_all_unmutated_models_hold(run: Run, text: str) -> None:
     assert (code, out.count("HELD in every execution")) == (0, 4)
 
 
-@pytest.mark.soak
-def test_paxos_roles_hold_if_rejections_arrive() -> None:
+@pytest.mark.slow
+def test_paxos_roles_hold_with_duplicates_restarts_and_rejections() -> None:
     model = Synod()
     model.sends_rejections = True
-    assert explore(model).verdict == "held"
+    assert explore(model, Bounds(operations=2, crashes=1, duplicates=1)).verdict == "held"
 
 
 def test_each_reduction_lowers_state_count(run: Run) -> None:

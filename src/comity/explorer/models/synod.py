@@ -122,7 +122,7 @@ class Synod(Model[Priest]):
     reported.
     """
 
-    bounds = Bounds(operations=2, clients=3, crashes=1, duplicates=1)
+    bounds = Bounds(operations=3, clients=3, crashes=1)
     requests = ("proposal",)
     proposer, acceptor, learner = PaxosProposer, PaxosAcceptor, PaxosLearner
     sends_rejections = False
@@ -180,6 +180,7 @@ class ForgetsPromise(Synod):
         def _state_of(self, held: Acceptance) -> dict[str, Any]:
             return super()._state_of(Acceptance(held.accepted, held.accepted, held.value))
 
+    bounds = Bounds(crashes=1)
     acceptor = ForgetfulAcceptor
 
 
@@ -190,6 +191,7 @@ class ReusesBallot(Synod):
         def state(self) -> dict[str, Any]:
             return super().state() | {"round": 0}
 
+    bounds = Bounds(crashes=1, duplicates=1)
     proposer = ForgetfulProposer
 
 
@@ -201,6 +203,7 @@ class CountsTwice(Synod):
             is_repeated = acceptor in self._voters.get(ballot, ())
             return self._acceptors if is_repeated else super()._count(acceptor, ballot)
 
+    bounds = Bounds(duplicates=1)
     learner = CountingLearner
 
 
