@@ -60,7 +60,7 @@ def test_commands_pipelines_and_errors_are_recorded(connect):
     assert paths(trace) >= {
         ("app", "comity SET", "SET", "batch"),
         ("app", "comity pipeline", "INCRBY", "batch"),
-        ("app", "comity transaction", "MULTI"),
+        ("app", "comity transaction", "EXEC"),
     }
     failed = {span.operation: span.error for span in trace.spans if span.error}
     assert failed == {"comity LPUSH": "WRONGTYPE", "LPUSH": "WRONGTYPE"}

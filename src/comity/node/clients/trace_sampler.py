@@ -27,6 +27,14 @@ batch off the fast path.
 """
 
 
+def _only_queues(request: ClientRequest) -> bool:
+    """Return whether a request opens or extends a transaction, whose trace context is kept for its EXEC."""
+    if request.connection.multi.commands is None:
+        return request.info.name == "multi"
+    is_exec_once = request.info.name == "client" and request.commands[0][-1].upper() == b"EXEC"
+    return not is_exec_once and request.info.name not in ("exec", "discard", "reset")
+
+
 class TraceSampler:
     """Starts and ends the root spans of one node's client requests."""
 
@@ -90,6 +98,8 @@ class TraceSampler:
         self.on_reply(connection)  # The previous traced command may have been answered earlier in this turn.
         if connection.tracing.span is not None:
             request.follows_traced = True
+            return
+        if connection.tracing.parent is not None and _only_queues(request):
             return
         parent, connection.tracing.parent = connection.tracing.parent, None
         now_ns = self.context.now_ns

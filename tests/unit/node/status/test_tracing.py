@@ -177,6 +177,17 @@ def test_idle_client_with_a_pending_trace_does_not_cause_sampling_of_others(clus
     assert len(seen) < 6
 
 
+@pytest.mark.parametrize("last", [("EXEC",), ("CLIENT", "ONCE", "me", "1", "EXEC")])
+def test_context_before_multi_traces_the_exec(cluster: Cluster, last: tuple[str, ...]) -> None:
+    commands = [("COMITY.TRACE", PARENT), ("MULTI",), ("SET", "a", "1"), ("GET", "a"), last, ("GET", "a")]
+    cluster.send(1, cluster.connect(1), *commands)
+    cluster.run(200)
+    fetch_spans(cluster, 1)
+    steps = fetch_spans(cluster, 1)
+    assert {path(steps, step)[0] for step in steps} == {"EXEC"}
+    assert {step["node"] for step in steps if step["name"] == "WAL write"} == {1, 2, 3}
+
+
 def test_each_pipelined_command_has_its_own_spans(cluster: Cluster) -> None:
     connection, other = cluster.connect(2), PARENT.replace("0af7", "1af7")
     cluster.send(
