@@ -117,7 +117,6 @@ nav:
           - course/8-byzantine.md
           - course/grading.md
       - Distributed-systems concepts: learning/distributed-systems-concepts.md
-      - Building blocks in Python: learning/building-blocks.md
       - Logical clocks: learning/logical-clocks.md
       - Failure detectors: learning/failure-detectors.md
   - Reference:

@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FAILOVER = ROOT / "tools" / "count_across_failover.py"
 DEPENDENCIES = ROOT / "tools" / "use_dependencies.py"
 EXAMPLE_RUNNER = ROOT / "tools" / "run_examples.py"
-BUILDING_BLOCKS = ROOT / "docs" / "learning" / "building-blocks.md"
+LIBRARY_PAGES = sorted((ROOT / "docs" / "library").glob("*.md"))
 ARQ = "arq==0.28.*"
 STEP_TIMEOUT_S = 300
 ENVIRONMENT = {
@@ -86,7 +86,7 @@ def check(python: str, requirements: list[str], directory: Path, has_extras: boo
     run(*pip, "check", cwd=directory)
     run(comity, "manual", "operating/disaster-recovery", cwd=directory)
     program = shutil.copy(EXAMPLE_RUNNER, directory)
-    reports = [run(installed, program, BUILDING_BLOCKS, cwd=directory).splitlines()[-1]]
+    reports = [run(installed, program, *LIBRARY_PAGES, cwd=directory).splitlines()[-1]]
     if has_extras:
         program = shutil.copy(DEPENDENCIES, directory)
         reports.append(run(installed, program, str(free_base_port()), cwd=directory).strip())

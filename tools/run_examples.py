@@ -1,9 +1,11 @@
-"""Run each Python block of a Markdown page in a namespace of its own: python tools/run_examples.py PAGE"""
+"""Run each Python block of Markdown pages in a namespace of its own: python tools/run_examples.py PAGE..."""
 
 from __future__ import annotations
 
+import contextlib
 import re
 import sys
+import tempfile
 from pathlib import Path
 
 
@@ -20,9 +22,10 @@ def run_example(source: str, page: Path) -> None:
 
 
 if __name__ == "__main__":
-    path = Path(sys.argv[1])
-    if not (found := examples(path)):
-        sys.exit(f"{path} has no Python examples")
-    for example in found:
-        run_example(example, path)
-    print(f"{len(found)} examples of {path.name} ran")
+    found = [(example, page) for page in map(Path, sys.argv[1:]) for example in examples(page)]
+    if not found:
+        sys.exit("the pages have no Python examples")
+    for example, page in found:
+        with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
+            run_example(example, page)
+    print(f"{len(found)} examples ran")
