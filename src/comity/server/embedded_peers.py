@@ -12,7 +12,6 @@ import hmac
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import hiredis
@@ -159,8 +158,10 @@ class Membership:
                 self._on_request(message)
 
     def _on_request(self, request: _Request) -> None:
+        def done(outcome: Outcome) -> None:
+            self._driver.loop.call_soon(self._on_outcome, request.nonce, outcome)
+
         if not _is_reflected(request.operation, self.members):
-            done = partial(self._driver.loop.call_soon, self._on_outcome, request.nonce)
             self._driver.deliver(self._driver.host.administer, "default", request.operation, done)
         elif getattr(self._driver.host.router.default.core, "steady", False):  # The members are committed.
             self._publish(_Reply(request.nonce, "", is_final=True))

@@ -14,7 +14,7 @@ from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.copy import Copy
 from comity.blocks.replicated.stream import Pause
 from comity.client.errors import NotDoneError, reply_code
-from comity.formats.calls import Argument, CommandError, IndeterminateError, argument_bytes, error_of
+from comity.formats.calls import Argument, Command, CommandError, IndeterminateError, argument_bytes, error_of
 
 if TYPE_CHECKING:
     from comity.client import Client
@@ -72,17 +72,20 @@ class ThreadDriver:
             step = next(steps)
             while True:
                 try:
-                    reply = self._pause(step) if isinstance(step, Pause) else self._link.execute(*step)
+                    reply = self._carry_out(step)
                 except Exception as error:  # noqa: BLE001  # The copy handles it.
                     step = steps.throw(error)
                 else:
                     step = steps.send(reply)
         self._link.close()
 
-    def _pause(self, pause: Pause) -> None:
+    def _carry_out(self, step: Command | Pause) -> Any:
+        if not isinstance(step, Pause):
+            return self._link.execute(*step)
         self._wake.clear()
-        if self.copy.stopped is None and not (pause.is_idle and self.copy.inbox):
-            self._wake.wait(pause.seconds)
+        if self.copy.stopped is None and not (step.is_idle and self.copy.inbox):
+            self._wake.wait(step.seconds)
+        return None
 
 
 class EmbeddedLink:
