@@ -2,14 +2,17 @@
 
 import itertools
 import random
+from contextlib import suppress
 
 import pytest
 from tests.support.replicated_objects import Registers, check, outcome_of, random_call
 
-from comity.blocks import ReplicatedObject, SimulatedCluster
+from comity.blocks import IndeterminateError, ReplicatedObject, SimulatedCluster
 from comity.blocks.replicated import copy as protocol
 from comity.blocks.replicated import entries
 from comity.blocks.replicated.machine import Machine
+from comity.blocks.replicated.simulated import SimulatedDriver
+from comity.units import SECOND_NS
 
 NODES = (1, 2, 3)
 
@@ -20,6 +23,26 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(protocol, "CHECKPOINT_BYTES", 400)
     monkeypatch.setattr(protocol, "VOTING_S", 0.3)
     monkeypatch.setattr(entries, "WINDOW", 12)
+
+
+@pytest.fixture(autouse=True)
+def delayed_appends(monkeypatch):
+    """Let some appends time out, and reach their node afterwards. They may then follow their own retry."""
+    send = SimulatedDriver._send
+
+    def send_late(driver, command):
+        with suppress(ConnectionRefusedError):
+            driver._simulation.submit(driver.node, *command)
+
+    def send_or_delay(driver, command):
+        rng = random.Random(driver.cluster.world.now_ns)
+        if command[0] == "XADD" and rng.random() < 0.05:
+            driver.cluster.world.after(rng.randrange(SECOND_NS // 2), send_late, driver, command)
+            driver._resume_after(0, IndeterminateError("INDETERMINATE timed out"))
+        else:
+            send(driver, command)
+
+    monkeypatch.setattr(SimulatedDriver, "_send", send_or_delay)
 
 
 def simulate(seed):
@@ -113,8 +136,8 @@ def take_unknown_for_failed(monkeypatch):
     ("plant", "symptom"),
     [
         (read_without_catching_up, "not linearizable"),
-        (take_unknown_for_failed, "executed twice|failed call was executed"),
-        pytest.param(forget_callers, "executed twice", marks=pytest.mark.soak),
+        (forget_callers, "executed twice"),
+        pytest.param(take_unknown_for_failed, "executed twice|failed call", marks=pytest.mark.soak),
     ],
 )
 def test_planted_bug_fails(plant, symptom, monkeypatch):
