@@ -17,7 +17,7 @@ class _EmbeddedNode(Protocol):
 
 
 Store = _RedisClient | _EmbeddedNode
-"""A synchronous Redis client, or the result of `comity.open`."""
+"""A synchronous Redis client, a `SimulatedClient`, or the result of `comity.open`."""
 
 
 class InMapping:
@@ -63,8 +63,9 @@ def kept_in(place: Any) -> InMapping | InStore:
     if not hasattr(type(place), "__aenter__"):
         if all(hasattr(type(place), name) for name in ("items", "pop", "__setitem__")):
             return InMapping(place)
+        # A SQL connection has `execute` too. A `SimulatedClient` has no `get`, but knows its cluster.
         for name in ("execute_command", "execute"):
-            if hasattr(type(place), name) and hasattr(type(place), "get"):
+            if hasattr(type(place), name) and (hasattr(type(place), "get") or hasattr(place, "cluster")):
                 return InStore(getattr(place, name))
     raise TypeError(
         "revocations must be a mutable mapping, a synchronous Redis client or an embedded node, "

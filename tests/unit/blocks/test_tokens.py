@@ -15,6 +15,7 @@ from comity.blocks import (
     ForgedTokenError,
     InvalidTokenError,
     RevokedTokenError,
+    SimulatedCluster,
     TokenSigner,
 )
 
@@ -154,3 +155,13 @@ def test_wrong_call_is_rejected_without_showing_a_secret(call):
     shown = repr([auth, raised.value, raised.value.__context__])
     assert "secretsecret" not in shown
     assert "comity_" not in shown
+
+
+@pytest.mark.slow
+def test_simulated_cluster_shares_revocations():
+    cluster = SimulatedCluster(1)
+    login, shop = (AuthService(KEY, revocations=cluster.client(1)) for _ in range(2))
+    token = login.issue_token("ada")
+    assert shop.validate_token(token)
+    login.revoke_token(token)
+    assert not shop.validate_token(token)
