@@ -122,7 +122,7 @@ class PaxosProposer(_Role):
             self._round += 1
             self._ballot, self._promises, self._proposal = NONE, {}, None
             if self._save is not None:
-                self._save(self.state())
+                _make_durable(self._save, self.state())
             self._ballot = _ballot_of((self._round, self._id))
             return {"type": "prepare", "ballot": _sent(self._ballot)}
 
@@ -218,7 +218,7 @@ class PaxosAcceptor(_Role):
             if held is None:
                 return {"type": "rejected", **about, "promised": _sent(self._held.promise)}
             if held != self._held and self._save is not None:
-                self._save(self._state_of(held))
+                _make_durable(self._save, self._state_of(held))
             self._held = held
         if is_prepare:
             return {"type": "promise", **about, **_vote_of(held)}
@@ -339,6 +339,14 @@ def _checked_save(save: _Save | None) -> _Save | None:
     if save is not None and (not callable(save) or inspect.iscoroutinefunction(save)):
         raise TypeError(f"save must be a function that returns once the state is durable, not {save!r}")
     return save
+
+
+def _make_durable(save: _Save, state: _Json) -> None:
+    result = save(state)
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise TypeError("save must return once the state is durable, but it returned something to await")
 
 
 def _check_owner(stored: str | int, own: str | int) -> None:

@@ -165,3 +165,15 @@ WRONG = {
 def test_wrong_argument_is_rejected(message):
     with pytest.raises((TypeError, ValueError), match=message):
         WRONG[message]()
+
+
+def test_no_message_is_returned_if_save_only_starts_to_save():
+    def save(state):
+        return save_later(state)
+
+    with pytest.raises(TypeError, match="durable"):
+        PaxosProposer("ada", ["a"], save=save).prepare()
+    acceptor = PaxosAcceptor("a", save=save)
+    with pytest.raises(TypeError, match="durable"):
+        acceptor.receive(PaxosProposer("ada", ["a"]).prepare())
+    assert acceptor.state()["promised"] is None
