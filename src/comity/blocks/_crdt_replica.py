@@ -20,6 +20,7 @@ import msgspec
 
 from comity.blocks import _json_values
 from comity.blocks._arguments import clock_function, integer
+from comity.blocks._subclasses import Subclassable
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt import cell
 from comity.store.crdt.changes import Change
@@ -29,7 +30,7 @@ _JSON_FORMAT = "/2"
 _INCARNATION_BITS = 48
 
 
-class Replica:
+class Replica(Subclassable):
     """One replica of a CRDT."""
 
     _TAG: ClassVar[str]
@@ -85,15 +86,6 @@ class Replica:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} at node {self._node!r}: {self.value!r}>"
-
-    def __eq__(self, other: object) -> bool:
-        if isinstance(other, Replica):
-            return self._TAG == other._TAG and self.value == other.value
-        return self.value == other
-
-    def __hash__(self) -> int:
-        """Hash by identity, since released programs may use replicas as the keys of a dict."""
-        return object.__hash__(self)
 
     def state(self) -> bytes:
         """Return the whole state, to store or to send to another replica."""

@@ -64,7 +64,11 @@ def _checked(name: str, value: object, depth: int, normalize: bool) -> object:
         return [_checked(name, each, depth - 1, normalize) for each in value]
     if isinstance(value, dict):
         if not all(isinstance(key, str) for key in value):
-            raise TypeError(f"{name} must be a JSON value, in which a dict has only strings as keys")
+            # A `VectorTime` equals what JSON makes of it, unlike a plain dict with other keys.
+            as_json = {str(key): each for key, each in value.items()}
+            if value != as_json:
+                raise TypeError(f"{name} must be a JSON value, in which a dict has only strings as keys")
+            return _checked(name, as_json, depth, normalize)
         keys = sorted(value) if normalize else value
         return {key: _checked(name, value[key], depth - 1, normalize) for key in keys}
     raise TypeError(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from comity.blocks._arguments import collection, integer, key_bytes, number
 from comity.blocks._lock import CopyableLock
+from comity.blocks._subclasses import Subclassable
 from comity.placement.balancers import BALANCERS, Balancer, RoundRobin
 
 __all__ = ["LoadBalancer", "RoundRobinLB", "Server"]
@@ -98,7 +99,7 @@ def _servers_and_algorithm(arguments: Sequence[Any], named: dict[str, Any]) -> t
     return named.get("servers"), named.get("algorithm", "two-choices")
 
 
-class LoadBalancer(Generic[T]):
+class LoadBalancer(Subclassable, Generic[T]):
     """`LoadBalancer(servers, algorithm="two-choices")` chooses one of `servers`, any objects, for each call.
 
     `algorithm` is `two-choices`, `round-robin`, `least-connections`, `consistent-hashing` or
@@ -255,7 +256,8 @@ class LoadBalancer(Generic[T]):
     def __repr__(self) -> str:
         with self._lock:
             calls = sum(member.in_flight for member in self._members)
-            return f"<{type(self).__name__} {self._algorithm} servers={list(self.servers)} in_flight={calls}>"
+            servers = [member.server for member in self._members]
+            return f"<{type(self).__name__} {self._algorithm} servers={servers} in_flight={calls}>"
 
 
 class RoundRobinLB(LoadBalancer[T]):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import (
     Callable,
     ItemsView,
@@ -35,10 +36,11 @@ else:
     K, V = TypeVar("K"), TypeVar("V")
 
 _MISSING: Any = object()
+_NOT_AWAITED = "replicate is not awaited: pass a plain function, which may call asyncio.create_task"
 
 
 class PNCounter(Replica):
-    """A counter whose concurrent increments and decrements add up. `int`, `==` and `bool` use its value."""
+    """A counter whose concurrent increments and decrements add up. `int` returns its value."""
 
     _TAG = "counter"
 
@@ -49,9 +51,6 @@ class PNCounter(Replica):
 
     def __int__(self) -> int:
         return self.value
-
-    def __bool__(self) -> bool:
-        return bool(self.value)
 
     def increment(self, amount: int = 1) -> None:
         """Add `amount`, which may be negative. Raises `OverflowError` if this node's sum exceeds 64 bits."""
@@ -71,10 +70,7 @@ class PNCounter(Replica):
 
 
 class LWWRegister(Replica, Generic[V]):
-    """A JSON value. A write replaces those it has seen, and the clocks order concurrent writes.
-
-    `==` and `bool` use its value.
-    """
+    """A JSON value. A write replaces those it has seen, and the clocks order concurrent writes."""
 
     _TAG = "register"
 
@@ -84,9 +80,6 @@ class LWWRegister(Replica, Generic[V]):
         data = self._live.get(OWN_CELL_NAME)
         return None if data is None else decode(data)
 
-    def __bool__(self) -> bool:
-        return bool(self.value)
-
     def set(self, value: V) -> None:
         """Write a copy of a value."""
         with self._changes() as change:
@@ -95,6 +88,14 @@ class LWWRegister(Replica, Generic[V]):
 
 class _Collection(Replica):
     """A CRDT with a cell for each element or key."""
+
+    def __eq__(self, other: object) -> bool:
+        """Compare with a plain container by value. Replicas stay distinct, so a list of peers finds each."""
+        return self is other if isinstance(other, Replica) else self.value == other
+
+    def __hash__(self) -> int:
+        """Hash by identity, since released programs may use replicas as the keys of a dict."""
+        return object.__hash__(self)
 
     def __len__(self) -> int:
         with self._lock:
@@ -286,6 +287,8 @@ class EventualStore(ORMap[K, V]):
         """
         if replicate is not None and not callable(replicate):
             raise TypeError(f"replicate must be a function that takes bytes, not {type(replicate).__name__}")
+        if inspect.iscoroutinefunction(replicate):
+            raise TypeError(_NOT_AWAITED)
         super().__init__(node, clock=clock, seed=seed)
         self._replicate = replicate
 
@@ -298,5 +301,8 @@ class EventualStore(ORMap[K, V]):
         return self.get(key)
 
     def _publish(self, changed: Mapping[bytes, Entries]) -> None:
-        if self._replicate is not None:
-            self._replicate(self._encode(changed))
+        if self._replicate is not None and inspect.iscoroutine(
+            sent := self._replicate(self._encode(changed))
+        ):
+            sent.close()
+            raise TypeError(_NOT_AWAITED)

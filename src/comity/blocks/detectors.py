@@ -19,6 +19,7 @@ from comity import detectors
 from comity.blocks._arguments import MAX_INTEGER, clock_function, collection, duration_ns, integer, number
 from comity.blocks._lock import CopyableLock
 from comity.blocks._node_ids import node_key
+from comity.blocks._subclasses import Subclassable
 from comity.detectors import Status
 from comity.detectors.beats import BeatDetector
 from comity.detectors.messages import MAX_INCARNATION
@@ -132,7 +133,7 @@ def _incarnation(given: int | None) -> int:
     return integer("incarnation", given, 0, MAX_INCARNATION)
 
 
-class _GroupDetector(_Verdicts, Generic[Node]):
+class _GroupDetector(_Verdicts, Subclassable, Generic[Node]):
     _detector: detectors.Detector
 
     def __init__(self, node: Node, members: Iterable[Node], clock: Callable[[], float]) -> None:
@@ -198,7 +199,7 @@ class _GroupDetector(_Verdicts, Generic[Node]):
             self._members = wanted
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} node={self._node!r} {_summary(self, self.members)}>"
+        return f"<{type(self).__name__} node={self._node!r} {_summary(self, self._members.values())}>"
 
 
 class _BeatDetector(_GroupDetector[Node]):

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from comity.blocks._arguments import collection, integer, key_bytes
 from comity.blocks._lock import CopyableLock
+from comity.blocks._subclasses import Subclassable
 from comity.placement import HASH, RANGE, SLOTS, Shards, initial_shards
 from comity.protocols.quorum import preference
 
@@ -103,7 +104,7 @@ def _ordered(nodes: Iterable[Node]) -> tuple[Node, ...]:
     return _distinct(nodes)
 
 
-class _Partitioner(Generic[Node]):
+class _Partitioner(Subclassable, Generic[Node]):
     """A change replaces attributes and never alters their values, so a shallow copy is a snapshot."""
 
     _nodes: tuple[Node, ...]

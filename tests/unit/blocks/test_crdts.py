@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from comity.blocks import EventualStore, LWWRegister, ORMap, ORSet, PNCounter
+from comity.blocks import EventualStore, LWWRegister, ORMap, ORSet, PNCounter, VectorClock
 
 KINDS = [PNCounter, LWWRegister, ORSet, ORMap]
 SCALARS = [None, True, False, 0, -0.0, 1, 1.0, 1.5, 2**70, "", "1", "true", "ÿ"]
@@ -158,7 +158,7 @@ def test_json_value_arrives_with_its_type(value):
     arrived = [type(each)(2) for each in (register, elements, items)]
     for target, source in zip(arrived, (register, elements, items), strict=True):
         target.merge(source.state())
-        assert target == source
+        assert target.value == source.value
         # The release that reads only strings rejects any other tag.
         assert msgspec.msgpack.decode(source.state())[0].endswith("/2") != isinstance(value, str)
     assert json.dumps([arrived[0].value, *arrived[1].value, arrived[2]["key"]]) == json.dumps([value] * 3)
@@ -201,7 +201,7 @@ def test_what_json_would_change_is_rejected():
 @pytest.mark.parametrize("kind", KINDS)
 def test_replica_merges_with_itself_and_with_no_other_type(kind):
     replica = kind("a")
-    assert not replica
+    assert not replica.value
     write(replica, "key", 1)
     state = replica.state()
     replica.merge(replica)
@@ -209,8 +209,8 @@ def test_replica_merges_with_itself_and_with_no_other_type(kind):
         assert kind(1) != other(1)
         with pytest.raises(ValueError, match="cannot merge"):
             replica.merge(other(1))
-    assert replica
-    assert (replica.state(), replica) == (state, replica.value)
+    assert replica.value
+    assert replica.state() == state
     assert {replica: "still a key"}[replica]
 
 
@@ -251,7 +251,7 @@ def test_copy_is_an_independent_replica(copied):
     original.increment(100)
     assert (int(original), int(twin), twin.node) == (101, 11, "a")
     original.merge(twin)
-    assert original == 111
+    assert original.value == 111
 
 
 def test_clock_orders_concurrent_writes_and_a_seed_fixes_the_state():
@@ -287,5 +287,23 @@ def test_threads_lose_no_update_while_stores_replicate_to_each_other():
             list(pool.map(work, range(100)))
     finally:
         sys.setswitchinterval(interval_s)
-    assert counter == 100
-    assert stores[0] == stores[1] == {number: number for number in range(100)}
+    assert counter.value == 100
+    assert stores[0].value == stores[1].value == {number: number for number in range(100)}
+
+
+@pytest.mark.parametrize("node", [0, "8001", "a"])
+def test_vector_time_is_a_json_value_whatever_its_node_ids(node):
+    time, store = VectorClock(node).increment(), ORMap("a")
+    store["key"] = {"written": time}
+    assert store["key"] == {"written": time}
+
+
+async def send_later(update):
+    raise AssertionError("nothing awaits this")
+
+
+def test_store_rejects_a_replicate_function_that_would_never_run():
+    with pytest.raises(TypeError, match="create_task"):
+        EventualStore("a", send_later)
+    with pytest.raises(TypeError, match="create_task"):
+        EventualStore("a", lambda update: send_later(bytes(update))).write("key", 1)

@@ -28,6 +28,20 @@ def test_program_behaves_as_released(name, monkeypatch):
     for replica, state in zip(replicas.values(), recorded["states"], strict=True):
         loaded = kind("reader")
         loaded.merge(bytes.fromhex(state))
-        assert (replica.state().hex(), loaded.state().hex(), loaded) == (state, state, replica)
+        assert (replica.state().hex(), loaded.state().hex(), loaded.value) == (state, state, replica.value)
     unpickled = pickle.loads(bytes.fromhex(recorded["pickle"]))
-    assert (unpickled.state(), unpickled) == (replicas[1].state(), replicas[1])
+    assert (unpickled.state(), unpickled.value) == (replicas[1].state(), replicas[1].value)
+
+
+@pytest.mark.parametrize("name", RECORDED)
+def test_replicas_with_equal_values_stay_distinct(name):
+    one, two = replicas = [getattr(blocks, name)(node) for node in (1, 2)]
+    assert [each.node for each in replicas if each != one] == [2]
+    assert (replicas.index(two), len({one, two})) == (1, 2)
+
+
+@pytest.mark.parametrize("kind", [blocks.PNCounter, blocks.LWWRegister])
+def test_counter_and_register_are_true_whatever_their_value(kind):
+    replica = kind(1)
+    assert (replica or kind(2)) is replica
+    assert replica not in (None, 0)

@@ -113,3 +113,25 @@ def test_small_parts_load_no_server():
         "assert not {'comity.server', 'comity.node', 'comity.simulator'} & {*sys.modules}"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "name"),
+    [
+        (b.LoadBalancer, (), "servers"),
+        (b.ConsistentHashPartitioner, (["a"],), "nodes"),
+        (b.HashPartitioner, (["a"],), "nodes"),
+        (b.RangePartitioner, (["a"], []), "boundaries"),
+        (b.HeartbeatDetector, (1, [2]), "members"),
+        (b.SwimDetector, (1, [2]), "members"),
+        (b.ORSet, (1,), "node"),
+        (b.PNCounter, (1,), "node"),
+    ],
+)
+def test_subclass_of_a_released_class_keeps_an_attribute_of_its_own(kind, arguments, name):
+    part, own = kind(*arguments), type(kind.__name__, (kind,), {"__module__": __name__})(*arguments)
+    assert getattr(own, name) == getattr(part, name)
+    setattr(own, name, None)
+    assert (getattr(own, name), repr(own)) == (None, repr(part))
+    with pytest.raises(AttributeError):
+        setattr(part, name, None)
