@@ -13,8 +13,7 @@ from comity.checkers import Event, EventType, History, HistoryBuilder, Unsuitabl
 from comity.checkers.datatypes import commands as modelled
 from comity.formats.calls import Command, CommandError, IndeterminateError, argument_bytes
 from comity.store import command_table
-from comity.store.compat.arguments import NOT_AN_INTEGER
-from comity.store.types.strings.commands import OVERFLOW
+from comity.store.compat.arguments import NOT_AN_INTEGER, OVERFLOW
 
 MAX_COMMANDS = 100_000
 MAX_BYTES = 64 << 20

@@ -23,7 +23,7 @@ from comity.blocks._arguments import clock_function, integer
 from comity.blocks._subclasses import Subclassable
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt import cell
-from comity.store.crdt.changes import Change
+from comity.store.crdt.cell_change import Change
 from comity.units import SECOND_NS
 
 _JSON_FORMAT = "/2"

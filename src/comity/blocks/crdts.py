@@ -20,7 +20,6 @@ from comity.blocks._crdt_replica import Replica
 from comity.blocks._json_values import decode, encode, hashable, identity
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt.cell import Entries
-from comity.store.crdt.cells import OWN_CELL_NAME
 from comity.store.errors import CommandError
 
 __all__ = ["EventualStore", "LWWRegister", "ORMap", "ORSet", "PNCounter"]
@@ -35,6 +34,8 @@ else:
 
     K, V = TypeVar("K"), TypeVar("V")
 
+_ONLY_CELL = b""
+"""The name of a counter's or a register's cell in a state."""
 _MISSING: Any = object()
 _NOT_AWAITED = "replicate is not awaited: pass a plain function, which may call asyncio.create_task"
 
@@ -47,7 +48,7 @@ class PNCounter(Replica):
     @property
     def value(self) -> int:
         """The sum of the increments that this replica has seen."""
-        return int(self._live.get(OWN_CELL_NAME, 0))
+        return int(self._live.get(_ONLY_CELL, 0))
 
     def __int__(self) -> int:
         return self.value
@@ -56,7 +57,7 @@ class PNCounter(Replica):
         """Add `amount`, which may be negative. Raises `OverflowError` if this node's sum exceeds 64 bits."""
         try:
             with self._changes() as change:
-                change(OWN_CELL_NAME).increment(integer("amount", amount, INTEGER_MIN, INTEGER_MAX))
+                change(_ONLY_CELL).increment(integer("amount", amount, INTEGER_MIN, INTEGER_MAX))
         except CommandError:
             raise OverflowError("the sum of this replica's increments would exceed 64 bits") from None
 
@@ -65,7 +66,7 @@ class PNCounter(Replica):
         self.increment(-integer("amount", amount, -INTEGER_MAX, INTEGER_MAX))
 
     def _check_cell(self, name: bytes, entries: Entries) -> None:
-        if name != OWN_CELL_NAME or any(entry.register for entry in entries.values()):
+        if name != _ONLY_CELL or any(entry.register for entry in entries.values()):
             raise ValueError("a counter has only increments")
 
 
@@ -77,13 +78,13 @@ class LWWRegister(Replica, Generic[V]):
     @property
     def value(self) -> V | None:
         """A copy of the winning value, or None before the first write."""
-        data = self._live.get(OWN_CELL_NAME)
+        data = self._live.get(_ONLY_CELL)
         return None if data is None else decode(data)
 
     def set(self, value: V) -> None:
         """Write a copy of a value."""
         with self._changes() as change:
-            change(OWN_CELL_NAME).overwrite(encode("value", value), expires_ms=0)
+            change(_ONLY_CELL).overwrite(encode("value", value), expires_ms=0)
 
 
 class _Collection(Replica):

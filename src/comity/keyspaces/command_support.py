@@ -9,10 +9,10 @@ import msgspec
 
 from comity.protocols import load
 from comity.replica import LINEARIZABLE, KeyedProtocol, Protocol
-from comity.store import crdt
 from comity.store.command import RANGE_SCAN_TIP, Command
 from comity.store.command_table import TABLE, keys_of
 from comity.store.commands.sorting import key_patterns
+from comity.store.crdt import commands as crdt_commands
 from comity.store.types.write_options import READING_SET_OPTIONS
 
 KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
@@ -111,7 +111,7 @@ def _reason(
     if feature := _feature_of_logs(command):
         return f"{feature} needs a log", ""
     if protocol.semantics == "lattice":
-        if found := crdt.rejection(command.name, args):
+        if found := crdt_commands.rejection(command.name, args):
             return found
     elif command.first_key and "write" in flags and not (protocol.atomic or _overwrites(command, args)):
         return _READ_MODIFY_WRITE, ""

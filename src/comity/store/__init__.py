@@ -11,7 +11,6 @@ and the timestamp of its log entry. `limits` bounds the state, and `engines.layo
 
 from comity.store.errors import CommandError, EngineError, SnapshotError, StateError, StoreError
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import Answer, encode_batch, encode_proposal
 
 __all__ = [
@@ -21,7 +20,6 @@ __all__ = [
     "ReplicatedLimits",
     "SnapshotError",
     "StateError",
-    "StateMachine",
     "StoreError",
     "StoreLimits",
     "encode_batch",

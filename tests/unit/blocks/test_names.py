@@ -59,7 +59,7 @@ def test_small_part_loads_no_server(module):
     )
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert f"comity.blocks.{module}" in loaded
-    assert {"comity.server", "comity.node", "comity.simulator"} & set(loaded) == set()
+    assert {"comity.server", "comity.node", "comity.simulator", "comity.store.machine"} & set(loaded) == set()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

@@ -14,7 +14,7 @@ from comity.keyspaces.explain import as_text, explain
 from comity.keyspaces.options import LEVELS, checked_options, chosen_level, find_protocol
 from comity.protocols import load
 from comity.store.command_table import TABLE, names_with_flag
-from comity.store.crdt import rejection
+from comity.store.crdt.commands import rejection
 
 PROTOCOLS = load()
 KINDS: dict[str, tuple[str, dict[str, str]]] = {

@@ -10,10 +10,10 @@ from comity.replica import SeededRng
 from comity.simulator.commands import forms
 from comity.simulator.commands.features import Features
 from comity.simulator.commands.values import Values
-from comity.store import StateMachine
 from comity.store.command_table import TABLE
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
+from comity.store.machine.state_machine import StateMachine
 from comity.store.script_forms import NO_FORM
 from comity.store.scripts.effects import effects, encode_effects
 from comity.store.scripts.fast_calls import with_fast_path

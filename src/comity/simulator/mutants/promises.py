@@ -9,7 +9,7 @@ from comity.protocols.quorum.phases import PendingOperation
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.store.crdt import elements
 from comity.store.crdt.cell import visible
-from comity.store.crdt.changes import Change
+from comity.store.crdt.cell_change import Change
 
 _increment = Change.increment
 _is_informed = Coordinator.is_informed

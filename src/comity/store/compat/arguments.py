@@ -11,6 +11,7 @@ INTEGER_MAX = (1 << 63) - 1
 
 NOT_AN_INTEGER = b"ERR value is not an integer or out of range"
 NOT_A_FLOAT = b"ERR value is not a valid float"
+OVERFLOW = b"ERR increment or decrement would overflow"
 SYNTAX_ERROR_TEXT = b"ERR syntax error"
 NO_SUCH_KEY = b"ERR no such key"
 WRONG_DATABASE = b"ERR DB index is out of range"

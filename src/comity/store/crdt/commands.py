@@ -15,8 +15,9 @@ from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_comm
 from comity.store.commands.migration import EXPORT_KEY, IMPORT_PART, as_element_commands
 from comity.store.compat import replies
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
+from comity.store.crdt.cell_change import Change
 from comity.store.crdt.cells import ENTRY_BYTES, NO_ROWS, OWN_CELL_NAME
-from comity.store.crdt.changes import Change, Changes
+from comity.store.crdt.changes import Changes
 from comity.store.crdt.elements import ADD_HANDLERS, REMOVE_HANDLERS, remove_elements
 from comity.store.engines.layout import Cell
 from comity.store.errors import CommandError

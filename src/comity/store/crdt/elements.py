@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
-from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer
+from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, OVERFLOW, arity_error, integer
 from comity.store.crdt.cell import content, expiry_ms
 from comity.store.crdt.cells import OWN_CELL_NAME, element_bytes, element_cell_name
 from comity.store.crdt.changes import Changes
@@ -19,7 +19,6 @@ from comity.store.types.elements import parse_score
 from comity.store.types.sorted_sets.changes import parse_zadd_options
 from comity.store.types.sorted_sets.geo import as_zadd_arguments
 from comity.store.types.sorted_sets.order import sortable_score
-from comity.store.types.strings.commands import OVERFLOW
 from comity.store.values.value import HASH, SET, SORTED_SET, Kind
 
 Add = Callable[[Changes, list[bytes]], bytes]

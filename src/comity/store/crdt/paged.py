@@ -21,8 +21,9 @@ from msgspec.structs import replace
 
 from comity.store.crdt import cell
 from comity.store.crdt.cell import Entries
+from comity.store.crdt.cell_change import Change
 from comity.store.crdt.cells import OWN_CELL_NAME, Cells, count_tombstones, element_bytes, element_cell_name
-from comity.store.crdt.changes import Change, Changes
+from comity.store.crdt.changes import Changes
 from comity.store.types.elements import HASH_BYTES, member_key
 from comity.store.types.sorted_sets.order import score_of
 from comity.store.values.logged_rows import LoggedRows

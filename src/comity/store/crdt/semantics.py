@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from comity.formats.resp import OK, bulk
 from comity.formats.versions import SUPPORTED, WITH_PAGED_CRDTS
 from comity.store.crdt import cell, cells
-from comity.store.crdt.changes import Change, Changes
+from comity.store.crdt.cell_change import Change
+from comity.store.crdt.changes import Changes
 from comity.store.crdt.commands import CrdtContext
 from comity.store.crdt.paged import PAGED, SLICE_BYTES, Header, PagedCells, PagedChanges, header_of
 from comity.store.limits import ENCODING_LIMITS

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from comity.store.command import Command
 from comity.store.command_table import TABLE
-from comity.store.crdt import merge_rule
+from comity.store.crdt.commands import merge_rule
 from comity.store.types.registry import TYPES
 
 _GROUPS = {

@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 from comity.formats.versions import SUPPORTED
 from comity.store.command_table import find
-from comity.store.crdt import CrdtSemantics
-from comity.store.crdt import Payload as LatticePayload
-from comity.store.crdt import payload_of as lattice_payload_of
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.crdt.paged import PAGED, header_of
+from comity.store.crdt.semantics import CrdtSemantics
+from comity.store.crdt.semantics import Payload as LatticePayload
+from comity.store.crdt.semantics import payload_of as lattice_payload_of
 from comity.store.leaderless.registers import (
     MAX_REGISTER_BYTES,
     TOO_LARGE,

@@ -12,7 +12,7 @@ from tests.support.protocols.cluster import MS, Faults, Node
 from comity.protocols.gossip import GossipCore, GossipOptions
 from comity.protocols.gossip.messages import CODEC
 from comity.replica import Answered, CoreContext, KeyOperation, Outcome
-from comity.store.crdt import CrdtSemantics, payload_of
+from comity.store.crdt.semantics import CrdtSemantics, payload_of
 
 __all__ = ["MS", "Cluster"]
 

@@ -18,7 +18,7 @@ from comity.replica import (
     Unknown,
     View,
 )
-from comity.store.crdt import payload_of
+from comity.store.crdt.semantics import payload_of
 
 TINY = GossipOptions(max_message_bytes=200, max_log_bytes=200, max_buffer_bytes=1000)
 
@@ -140,7 +140,7 @@ def test_batch_is_buffered_until_its_dependencies_arrive() -> None:
 
 
 def _delta(key: bytes, node: int) -> bytes:
-    from comity.store.crdt import CrdtSemantics
+    from comity.store.crdt.semantics import CrdtSemantics
 
     delta, _ = CrdtSemantics().mutate(payload_of(2, [[b"SET", key, b"v"]]), None, node, 1, 1, 0)
     assert delta is not None

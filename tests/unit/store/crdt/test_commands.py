@@ -7,7 +7,8 @@ import random
 import pytest
 
 from comity.store.command_table import TABLE
-from comity.store.crdt import CrdtSemantics, payload_of, rejection
+from comity.store.crdt.commands import rejection
+from comity.store.crdt.semantics import CrdtSemantics, payload_of
 
 CRDT = CrdtSemantics()
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.store.crdt import CrdtSemantics, payload_of
 from comity.store.crdt.cells import decode, join
+from comity.store.crdt.semantics import CrdtSemantics, payload_of
 
 CRDT = CrdtSemantics()
 NOW_MS = 1_000

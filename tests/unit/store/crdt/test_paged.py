@@ -8,8 +8,9 @@ from math import inf
 import pytest
 
 from comity.formats.versions import WITH_PAGED_CRDTS
-from comity.store.crdt import CrdtSemantics, elements, payload_of, semantics
+from comity.store.crdt import elements, semantics
 from comity.store.crdt.paged import header_of
+from comity.store.crdt.semantics import CrdtSemantics, payload_of
 from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.leaderless.keyed_store import KeyedStore

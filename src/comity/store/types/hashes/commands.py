@@ -21,6 +21,7 @@ from comity.store.command import (
 from comity.store.compat.arguments import (
     INTEGER_MAX,
     INTEGER_MIN,
+    OVERFLOW,
     arity_error,
     integer,
     recurring_integer,
@@ -41,7 +42,7 @@ from comity.store.types.elements import (
 )
 from comity.store.types.hashes import drafts
 from comity.store.types.small_order import arranged, listed, note_inserted
-from comity.store.types.strings.commands import OVERFLOW, add_decimals, check_finite
+from comity.store.types.strings.commands import add_decimals, check_finite
 from comity.store.values.field_ttl import UnexpiredFields, set_deadline, unexpired_fields
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH

@@ -26,6 +26,7 @@ from comity.store.compat.arguments import (
     INTEGER_MAX,
     INTEGER_MIN,
     NOT_A_FLOAT,
+    OVERFLOW,
     arity_error,
     expiry_error,
     integer,
@@ -43,7 +44,6 @@ from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, compar
 from comity.store.values.paged_string import PagedString, String, all_pieces, as_string
 
 ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
-OVERFLOW = b"ERR increment or decrement would overflow"
 NUMBER_PART = slice(long_double.MAX_TEXT_BYTES + 1)
 """The part of a string that is parsed as a number. If there is more, this part is too long for one."""
 
