@@ -50,10 +50,12 @@ class Cluster:
             [*self._command, str(node)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
 
-    def kill(self, node: int) -> None:
-        """Kill a process."""
-        self.processes[node].kill()
-        self.processes.pop(node).communicate()
+    def kill(self, *nodes: int) -> None:
+        """Kill processes, all at once."""
+        for node in nodes:
+            self.processes[node].kill()
+        for node in nodes:
+            self.processes.pop(node).communicate()
 
     def ask(self, node: int, *request: object) -> Any:
         """Have a process run one of its functions, and return the result."""
@@ -84,8 +86,7 @@ def running(system: str) -> Iterator[Cluster]:
                 cluster.start(node)
             yield cluster
         finally:
-            for node in list(cluster.processes):
-                cluster.kill(node)
+            cluster.kill(*cluster.processes)
 
 
 def rates(seconds: float) -> None:
