@@ -11,7 +11,14 @@ from tests.support.real_nodes import running_node
 from tests.support.waiting import until
 
 import comity
-from comity.blocks import CommandError, CopyStoppedError, IndeterminateError, ReplicatedObject, read_only
+from comity.blocks import (
+    ClusterDecisionLog,
+    CommandError,
+    CopyStoppedError,
+    IndeterminateError,
+    ReplicatedObject,
+    read_only,
+)
 from comity.chaos.ports import free_ports
 from comity.server import embedded
 from comity.server.errors import SettingsError, StartError
@@ -54,6 +61,15 @@ def test_threads_and_tasks_share_a_copy_that_survives_a_restart(tmp_path):
     until("the threads end", lambda: all(each.name != "comity-replicated" for each in threading.enumerate()))
 
 
+def test_task_gets_an_exception_that_an_asyncio_future_cannot_hold(tmp_path):
+    class Empty:
+        def first(self):
+            return next(iter(()))
+
+    with comity.open(tmp_path, engine="memory") as store, pytest.raises(RuntimeError, match="StopIteration"):
+        asyncio.run(asyncio.wait_for(ReplicatedObject(Empty, store).acall(Empty.first), 10))
+
+
 def test_copy_goes_on_after_the_node_disconnects_its_session(tmp_path):
     with comity.open(tmp_path, engine="memory") as store, ReplicatedObject(Counter, store) as counter:
         assert counter.add(1) == 1
@@ -89,6 +105,12 @@ def test_clients_of_a_server_share_an_object_until_it_is_flushed(tmp_path):
         clients[0].flushall()
         with pytest.raises(CopyStoppedError, match="was deleted"):
             second.add(1)
+        clients[0].config_set(":db1:maxmemory-policy", "allkeys-lru")
+        cache = stack.enter_context(comity.Client("127.0.0.1", node.port, db=1))
+        with pytest.raises(CopyStoppedError, match="not evict"):
+            ReplicatedObject(Counter, cache).proxy.add(1)
+        for client in clients:
+            assert ClusterDecisionLog(client, "decisions").id
 
 
 @pytest.mark.parametrize("is_secure", [False, True])

@@ -55,6 +55,8 @@ class HashStore:
                 tables = {"call": self._call}, words[2:3], words[3:]
                 reply = script(*map(self.lua.table_from, tables))
                 return reply if isinstance(reply, str | int | None) else list(reply.values())
+            case "KEYSPACE" if words[0] == "EXPLAIN":
+                return '{"loss": {"possible": false}, "commands": {"possible": ["EVAL"]}}'
             case "KEYSPACE":
                 return [["default", "raft", "linearizable"]]
             case "CLIENT":

@@ -8,20 +8,18 @@ a connection that allows stale reads.
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from comity.blocks._arguments import text_bytes
+from comity.blocks._durable_keys import check_keyspace, pairs, text
 from comity.blocks.commit.decisions import FORMAT, DecisionLog, DecisionLogError, new_log_id
 from comity.formats.calls import Argument
-from comity.formats.keyspace_names import database_keyspace
 
 if TYPE_CHECKING:
     from comity.client import Client
 
 _COMMIT_PREFIX = "commit:"
-_MODES_WITHOUT_SCRIPTS = ("paxos", "quorum", "gossip", "engine")
 _OPEN = """
 if redis.call('EXISTS', KEYS[1]) == 0 then
   redis.call('HSET', KEYS[1], 'format', ARGV[2], 'id', ARGV[1], 'epoch', 0)
@@ -50,8 +48,8 @@ class ClusterDecisionLog(DecisionLog):
 
     `store` is a `comity.Client`, the result of `comity.open`, or a client of a `SimulatedCluster`. Any other
     object with `execute` must never send a command twice. The log is thread-safe if the store is.
-    Raises `ValueError` unless the key's keyspace is linearizable, runs scripts and does not evict. That
-    is checked only as far as the user's ACL allows KEYSPACE LIST, CLIENT INFO and CONFIG GET.
+    Raises `ValueError` unless the key's keyspace is linearizable, runs scripts, and neither loses writes
+    nor evicts. That is checked only as far as the user's ACL allows KEYSPACE, CLIENT INFO and CONFIG GET.
     """
 
     def __init__(self, store: _Store | Client, key: str) -> None:
@@ -59,19 +57,13 @@ class ClusterDecisionLog(DecisionLog):
         if not text_bytes("key", key):
             raise ValueError("key must not be empty")
         self._key = key
-        try:
-            self._check_keyspace()
-        except Exception as error:
-            if getattr(error, "prefix", None) != "NOPERM" and type(error).__name__ != "NoPermissionError":
-                raise
+        self._check_keyspace()
         stored_format, log_id = self._execute("EVAL", _OPEN, 1, key, new_log_id(), FORMAT)
         if stored_format is None or log_id is None:
             raise DecisionLogError(f"key {key!r} is not a decision log")
-        if _text(stored_format) != str(FORMAT):
-            raise DecisionLogError(
-                f"key {key!r} has format {_text(stored_format)}; upgrade comity to read it"
-            )
-        self.id = _text(log_id)
+        if text(stored_format) != str(FORMAT):
+            raise DecisionLogError(f"key {key!r} has format {text(stored_format)}; upgrade comity to read it")
+        self.id = text(log_id)
 
     def __repr__(self) -> str:
         return f"ClusterDecisionLog(key={self._key!r})"
@@ -86,7 +78,7 @@ class ClusterDecisionLog(DecisionLog):
     def _commits(self, *, fence: bool) -> dict[str, list[str]]:
         return {
             field.removeprefix(_COMMIT_PREFIX): json.loads(value)
-            for field, value in _pairs(self._run(_COMMITS, int(fence))).items()
+            for field, value in pairs(self._run(_COMMITS, int(fence))).items()
             if field.startswith(_COMMIT_PREFIX)
         }
 
@@ -100,19 +92,20 @@ class ClusterDecisionLog(DecisionLog):
         return reply
 
     def _check_keyspace(self) -> None:
-        rows = {_text(row[0]): row for row in self._execute("KEYSPACE", "LIST")}
-        database = int(re.findall(r"\bdb=(\d+)", _text(self._execute("CLIENT", "INFO")))[0])
-        prefix, colon, _ = self._key.partition(":")
-        name = prefix if colon and prefix in rows and not database else database_keyspace(database)
-        replication, level = map(_text, rows.get(name, rows["default"])[1:3])
-        if level != "linearizable":
-            raise ValueError(f"decisions need a linearizable keyspace, and {name!r} is {level}")
-        if replication in _MODES_WITHOUT_SCRIPTS:
-            raise ValueError(f"decisions need a keyspace that runs scripts, and {name!r} uses {replication}")
-        setting = "maxmemory-policy" if name == "default" else f"{name}:maxmemory-policy"
-        for policy in _pairs(self._execute("CONFIG", "GET", setting)).values():
-            if policy.startswith("allkeys"):
-                raise ValueError(f"decisions need a keyspace that does not evict, and {name!r} has {policy}")
+        steps = check_keyspace(self._key)
+        try:
+            command = next(steps)
+            while True:
+                try:
+                    reply = self._execute(*command)
+                except Exception as error:  # noqa: BLE001 - the check raises it again, or does without
+                    command = steps.throw(error)
+                else:
+                    command = steps.send(reply)
+        except StopIteration as end:
+            level = end.value
+        if level not in (None, "linearizable"):
+            raise ValueError(f"decisions need a linearizable keyspace, and that of {self._key!r} is {level}")
 
 
 def _command_runner(store: Any) -> Callable[..., Any]:
@@ -120,20 +113,13 @@ def _command_runner(store: Any) -> Callable[..., Any]:
         from comity.client import Client
 
         # redis-py may repeat a command whose reply was lost, and would then report a commit as refused.
-        if isinstance(store, Client):
+        if isinstance(store, Client) and not store._is_plain():  # noqa: SLF001
             return store.execute_command
     elif callable(run := getattr(store, "execute", None)) and not hasattr(store, "cursor"):
         if hasattr(store, "partition"):
             raise TypeError("store must be a client of the simulated cluster, such as cluster.client(1)")
         return run  # type: ignore[no-any-return]
-    raise TypeError(f"store must be a comity.Client or an embedded store, not {type(store).__name__}")
-
-
-def _text(value: bytes | str) -> str:
-    return value.decode() if isinstance(value, bytes) else value
-
-
-def _pairs(reply: Any) -> dict[str, str]:
-    """Return a map reply, which RESP2 sends as a flat array."""
-    pairs = reply.items() if isinstance(reply, Mapping) else zip(reply[::2], reply[1::2], strict=True)
-    return {_text(name): _text(value) for name, value in pairs}
+    raise TypeError(
+        "store must be an embedded store, or a comity.Client without a connection pool of its own, not "
+        f"{type(store).__name__}"
+    )

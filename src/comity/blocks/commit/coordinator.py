@@ -249,6 +249,8 @@ def _check_participant(name: str, participant: object) -> None:
         method = getattr(participant, step, None)
         if not callable(method):
             advice = "; wrap a connection in DatabaseParticipant" if hasattr(participant, "cursor") else ""
+            if hasattr(type(participant), "proxy"):
+                advice = "; pass its .proxy"
             raise TypeError(f"participant {name!r} has no method {step}(){advice}")
     for step in "begin", "prepare", "commit", "abort", "end", "in_doubt":
         if inspect.iscoroutinefunction(getattr(participant, step, None)):

@@ -90,9 +90,13 @@ class ReplicatedObject(Generic[T]):
         if not isinstance(self._driver, ThreadDriver):
             raise TypeError("a simulated cluster does not run under asyncio; use `submit`")
         call = self._start_method(self._name_of(method), args, kwargs)
-        timer = asyncio.get_running_loop().call_later(self._timeout_s, self._driver.copy.time_out, call)
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        timer = loop.call_later(self._timeout_s, self._driver.copy.time_out, call)
+        # Not `wrap_future`, which never completes if the method raises `StopIteration`.
+        call.future.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
         try:
-            result: R = await asyncio.wrap_future(call.future)
+            await done.wait()
+            result: R = call.future.result()
             return result
         finally:
             timer.cancel()
@@ -126,6 +130,12 @@ class ReplicatedObject(Generic[T]):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a ReplicatedObject cannot be copied or pickled; create another with the same name")
+
+    if not TYPE_CHECKING:  # A type checker would accept any name.
+
+        def __getattr__(self, name):
+            advice = "" if name.startswith("_") else f"; for that of the object, write .proxy.{name}"
+            raise AttributeError(f"ReplicatedObject has no attribute {name!r}{advice}")
 
     def _name_of(self, method: object) -> str:
         cls, name = self._methods.cls, getattr(method, "__name__", "")

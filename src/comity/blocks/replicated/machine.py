@@ -16,7 +16,10 @@ from comity.units import MIB
 
 MAX_STATE_BYTES = 64 * MIB
 ENTRY_OVERHEAD_BYTES = 64
-DIVERGED = "its state differs from another copy's; a method is not deterministic, or the code differs"
+DIVERGED = (
+    "its state differs from another copy's; a method is not deterministic, a read changed the state, or the "
+    "code differs"
+)
 
 _LOG = logging.getLogger("comity")
 

@@ -5,10 +5,10 @@ A generator yields a command, and is sent the reply or thrown a `CommandError`.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Generator
 from typing import Any, NamedTuple, TypeVar
 
+from comity.blocks._durable_keys import UnsuitableKeyspaceError, check_keyspace
 from comity.blocks.replicated import entries
 from comity.blocks.replicated.calls import CopyStoppedError
 from comity.blocks.replicated.entries import Entry, Snapshot
@@ -46,7 +46,10 @@ class Stream:
 
     def open(self, initial: Snapshot | None) -> Steps[None]:
         """Check that the store is safe for the stream, and create it with `initial` unless it exists."""
-        yield from self._check_keyspace()
+        try:
+            yield from check_keyspace(self.key)
+        except UnsuitableKeyspaceError as error:
+            raise CopyStoppedError(str(error)) from None
         if not (yield from self._last_id())[0] and initial is not None:
             yield ("EVAL", _CREATE, 1, self.key, entries.FORMAT, entries.encode(initial))
         self._epoch, _ = yield from self._last_id()
@@ -86,19 +89,3 @@ class Stream:
     def _last_id(self) -> Steps[tuple[int, int]]:
         (text,) = yield ("COMITY.AT", "linearizable", "COMITY.LASTID", self.key)
         return entries.parse_id(text)
-
-    def _check_keyspace(self) -> Steps[None]:
-        """Reject a keyspace that may lose or evict the stream, as far as the user may inspect it."""
-        try:
-            prefix = self.key.partition(":")[0]
-            names = [row[0].decode() for row in (yield ("KEYSPACE", "LIST"))]
-            name = prefix if prefix in names and ":" in self.key else "default"
-            if json.loads((yield ("KEYSPACE", "EXPLAIN", name, "JSON")))["loss"]["possible"]:
-                raise CopyStoppedError(f"keyspace {name!r} can lose acknowledged writes; use a raft keyspace")
-            reply = yield ("CONFIG", "GET", ("" if name == "default" else f"{name}:") + "maxmemory-policy")
-        except CommandError as error:
-            if error.prefix != "NOPERM":
-                raise
-            return
-        if any(each.startswith(b"allkeys") for each in (reply.values() if type(reply) is dict else reply)):
-            raise CopyStoppedError(f"keyspace {name!r} evicts keys; use one with the policy noeviction")

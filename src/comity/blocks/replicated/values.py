@@ -82,7 +82,9 @@ class Codec:
 def _classes_near(root: type) -> list[type]:
     """Return the classes in the modules of `root` and its bases that are records or are defined there."""
     found: list[type] = []
-    for base in reversed(root.__mro__[:-1]):
+    for base in reversed(root.__mro__):
+        if base is not root and base.__module__.partition(".")[0] in sys.stdlib_module_names:
+            continue  # Such as `Generic` or `ABC`.
         # A script that `exec` or `runpy` runs is not in `sys.modules`.
         scopes = [getattr(sys.modules.get(base.__module__), "__dict__", {}), vars(base)]
         scopes += [each.__globals__ for each in vars(base).values() if hasattr(each, "__globals__")]

@@ -3,8 +3,10 @@
 from types import SimpleNamespace
 
 import pytest
+import redis
 from tests.support.ledgers import Ledger, failing
 
+import comity
 from comity.blocks import (
     ClusterDecisionLog,
     DecisionLogError,
@@ -92,7 +94,7 @@ def test_lost_log_decides_nothing(cluster):
 
 @pytest.mark.parametrize(
     ("name", "replication", "message"),
-    [("carts", "gossip", "linearizable"), ("votes", "paxos", "runs scripts"), ("cache", "raft", "not evict")],
+    [("carts", "gossip", "can lose"), ("votes", "paxos", "runs scripts"), ("cache", "raft", "not evict")],
 )
 def test_unsuitable_keyspace_is_rejected(cluster, name, replication, message):
     cluster.create_keyspace(name, replication)
@@ -108,6 +110,31 @@ def test_numbered_database_that_evicts_is_rejected(cluster):
     client.execute("CONFIG", "SET", ":db1:maxmemory-policy", "allkeys-lru")
     with pytest.raises(ValueError, match="not evict"):
         ClusterDecisionLog(client, "decisions")
+
+
+def test_keyspace_with_a_weak_default_level_is_rejected(cluster):
+    cluster.execute(1, "KEYSPACE", "CREATE", "stale", "CONSISTENCY", "eventual")
+    with pytest.raises(ValueError, match="linearizable"):
+        ClusterDecisionLog(cluster.client(1), "stale:decisions")
+
+
+def test_database_is_judged_by_the_policy_that_it_inherits_or_gets_in_a_swap():
+    client = SimulatedCluster(1).client(1)
+    client.execute("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", ":db2:maxmemory-policy", "noeviction")
+    client.execute("SELECT", 1)
+    with pytest.raises(ValueError, match="not evict"):
+        ClusterDecisionLog(client, "decisions")
+    client.execute("SWAPDB", 1, 2)
+    ClusterDecisionLog(client, "decisions")
+    client.execute("SELECT", 2)
+    with pytest.raises(ValueError, match="not evict"):
+        ClusterDecisionLog(client, "decisions")
+
+
+def test_client_that_may_repeat_a_command_is_rejected(tmp_path):
+    pool = redis.ConnectionPool.from_url(f"unix://{tmp_path}/unused")
+    with pytest.raises(TypeError, match="connection pool of its own"):
+        ClusterDecisionLog(comity.Client(connection_pool=pool), "decisions")
 
 
 def test_user_without_administrative_rights_can_commit():

@@ -5,9 +5,18 @@ import itertools
 from dataclasses import dataclass
 
 import pytest
+from tests.support.ledgers import Ledger
 
 import comity
-from comity.blocks import CopyStoppedError, DivergedError, ReplicatedObject, SimulatedCluster, read_only
+from comity.blocks import (
+    ClusterDecisionLog,
+    CopyStoppedError,
+    DivergedError,
+    ReplicatedObject,
+    SimulatedCluster,
+    TwoPhaseCoordinator,
+    read_only,
+)
 from comity.blocks.replicated import copy as protocol
 from comity.blocks.replicated import entries
 from comity.blocks.replicated.entries import Batch, Snapshot
@@ -217,7 +226,7 @@ def test_keyspace_that_evicts_or_loses_writes_is_rejected(cluster, start):
     cluster.create_keyspace("cache")
     cluster.create_keyspace("weak", "gossip")
     cluster.execute(1, "CONFIG", "SET", "cache:maxmemory-policy", "allkeys-lru")
-    with pytest.raises(CopyStoppedError, match="evicts keys"):
+    with pytest.raises(CopyStoppedError, match="not evict"):
         start(name="cache:shelf").proxy.add(1)
     with pytest.raises(CopyStoppedError, match="can lose acknowledged writes"):
         start(name="weak:shelf").proxy.add(1)
@@ -235,3 +244,14 @@ def test_class_with_state_outside_its_snapshots_is_rejected(start, value):
     with pytest.raises(TypeError, match=r"Odd\.extra"):
         start(type("Odd", (Shelf,), {"extra": value}))
     assert start(type("Fine", (Shelf,), {"PRICES": {"a": 1}})).proxy.PRICES == {"a": 1}
+
+
+def test_proxy_is_a_participant_and_its_handle_says_so(cluster, start, name):
+    copy, log = start(Ledger), ClusterDecisionLog(cluster.client(1), f"{name}-decisions")
+    with pytest.raises(AttributeError, match=r"\.proxy\.prepare"):
+        copy.prepare("id")
+    with pytest.raises(TypeError, match=r"pass its \.proxy"):
+        TwoPhaseCoordinator({"ledger": copy}, log)
+    with TwoPhaseCoordinator({"ledger": copy.proxy}, log).transaction() as transaction:
+        pass
+    assert start(Ledger, node=2).proxy.committed == [transaction.id]

@@ -7,7 +7,7 @@ import random
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 import pytest
@@ -150,3 +150,11 @@ def test_value_that_cannot_be_restored_is_rejected(value, message):
 def test_foreign_bytes_are_rejected(data):
     with pytest.raises(ValueError, match="cannot decode"):
         CODEC.decode(data)
+
+
+def test_base_from_the_standard_library_offers_no_classes():
+    class Stack(Generic[TypeVar("T")]):
+        pass
+
+    with pytest.raises(ValueError, match="ForwardRef is unknown"):
+        Codec(Stack).decode(msgspec.msgpack.encode(["object", "ForwardRef", [], []]))

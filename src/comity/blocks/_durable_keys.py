@@ -1,0 +1,92 @@
+"""The check that a cluster keeps a key on which a replicated object or a decision log depends.
+
+It performs no I/O: the generators yield commands, and are sent the reply or thrown the error.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Generator, Mapping
+from typing import Any, TypeVar
+
+from comity.formats.calls import Argument, Command
+from comity.formats.keyspace_names import database_keyspace, is_database_keyspace
+
+T = TypeVar("T")
+_Steps = Generator[Command, Any, T]
+
+
+class UnsuitableKeyspaceError(ValueError):
+    """A keyspace may lose or evict a key, or does not run scripts."""
+
+
+def check_keyspace(key: str) -> _Steps[str | None]:
+    """Raise `UnsuitableKeyspaceError` for the keyspace of `key`, or return its default consistency level.
+
+    What the user's ACL hides is not checked, and a hidden level is None.
+    """
+    levels = {text(row[0]): text(row[2]) for row in (yield from _ask("KEYSPACE", "LIST")) or ()}
+    if not levels:
+        return None
+    name = yield from _keyspace_of(key, list(levels))
+    model = name if name in levels else "default"  # The first write creates a database.
+    if explained := (yield from _ask("KEYSPACE", "EXPLAIN", model, "JSON")):
+        guarantees = json.loads(explained)
+        if guarantees["loss"]["possible"]:
+            raise UnsuitableKeyspaceError(
+                f"keyspace {name!r} can lose acknowledged writes; use a raft keyspace"
+            )
+        if "EVAL" not in guarantees["commands"]["possible"]:
+            raise UnsuitableKeyspaceError(
+                f"keyspace {name!r} uses {guarantees['replication']}; use one that runs scripts, such as raft"
+            )
+    policy = yield from _eviction_policy(name)
+    if policy.startswith("allkeys"):
+        raise UnsuitableKeyspaceError(
+            f"keyspace {name!r} has the policy {policy}; use one that does not evict"
+        )
+    return levels[model]
+
+
+def text(value: bytes | str) -> str:
+    """Return a string of a reply, whether or not the client has decoded it."""
+    return value.decode() if isinstance(value, bytes) else value
+
+
+def pairs(reply: Any) -> dict[str, str]:
+    """Return a map reply, which RESP2 sends as a flat array."""
+    items = reply.items() if isinstance(reply, Mapping) else zip(reply[::2], reply[1::2], strict=True)
+    return {text(name): text(value) for name, value in items}
+
+
+def _keyspace_of(key: str, names: list[str]) -> _Steps[str]:
+    selected = re.search(r"\bdb=(\d+)", text((yield from _ask("CLIENT", "INFO")) or ""))
+    database = int(selected[1]) if selected else 0
+    prefix, colon, _ = key.partition(":")
+    if colon and not database and prefix != "default" and prefix in names:
+        return prefix
+    usual = database_keyspace(database)
+    if numbered := list(filter(is_database_keyspace, names)):  # SWAPDB may have exchanged them.
+        for name in sorted(["default", *numbered], key=lambda each: each != usual):
+            info = yield from _ask("KEYSPACE", "INFO", name)
+            if info and json.loads(info)["database"] == database:
+                return name
+    return usual
+
+
+def _eviction_policy(name: str) -> _Steps[str]:
+    setting = "maxmemory-policy" if name == "default" else f"{name}:maxmemory-policy"
+    for policy in pairs((yield from _ask("CONFIG", "GET", setting)) or ()).values():
+        return policy
+    return (yield from _eviction_policy("default")) if is_database_keyspace(name) else ""
+
+
+def _ask(*command: Argument) -> _Steps[Any]:
+    """Return the reply, or None if the user may not run the command."""
+    try:
+        return (yield command)
+    except Exception as error:
+        if getattr(error, "prefix", None) != "NOPERM" and type(error).__name__ != "NoPermissionError":
+            raise
+        return None
