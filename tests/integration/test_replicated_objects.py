@@ -102,6 +102,12 @@ def test_clients_of_a_server_share_an_object_until_it_is_flushed(tmp_path):
         ]
         first, second = (stack.enter_context(ReplicatedObject(Counter, each)) for each in clients)
         assert (first.add(1), second.add(2), first.get()) == (1, 3, 3)
+        commands = "+comity.at +comity.lastid +xadd +xrange +xtrim +eval +exists +@connection"
+        clients[0].execute_command("ACL", "SETUSER", "app", "on", ">secret", "~mine", *commands.split())
+        app = stack.enter_context(comity.Client("127.0.0.1", node.port, username="app", password="secret"))
+        restricted = ReplicatedObject(Counter, app, "mine")
+        assert stack.enter_context(restricted).add(1) == 1
+        restricted.snapshot()
         clients[0].flushall()
         with pytest.raises(CopyStoppedError, match="was deleted"):
             second.add(1)

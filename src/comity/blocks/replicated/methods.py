@@ -102,6 +102,8 @@ def _reject_hidden_state(cls: type) -> None:
             label = f"{base.__qualname__}.{name}"
             if isinstance(value, functools.cached_property):
                 raise TypeError(f"{label} is a cached_property, which changes one copy; use a property")
+            if hasattr(type(getattr(value, "fget", value)), "cache_info"):
+                raise TypeError(f"{label} is cached, so each copy would keep its own stale results")
             is_mutable = isinstance(value, MutableSequence | MutableMapping | MutableSet)
             if is_mutable and not (name.isupper() or name.startswith("__")):
                 raise TypeError(

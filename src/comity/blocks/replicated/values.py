@@ -80,7 +80,10 @@ class Codec:
 
 
 def _classes_near(root: type) -> list[type]:
-    """Return the classes in the modules of `root` and its bases that are records or are defined there."""
+    """Return the classes in the modules of `root` and its bases that are records or are defined there.
+
+    The classes that are nested in them are included.
+    """
     found: list[type] = []
     for base in reversed(root.__mro__):
         if base is not root and base.__module__.partition(".")[0] in sys.stdlib_module_names:
@@ -90,6 +93,9 @@ def _classes_near(root: type) -> list[type]:
         scopes += [each.__globals__ for each in vars(base).values() if hasattr(each, "__globals__")]
         classes = [each for scope in scopes for each in list(scope.values()) if isinstance(each, type)]
         found += [each for each in classes if each.__module__ == base.__module__ or _is_record(each)]
+    for outer in found:  # It grows, so this reaches every depth.
+        inner = [each for each in vars(outer).values() if isinstance(each, type)]
+        found += [each for each in inner if each.__qualname__ == f"{outer.__qualname__}.{each.__name__}"]
     return found
 
 

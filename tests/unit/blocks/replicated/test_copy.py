@@ -239,7 +239,11 @@ def test_idle_copy_keeps_up(cluster, start):
     assert idle._driver.copy._machine.state.items == [1]
 
 
-@pytest.mark.parametrize("value", [[], functools.cached_property(len)], ids=["list", "cached_property"])
+@pytest.mark.parametrize(
+    "value",
+    [[], functools.cached_property(len), functools.cache(len), property(functools.cache(len))],
+    ids=["list", "cached_property", "cache", "property_with_cache"],
+)
 def test_class_with_state_outside_its_snapshots_is_rejected(start, value):
     with pytest.raises(TypeError, match=r"Odd\.extra"):
         start(type("Odd", (Shelf,), {"extra": value}))

@@ -40,6 +40,9 @@ class Point:
 class Box:
     items: list = field(default_factory=list)
 
+    class Size(enum.Enum):
+        SMALL = 1
+
 
 class Record(msgspec.Struct):
     value: object
@@ -107,6 +110,10 @@ def test_shared_references_and_cycles_are_kept():
     assert first is second is first.items[0]
     assert third is fourth
     assert third.value is inner
+
+
+def test_nested_class_is_known():
+    assert restored(Box.Size.SMALL) is Box.Size.SMALL
 
 
 def test_equal_sets_have_equal_bytes_whatever_their_order():
