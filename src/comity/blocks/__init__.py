@@ -1,4 +1,4 @@
-"""The parts of distributed systems as a library; see `comity manual library/README`.
+"""The parts of distributed systems as a library; see `comity manual library`.
 
 Every name can be imported from this package. A module is loaded when one of its names is first used, so a
 small part loads no server.

@@ -25,11 +25,13 @@ def read(reference: str) -> str:
     """Return the Markdown of `PAGE` or `PAGE#SECTION`. Raise `CommandError` if there is no such text.
 
     The page may be written as in the manual's own links, and without its folder if that is unambiguous.
+    A folder stands for its overview.
     """
     given, _, anchor = reference.partition("#")
     name = re.sub(r"^(\.\./|docs/)+|\.md$", "", given)
     known = pages()
-    found = [name] if name in known else [each for each in known if each.endswith(f"/{name}")]
+    found = [each for each in (name, f"{name}/README") if each in known]
+    found = found or [each for each in known if each.endswith(f"/{name}")]
     if not found:
         raise CommandError(f"there is no page {given!r}; `comity manual` lists the pages", 2)
     if len(found) > 1:
