@@ -7,5 +7,13 @@ and durability. `copy` has the protocol and performs no I/O, so `threaded` and `
 from comity.blocks.replicated.calls import CopyStoppedError, DivergedError
 from comity.blocks.replicated.handle import ReplicatedObject
 from comity.blocks.replicated.methods import read_only
+from comity.client.errors import NotDoneError, UnknownOutcomeError
 
-__all__ = ["CopyStoppedError", "DivergedError", "ReplicatedObject", "read_only"]
+__all__ = [
+    "CopyStoppedError",
+    "DivergedError",
+    "NotDoneError",
+    "ReplicatedObject",
+    "UnknownOutcomeError",
+    "read_only",
+]
