@@ -149,7 +149,7 @@ class Session:
     def _reject_early(self, future: Future[list[Any]]) -> None:
         while self._early and not future.done():
             self._early.popleft()[2].set_exception(
-                CommandError(f"LOADING {self._store.unready_reason()}: nothing was done")
+                CommandError(f"LOADING {_unready_reason(self._store.node)}: nothing was done")
             )
 
     def _on_reply_data(self, data: bytes) -> None:
@@ -498,10 +498,6 @@ class Embedded:
             raise self.over or CommandError("LOADING the cluster has not formed yet: nothing was done")
         return self._membership
 
-    def unready_reason(self) -> str:
-        """Return why the node cannot serve. Call it on the node's loop. Applications do not need it."""
-        return self.node.driver.host.health()[1] if self.node.driver is not None else "not started"
-
     # -- lifecycle
 
     @property
@@ -585,7 +581,7 @@ class Embedded:
             failed.cancel()
             closed.cancel()
         except TimeoutError:
-            reason = self.unready_reason()
+            reason = _unready_reason(node)
             raise StartError(
                 f"the store in {self.path} is not ready after {READY_TIMEOUT_S:g} s: {reason}",
                 "if the directory belongs to a node of a cluster, start that cluster instead",
@@ -630,6 +626,10 @@ def _log_event(event: str, **fields: Any) -> None:
     if _LOG.isEnabledFor(level):
         text = " ".join(f"{name}={value}" for name, value in shown_fields(fields).items())
         _LOG.log(level, "%s %s", message_of(event, fields), text, exc_info=error)
+
+
+def _unready_reason(node: Node) -> str:
+    return node.driver.host.health()[1] if node.driver is not None else "not started"
 
 
 def _closed() -> ClosedError:
