@@ -23,7 +23,8 @@ _NAMES_BY_MODULE = {
     "paxos": "PaxosAcceptor PaxosLearner PaxosProposer",
     "pools": "AsyncConnectionPool ConnectionPool PoolClosedError PoolTimeoutError",
     "quorums": "QuorumSystem Quorums",
-    "replicated": "CopyStoppedError DivergedError NotDoneError ReplicatedObject UnknownOutcomeError read_only",
+    "replicated": "CopyStoppedError DivergedError NotDoneError ReplicatedObject UnknownOutcomeError "
+    "read_only",
     "tokens": "AuthService Claims ExpiredTokenError ForgedTokenError InvalidTokenError RevokedTokenError "
     "TokenSigner",
     "tracing": "Span Trace",

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any
 
 import hiredis
 
 from comity.blocks._cluster_history import CommandHistory, diverts
 from comity.checkers import Event
 from comity.formats.calls import (
-    Argument,
     Command,
     CommandError,
     IndeterminateError,
@@ -21,9 +20,6 @@ from comity.formats.calls import (
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.connection import RespConnection
 from comity.units import MICROSECOND_NS, SECOND_NS
-
-if TYPE_CHECKING:
-    from comity.blocks.cluster import SimulatedCluster
 
 _STEP_NS = 250 * MICROSECOND_NS
 """How often a condition is checked. A message takes longer than this to reach another node."""
@@ -107,47 +103,3 @@ class Connection(RespConnection):
 
     def disconnected(self) -> None:
         self.connection = 0
-
-
-class SimulatedClient:
-    """A connection to one node of a `SimulatedCluster`, whose method `client` creates it. Not thread-safe.
-
-    It connects when it is first used, and again after the connection was lost.
-    """
-
-    def __init__(self, cluster: SimulatedCluster, node: int, connect: Callable[[], Connection]) -> None:
-        self.cluster, self.node = cluster, node
-        self._connect = connect
-        self._connection: Connection | None = None
-
-    def execute(self, *command: Argument) -> Any:
-        """Send a Redis command, and wait for its reply.
-
-        Raises the errors of `SimulatedCluster.execute`. If the connection was lost after WATCH or MULTI, it
-        raises `ConnectionResetError` once, instead of sending the command outside its transaction.
-        """
-        if (lost := self._connection) is not None and not lost.is_open:
-            self._connection = None
-            if lost.transaction:
-                raise ConnectionResetError(
-                    f"the transaction on node {self.node} was lost, so the command was not sent"
-                )
-        if self._connection is None:
-            self._connection = self._connect()
-        self._connection.send(command)
-        return self._connection.reply()
-
-    def close(self) -> None:
-        """Close the connection, and discard any open transaction. A later command opens another."""
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def __repr__(self) -> str:
-        return f"<SimulatedClient of node {self.node}>"

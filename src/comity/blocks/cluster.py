@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 
 from comity.blocks._arguments import duration_ns, integer, key_bytes, reject_single_string, text_bytes
-from comity.blocks._cluster_client import Connection, SimulatedClient, wait_until
+from comity.blocks._cluster_client import Connection, wait_until
 from comity.blocks._cluster_history import CommandHistory
 from comity.blocks._cluster_inspection import LogEntry, MessageLog, SimulatedMessage, log_of
 from comity.checkers import History
@@ -346,3 +346,47 @@ class SimulatedCluster:
         if replica is None or not replica.has_log:
             raise ValueError(f"node {node} has no log of keyspace {keyspace!r}")
         return replica
+
+
+class SimulatedClient:
+    """A connection to one node of a `SimulatedCluster`, whose method `client` creates it. Not thread-safe.
+
+    It connects when it is first used, and again after the connection was lost.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, node: int, connect: Callable[[], Connection]) -> None:
+        self.cluster, self.node = cluster, node
+        self._connect = connect
+        self._connection: Connection | None = None
+
+    def execute(self, *command: Argument) -> Any:
+        """Send a Redis command, and wait for its reply.
+
+        Raises the errors of `SimulatedCluster.execute`. If the connection was lost after WATCH or MULTI, it
+        raises `ConnectionResetError` once, instead of sending the command outside its transaction.
+        """
+        if (lost := self._connection) is not None and not lost.is_open:
+            self._connection = None
+            if lost.transaction:
+                raise ConnectionResetError(
+                    f"the transaction on node {self.node} was lost, so the command was not sent"
+                )
+        if self._connection is None:
+            self._connection = self._connect()
+        self._connection.send(command)
+        return self._connection.reply()
+
+    def close(self) -> None:
+        """Close the connection, and discard any open transaction. A later command opens another."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<SimulatedClient of node {self.node}>"

@@ -88,3 +88,7 @@ def test_section_of_an_installed_page_includes_its_subsections_and_code(
     (package / "docs").mkdir(parents=True)
     (package / "docs" / "page.md").write_text(f"# Page\n\n{section}## Next\n")
     assert manual.read("page#a-nodes-disk") == section
+
+
+def test_folder_stands_for_its_overview() -> None:
+    assert manual.read("library").startswith("# The library")
