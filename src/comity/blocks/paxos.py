@@ -29,15 +29,15 @@ _SentBallot = tuple[Annotated[int, msgspec.Meta(ge=1)], str | int]
 """A ballot in a message or a stored state: the round and the proposer's ID."""
 
 
-class _Message(msgspec.Struct, tag_field="type", tag=lambda name: name[1:].lower()):
+class _Message(msgspec.Struct, tag_field="type"):
     ballot: _SentBallot
 
 
-class _Prepare(_Message):
+class _Prepare(_Message, tag="prepare"):
     pass
 
 
-class _Accept(_Message):
+class _Accept(_Message, tag="accept"):
     value: Any
 
 
@@ -45,16 +45,16 @@ class _Reply(_Message):
     acceptor: str | int
 
 
-class _Promise(_Reply):
+class _Promise(_Reply, tag="promise"):
     accepted: _SentBallot | None
     value: Any
 
 
-class _Accepted(_Reply):
+class _Accepted(_Reply, tag="accepted"):
     value: Any
 
 
-class _Rejected(_Reply):
+class _Rejected(_Reply, tag="rejected"):
     promised: _SentBallot
 
 
