@@ -29,7 +29,7 @@ _SentBallot = tuple[Annotated[int, msgspec.Meta(ge=1)], str | int]
 """A ballot in a message or a stored state: the round and the proposer's ID."""
 
 
-class _Message(msgspec.Struct, tag_field="type"):
+class _Message(msgspec.Struct, tag_field="type", tag="message"):
     ballot: _SentBallot
 
 
