@@ -1,10 +1,13 @@
-"""Transactions during which the node's ACL lease expires."""
+"""Transactions during which the ACL lease expires, or a permission is revoked."""
 
 from __future__ import annotations
 
 import pytest
 from tests.support.acl_cluster import AclCluster
+from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import encode
+
+from comity.replica import NEVER
 
 
 def test_select_of_a_committed_transaction_succeeds_without_a_lease() -> None:
@@ -41,3 +44,37 @@ def test_transaction_that_begins_without_a_lease_stays_atomic() -> None:
     assert cluster.received(2, connection).startswith(b"+OK\r\n-CLUSTERDOWN")
     assert cluster.ask(2, connection, "INCR", "app:b") == b"+QUEUED\r\n"
     assert cluster.ask(2, connection, "EXEC").startswith(b"-EXECABORT")
+
+
+def fall_behind(cluster: AclCluster, monkeypatch, node: int) -> None:
+    """Make a node's commands wait for the lease, as if it were slow to apply the log."""
+    access = cluster.hosts[node].access
+    access.expect_lease(NEVER)
+    monkeypatch.setattr(access, "expect_lease", lambda until_ns: None)
+    monkeypatch.setattr(access, "renew_lease", lambda until_ns: None)
+    access.expire_lease()
+
+
+def logged_in(cluster: AclCluster, node: int) -> Client:
+    client = Client(cluster, node)
+    assert client("AUTH app apppw") == OK
+    return client
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("last", ["EXEC", "CLIENT ONCE c 1 EXEC"])
+@pytest.mark.parametrize("late", [1, 2, 3])
+def test_command_that_waits_too_long_for_the_lease_aborts_its_transaction(monkeypatch, late: int, last: str):
+    cluster = AclCluster()
+    client, commands = logged_in(cluster, 2), ["MULTI", "INCR app:a", "INCR app:b", last]
+    client.pipeline(*commands[:late])
+    fall_behind(cluster, monkeypatch, 2)
+    client.send(commands[late])
+    cluster.run(5100)
+    assert client.receive()[0].startswith("TRYAGAIN")
+    monkeypatch.undo()
+    cluster.run(1000)
+    if rest := commands[late + 1 :]:
+        *queued, reply = client.pipeline(*rest)
+        assert (set(queued) - {b"QUEUED"}, reply.split()[0]) == (set(), "EXECABORT")
+    assert client("EXISTS app:a app:b") == 0

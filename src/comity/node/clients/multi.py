@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.command_info import CommandInfo, without_once
 
 _SEVERAL_WATCHES: tuple[int, list[bytes]] = (-1, [])
 """The value of `Multi.unconfirmed_watch` once another WATCH has followed the one that failed."""
@@ -39,6 +39,15 @@ class Multi(msgspec.Struct, eq=False):
     def on_rejected(self) -> None:
         """Make EXEC abort, if the command that was just rejected belongs to a transaction."""
         self.failed = self.commands is not None
+
+    def on_timed_out(self, args: list[bytes]) -> None:
+        """Abort the transaction of a command that has waited in vain. Only EXEC ends it: the commands that
+        follow any other must not run by themselves.
+        """
+        if without_once(args)[0].upper() == b"EXEC":
+            self.discard()
+        else:
+            self.on_rejected()
 
     def on_caught_up(self) -> None:
         """Let EXEC proceed, now that the node knows the current databases."""

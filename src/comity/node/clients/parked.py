@@ -1,4 +1,4 @@
-"""Clients whose next command waits because its keys are migrating or locked by a transaction."""
+"""Clients whose next command waits for migrating or locked keys, or for the ACL lease."""
 
 from __future__ import annotations
 
@@ -52,8 +52,7 @@ class ParkedClients:
             del self._waiting[connection.number]
             connection.resume()
             args = connection.take()
-            if connection.multi.commands is not None:
-                connection.multi.discard()  # The rejected command is its EXEC.
+            connection.multi.on_timed_out(args)
             self.refuse(connection, args, PARK_TIMEOUT)
             self.resume(connection)
             return

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.formats.versions import FIRST, WITH_WRITE_STATE
 from comity.node.clients.connection import Connection
-from comity.node.dispatch.admission import Admission, is_exec_once
+from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.catalogue_lease import NEEDS_LEASE
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
@@ -68,9 +68,7 @@ class FirstFormatGate:
             args = connection.take()
             error = error or (resp.error(LOADING_ERROR) if has_format else NOT_NEGOTIATED)
             clients.on_refused(connection, args, error)
-            if args[0].upper() == b"EXEC" or is_exec_once(args):
-                connection.multi.discard()
-            connection.multi.on_rejected()
+            connection.multi.on_timed_out(args)
             clients.answer(connection, error, None, args)
         return False
 
