@@ -78,3 +78,15 @@ def test_command_that_waits_too_long_for_the_lease_aborts_its_transaction(monkey
         *queued, reply = client.pipeline(*rest)
         assert (set(queued) - {b"QUEUED"}, reply.split()[0]) == (set(), "EXECABORT")
     assert client("EXISTS app:a app:b") == 0
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("rule", ["-incr", "-publish", "resetchannels", "-select", "db=0"])
+def test_revocation_before_exec_aborts_the_whole_transaction(rule: str) -> None:
+    cluster = AclCluster()
+    cluster.run_ok(1, "ACL", "SETUSER", "app", "&*")
+    client = logged_in(cluster, 2)
+    client.pipeline("MULTI", "SET app:a 1", "INCR app:b", "PUBLISH news 1", "SELECT 1", "SET app:c 1")
+    cluster.run_ok(1, "ACL", "SETUSER", "app", rule)
+    assert client("EXEC")[:6] == "NOPERM"
+    assert client("EXISTS app:a app:b app:c") == 0

@@ -133,7 +133,12 @@ class ExecRouter(Stage):
         if connection.multi.size_bytes > UNCOUNTED_INPUT_BYTES and not failed:
             arguments = sum([len(args) for _, args in commands]) + len(watched)
             self.context.timeout_extension.expect_request(arguments, connection.multi.size_bytes)
+        databases = self._databases_of(connection, commands)
+        is_checked = connection.login.needs_acl_check and not failed
+        denied = self._permission_error(connection, commands, databases) if is_checked else None
         connection.multi.discard()
+        if denied:
+            return denied
         if failed:
             if self.context.script_rejections:
                 for queued, args in commands:
@@ -145,7 +150,6 @@ class ExecRouter(Stage):
             return CHANGED if watched else WATCH_FAILED
         connection.begin_exec(commands)
         self.node_commands.run_after_commit(connection, commands)
-        databases = self._databases_of(connection, commands)
         placed = [
             (database, info, args)
             for database, (info, args) in zip(databases, commands, strict=True)
@@ -153,9 +157,19 @@ class ExecRouter(Stage):
         ]
         if watched or placed:
             return self._route(txn, databases, placed)
-        if (resolved := self._resolve(connection, commands, databases)) is None:
+        if (resolved := self._resolve(connection, commands)) is None:
             return too_large_error(self.context)
         self.order.send(txn, resp.array(cast("list[bytes]", resolved)))
+        return None
+
+    def _permission_error(
+        self, connection: Connection, commands: QueuedCommands, databases: list[int]
+    ) -> bytes | None:
+        """Return the error for the first command that the client may no longer run, which aborts them all."""
+        access = self.admission.access
+        for (info, args), database in zip(commands, databases, strict=True):
+            if (denied := access.denial(connection, info, args, database)) is not None:
+                return access.reject(connection, info, args, denied, "multi")
         return None
 
     def _route(
@@ -191,7 +205,7 @@ class ExecRouter(Stage):
             return CHANGED  # The key has migrated, so its versions are not comparable.
         if not spans_groups and any(starmap(self.adds_data, commands)) and (error := group.oom_rejection()):
             return DISCARDED_BECAUSE + error[1:]
-        if (resolved := self._resolve(connection, commands, databases)) is None:
+        if (resolved := self._resolve(connection, commands)) is None:
             return too_large_error(self.context)
         if spans_groups:
             if not connection.may_lock and self.retries.drops_pipeline(txn):
@@ -303,40 +317,26 @@ class ExecRouter(Stage):
 
     def _databases_of(self, connection: Connection, commands: QueuedCommands) -> list[int]:
         """Return the database in which each queued command runs. A SELECT that will fail changes nothing."""
-        found, selected, access = [], connection.database, self.admission.access
+        found, selected = [], connection.database
         for info, args in commands:
             found.append(selected)
             if info.kind == LOCAL and info.name == "select":
                 index = self.databases.parse_index(connection, args[1])
-                denied = (
-                    connection.login.needs_acl_check
-                    and access.denial(connection, info, args, selected) is not None
-                )
-                if isinstance(index, int) and not denied:
+                if isinstance(index, int):
                     selected = index
         return found
 
-    def _resolve(
-        self, connection: Connection, commands: QueuedCommands, databases: list[int]
-    ) -> ResolvedCommands | None:
-        """Return the queued commands, with node-local and denied commands replaced by their replies. The
-        commands that run after the commit get a placeholder.
+    def _resolve(self, connection: Connection, commands: QueuedCommands) -> ResolvedCommands | None:
+        """Return the queued commands, with node-local commands replaced by their replies. The commands that
+        run after the commit get a placeholder.
 
         Return None if those replies exceed the transaction size limit.
         """
         resolved: ResolvedCommands = []
         bytes_left = self.context.request_limits.transaction_bytes
-        access = self.admission.access
-        for (info, args), database in zip(commands, databases, strict=True):
+        for info, args in commands:
             if info.kind == LOCAL and runs_after_commit(info, args):
                 resolved.append(resp.OK)
-                continue
-            if (
-                connection.login.needs_acl_check
-                and (denied := access.denial(connection, info, args, database)) is not None
-            ):
-                # The ACL changed since queueing.
-                resolved.append(access.reject(connection, info, args, denied, "multi"))
                 continue
             in_group = info.kind != LOCAL and not (info.node_subcommands and info.is_node_subcommand(args))
             if in_group or self.admission.is_valid_client_once(info, args):
