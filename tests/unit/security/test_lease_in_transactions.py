@@ -81,6 +81,37 @@ def test_command_that_waits_too_long_for_the_lease_aborts_its_transaction(monkey
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("subscribe", "publish"),
+    [
+        ("SUBSCRIBE", "PUBLISH news done"),
+        ("SSUBSCRIBE", "SPUBLISH news done"),
+        ("SUBSCRIBE", ["EVAL", "return redis.call('PUBLISH', 'news', 'done')", 0]),
+    ],
+)
+def test_committed_transaction_publishes_without_a_lease(subscribe: str, publish) -> None:
+    cluster = AclCluster()
+    client, subscriber = Client(cluster, 2), Client(cluster, 2)
+    subscriber(f"{subscribe} news")
+    client.pipeline("MULTI", "SET app:k 1", publish, "PUBSUB NUMPAT")
+    cluster.hosts[2].client_input.on_data(client.connection, encode(("EXEC",)))
+    cluster.hosts[2].access.expire_lease()
+    assert client.receive() == [[OK, 1, 0]]
+    assert subscriber.receive()[0][1:] == [b"news", b"done"]
+
+
+@pytest.mark.slow
+def test_revocation_during_the_commit_spares_only_messages_and_select() -> None:
+    cluster = AclCluster()
+    cluster.run_ok(1, "ACL", "SETUSER", "app", "&*", "+acl")
+    revoke, regain = "ACL SETUSER app resetchannels -select -acl", "ACL SETUSER app +acl"
+    commands = ["MULTI", revoke, "PUBLISH news 1", "SELECT 0", "SUBSCRIBE news", regain, "EXEC"]
+    replies = logged_in(cluster, 2).pipeline(*commands)[-1]
+    assert replies[:3] == [OK, 0, OK]
+    assert [str(reply).split()[0] for reply in replies[3:]] == ["NOPERM", "NOPERM"]
+
+
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("rule", ["-incr", "-publish", "resetchannels", "-select", "db=0"])
 def test_revocation_before_exec_aborts_the_whole_transaction(rule: str) -> None:
     cluster = AclCluster()

@@ -208,16 +208,26 @@ class AccessControl:
     # -- commands
 
     def denial(
-        self, connection: Connection, info: CommandInfo, args: list[bytes], database: int | None = None
+        self,
+        connection: Connection,
+        info: CommandInfo,
+        args: list[bytes],
+        database: int | None = None,
+        needs_lease: bool = True,
     ) -> Denial | None:
         """Return why a client may not run a command, or None if it may. `database` replaces the one that the
-        client has selected.
+        client has selected. `needs_lease` is false for a command that was already authorized under a lease.
         """
         rights = connection.login.permissions
         if rights is None:
             return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
         denied = rights.denial(info.command, args, connection.next_database if database is None else database)
-        if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
+        if (
+            denied is None
+            and self.lease_expired
+            and needs_lease
+            and not self._allowed_without_lease(connection, info, args)
+        ):
             return AWAITS_LEASE if self._awaits_lease else LEASE_EXPIRED
         if denied is None and (self.gate.state.since or connection.login.has_fence):
             if connection.login.has_lost_pin() and "no_auth" not in info.command.flags:

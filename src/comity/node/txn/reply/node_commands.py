@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
-from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.clients.connection import Connection, Request
 from comity.node.dispatch.local import Commands, entry_of, subcommand_error
@@ -73,10 +72,8 @@ class NestedNodeCommands(Commands):
         self, connection: Connection, info: CommandInfo, args: list[bytes]
     ) -> bytes | None:
         """Run one command of a committed transaction. Return its reply, or None if that comes later."""
-        access = self.admission.access
-        denied = access.denial(connection, info, args) if connection.login.needs_acl_check else None
-        if denied is not None and denied is not AWAITS_LEASE:  # The transaction began under a lease.
-            return access.reject(connection, info, args, denied, "multi")
+        if connection.login.needs_acl_check and (error := self._revocation_error(connection, info, args)):
+            return error
         if info.command.name in _STREAMING_COMMANDS:
             return NEEDS_OWN_REPLY_STREAM % info.command.name
         if connection.closed and info.name.endswith("subscribe"):
@@ -88,6 +85,18 @@ class NestedNodeCommands(Commands):
         reply = self._run(connection, info, args)
         connection.suppress_replies(suppressed)
         return PARK_TIMEOUT if reply is HELD else reply
+
+    def _revocation_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Return the error for a command whose permission was revoked after EXEC had authorized it.
+
+        Messages and SELECT belong to the writes that have committed, so they run regardless. Others, such as
+        SUBSCRIBE or ACL SETUSER, could make the revocation void. None needs the lease again.
+        """
+        if info.command.name in PUBLISH_COMMANDS or info.name == "select":
+            return None
+        access = self.admission.access
+        denied = access.denial(connection, info, args, needs_lease=False)
+        return None if denied is None else access.reject(connection, info, args, denied, "multi")
 
     def run_in_script(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         """Run a command for a script, and return its reply in RESP2."""
