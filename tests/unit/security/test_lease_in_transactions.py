@@ -7,6 +7,8 @@ from tests.support.acl_cluster import AclCluster
 from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import encode
 
+from comity.node.runtime.errors import HELD
+from comity.node.txn.route.exec import ExecRouter
 from comity.replica import NEVER
 
 
@@ -121,3 +123,21 @@ def test_revocation_before_exec_aborts_the_whole_transaction(rule: str) -> None:
     cluster.run_ok(1, "ACL", "SETUSER", "app", rule)
     assert client("EXEC")[:6] == "NOPERM"
     assert client("EXISTS app:a app:b app:c") == 0
+
+
+@pytest.mark.slow
+def test_transaction_that_times_out_on_a_retry_never_publishes(monkeypatch) -> None:
+    cluster = AclCluster()
+    client, subscriber = Client(cluster, 2), Client(cluster, 2)
+    subscriber("SUBSCRIBE news")
+    client.pipeline("MULTI", "SET app:k 1", "PUBLISH news aborted")
+    monkeypatch.setattr(ExecRouter, "_route", lambda *_: HELD)
+    client.send("EXEC")
+    fall_behind(cluster, monkeypatch, 2)
+    cluster.run(5100)
+    assert client.receive()[0].startswith("TRYAGAIN")
+    monkeypatch.undo()
+    cluster.run(1000)
+    replies = client.pipeline(*["MULTI", "INCR app:a", "INCR app:b", "EXEC"] * 3)
+    assert replies[3::4] == [[1, 1], [2, 2], [3, 3]]
+    assert subscriber.receive(0) == []

@@ -101,6 +101,7 @@ class ReplyOrder(Commands):
         request.done = True
         if txn.multi is not None:
             connection.multi.reopen(*txn.multi)
+            connection.filter_replies(None)  # There may be no next attempt to replace it.
         if txn.is_pipelined:  # The script before it is still outstanding.
             connection.finish()
             request.info.calls -= 1
