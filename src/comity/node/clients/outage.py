@@ -138,7 +138,7 @@ class Outage:
 
     def _as_sent(self, request: ClientRequest, count: int) -> list[list[bytes]]:
         """Return the client's form of a request's commands, which an executor may have rewritten, or []."""
-        connection, commands = request.connection, request.commands[:count]
+        connection, commands = request.connection, (request.as_sent or request.commands)[:count]
         if count == 1 and (command := connection.first_unanswered()):
             # An XREAD continues from the IDs that its `$` stood for.
             is_resolved = request.info.name == "xread" and commands and commands[0][0] == command[0]

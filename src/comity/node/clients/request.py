@@ -29,6 +29,7 @@ from comity.node.clients.pipeline_order import is_unordered
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan
+from comity.store.command_table import TABLE
 
 __all__ = [
     "NO_EXECUTOR",
@@ -95,6 +96,8 @@ class ClientRequest(msgspec.Struct, eq=False):
     """The channel and sequence under which the log records the reply to a blocking pop."""
     pop_position: int = 0
     """The place of that reply among those of the ticket."""
+    as_sent: list[list[bytes]] | None = None
+    """The client's form of `commands`, if they were rewritten for another node. A retry starts from it."""
 
     @property
     def trace(self) -> ActiveSpan | None:
@@ -139,6 +142,15 @@ class ClientRequest(msgspec.Struct, eq=False):
     def is_from_tool(self) -> bool:
         """Whether one of comity's tools has sent the commands."""
         return acts_for_tool(self.connection)
+
+    def may_copy(self, key: bytes) -> bool:
+        """Return whether the sender copies a collection, and so may exceed its size limit. Any client can
+        claim to be a tool, so its user must also be allowed to RESTORE the key.
+        """
+        rights, args = self.connection.login.permissions, [b"RESTORE", key, b"0", b""]
+        return self.is_from_tool and (
+            rights is None or rights.denial(TABLE[args[0]], args, self.connection.database) is None
+        )
 
     @property
     def is_unordered(self) -> bool:

@@ -484,7 +484,7 @@ class GroupProxy(RemoteGroup):
         # Unless the replica has merely stopped early, the two nodes have different catalogue versions.
         # The commands are then held until they agree.
         run.count = done = replies.index(MOVED)
-        rest = (inflight.commands if is_uncertain else run.commands)[done:]
+        rest = (run.as_sent or (inflight.commands if is_uncertain else run.commands))[done:]
         if is_uncertain:
             run.mark_maybe_executed(rest)
         is_held = not (is_partial and (done or run.session.has_spanning_script))

@@ -411,7 +411,9 @@ class KeyedReplica(KeyedReplicaBase):
         owner = part.batch
         client = owner.client_request
         is_copy = (
-            part.args[0] in COPYING_COMMANDS and self.semantics.kind == "lattice" and client.is_from_tool
+            part.args[0] in COPYING_COMMANDS
+            and self.semantics.kind == "lattice"
+            and client.may_copy(part.key)
         )
         operation = KeyOperation(
             key=part.key,

@@ -74,19 +74,20 @@ class ScriptRouter(Stage):
             txn.request.size = sum(map(len, args))
             return self.speculator.begin(txn, group)
         else:
-            self._proxy(txn.request, group, _with_source(args, call.program))
+            self._proxy(txn.request, group, args, call.program)
         return None
 
-    def _proxy(self, request: ClientRequest, group: GroupHandle, script: list[bytes]) -> None:
+    def _proxy(self, request: ClientRequest, group: GroupHandle, args: list[bytes], program: Program) -> None:
         """Send a script to a replica on another node, with those that follow it on its connection."""
-        connection, request.executor, request.commands = request.connection, group, [script]
+        connection, script, as_sent = request.connection, _with_source(args, program), [args]
+        request.executor, request.commands, request.as_sent = group, [script], as_sent
         group.check_command(request, request.info, script)
         while request.count < MAX_PROXIED_SCRIPTS and (found := self.speculator.peek_call(group, connection)):
             info, call = found
             script = _with_source(call.command, call.program)
             if group.check_command(request, info, script) is not None:
                 break
-            self.order.take_script(connection, info)
+            as_sent.append(self.order.take_script(connection, info).command)
             request.commands.append(script)
             request.count += 1
         group.submit(request)
