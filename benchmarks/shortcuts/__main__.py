@@ -93,9 +93,7 @@ LOADS: dict[str, list[Row]] = {
     "pop handoffs": [_row("LPUSH to 50 waiting BRPOPs", 4)],
     "deferred peeks": [_row("LPUSH to 50 waiting BRPOPs", 4)],
     "script rotation": [_row("limiter, one key, all nodes")],
-    "combined pipelines": [
-        Row("16 shards: 10 MULTIs, 1 client", _ten_transactions, cluster=sharded, clients=1)
-    ],
+    "combined pipelines": [Row("10 MULTIs, 1 client", _ten_transactions, clients=1)],
     "record blocks": [MIGRATION],
 }
 

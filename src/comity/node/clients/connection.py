@@ -132,8 +132,8 @@ class Connection(msgspec.Struct, eq=False):
     """
     is_tentative: bool = False
     """Whether this fork runs a combined pipeline, which gives up where a transaction would persist."""
-    may_lock: bool = True
-    """False for a combined pipeline that gives up if it turns out to need two-phase commit."""
+    lockable_groups: frozenset[int] | None = None
+    """For a combined pipeline, the numbers of the only groups that its two-phase commit may involve."""
     proxied_group: int = NO_GROUP
     """For commands proxied from another node, the scheduling key (see `GroupHandle`) of the only local
     replica that may serve them. Otherwise `NO_GROUP`.
@@ -410,6 +410,11 @@ class Connection(msgspec.Struct, eq=False):
             or self.recording
             or (self.maybe_executed and self.may_have_executed(self.queue[0]))
         )
+
+    def may_lock(self, groups: Iterable[int] = ()) -> bool:
+        """Return whether a transaction may use two-phase commit, with these groups by number."""
+        lockable = self.lockable_groups
+        return lockable is None or (bool(lockable) and lockable.issuperset(groups))
 
     def run_one_by_one(self, count: int) -> None:
         """Keep the next `count` commands out of combined pipelines."""
@@ -810,11 +815,15 @@ class Connection(msgspec.Struct, eq=False):
         )
 
     def fork_pipeline(
-        self, number: int, now_ns: int, commands: list[tuple[CommandInfo, list[bytes]]], may_lock: bool
+        self,
+        number: int,
+        now_ns: int,
+        commands: list[tuple[CommandInfo, list[bytes]]],
+        lockable_groups: frozenset[int],
     ) -> Connection:
         """Return a tentative fork whose next command is the EXEC of a transaction with `commands`."""
         fork = self.fork(number, now_ns)
-        fork.is_tentative, fork.may_lock = True, may_lock
+        fork.is_tentative, fork.lockable_groups = True, lockable_groups
         fork.login, fork.options = self.login, self.options
         fork.multi.reopen(commands, {})
         fork.enqueue([[b"EXEC"]], 0)

@@ -33,6 +33,7 @@ PIPELINES = [
     f"EVALSHA {SHA} 1 p#;SET q# 1",
     "DEL {p#}a {p#}b",
 ]
+ACROSS_SHARDS = "MULTI;INCR {a}#;INCR {b}#;EXEC"
 
 
 def new_client(shards):
@@ -65,8 +66,10 @@ def repeated(text, times=12):
 
 
 @pytest.mark.parametrize(("shards", "limit"), [(1, 3), (4, 5)])
-@pytest.mark.parametrize("text", PIPELINES)
+@pytest.mark.parametrize("text", [*PIPELINES, ACROSS_SHARDS])
 def test_pipeline_takes_few_round_trips(text, shards, limit):
+    if shards > 1 and any(name in text for name in ("PUBLISH", "MULTI", "EVALSHA", "FCALL")):
+        text = text.replace("p#", "{t}p#").replace("q#", "{t}q#")  # These keep their order across shards.
     client, commands = shared_client(shards), repeated(text)
     cluster = client.cluster
     cluster.distant = cluster.hosts

@@ -349,7 +349,7 @@ class ReplicaExecutor(Stage):
             # Only the coordinator of a two-phase commit is sure to learn its outcome.
             ticket.spans_groups = True
             self.retries.fail(txn, MOVED)
-        elif txn.request.connection.may_lock or not self.retries.drops_pipeline(txn):
+        elif txn.request.connection.may_lock() or not self.retries.drops_pipeline(txn):
             database = self.router.database_of(group.number)
             keys = sorted([(database, key) for key in txn.footprint if isinstance(key, bytes)])
             self.retries.start_over(txn)

@@ -208,7 +208,7 @@ class ExecRouter(Stage):
         if (resolved := self._resolve(connection, commands)) is None:
             return too_large_error(self.context)
         if spans_groups:
-            if not connection.may_lock and self.retries.drops_pipeline(txn):
+            if not connection.may_lock() and self.retries.drops_pipeline(txn):
                 return None
             return self._route_across_groups(
                 txn, commands, databases, resolved, groups if len(placed) == len(commands) else []

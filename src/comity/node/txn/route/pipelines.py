@@ -7,6 +7,9 @@ since it is atomic, no client sees its commands out of order, not even across sh
 The EXEC runs on a tentative fork of the connection, and so takes the usual path. The client has not asked for
 atomicity, and must not pay for it: if the EXEC fails, runs long or keeps conflicting, it has had no effect,
 and its commands run one by one. Only an unknown outcome is passed on.
+
+All steps must use the same groups. Otherwise a step's keys would stay locked for as long as a group that only
+another step uses does not vote.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class CombinedPipeline(msgspec.Struct, eq=False):
     waits: int = 0
     """How often the steps would wait for a group if they ran one by one."""
     groups: dict[GroupHandle, None] = {}
+    """The groups of each step that has any."""
     keys: set[tuple[int, bytes]] = set()
     """The declared keys, with their database."""
     has_scripts: bool = False
@@ -184,6 +188,8 @@ class PipelineCombiner(Commands):
         """Add a step to a pipeline and return its groups, or return None if it has to end before it."""
         table = self.router.tables[connection.database]
         groups: dict[GroupHandle, None] = {}
+        keys_of_step: list[bytes] = []
+        scripts = cross_shard_scripts = 0
         for info, args in step:
             if info.name == "publish":
                 # It runs after the commit, so it would follow the messages of later writes and scripts.
@@ -196,11 +202,15 @@ class PipelineCombiner(Commands):
                 if (info.runs_script and pipeline.has_publications) or not estimate.add(table, info, args):
                     return None
                 groups.update(dict.fromkeys(owners))
-                pipeline.keys.update([(connection.database, key) for key in keys])
-                pipeline.has_scripts |= info.runs_script
-                pipeline.cross_shard_scripts += info.runs_script and len(set(owners)) > 1
-        if not all(group in pipeline.groups or self._accepts(connection, group) for group in groups):
+                keys_of_step += keys
+                scripts += info.runs_script
+                cross_shard_scripts += info.runs_script and len(set(owners)) > 1
+        is_new = groups and groups != pipeline.groups
+        if is_new and (pipeline.groups or not all(self._accepts(connection, group) for group in groups)):
             return None
+        pipeline.keys.update([(connection.database, key) for key in keys_of_step])
+        pipeline.has_scripts |= scripts > 0
+        pipeline.cross_shard_scripts += cross_shard_scripts
         pipeline.steps.append(step)
         pipeline.count += len(step)
         pipeline.groups |= groups
@@ -243,9 +253,11 @@ class PipelineCombiner(Commands):
         """Start the pipeline that `dequeue` has returned."""
         request.begin(LOG, NO_GROUP)
         request.bar_pipelining()
-        commands = [each for step in self._running[request].steps for each in step if _needs_group(each[0])]
+        pipeline = self._running[request]
+        commands = [each for step in pipeline.steps for each in step if _needs_group(each[0])]
+        lockable = frozenset([group.number for group in pipeline.groups if pipeline.takes_locks])
         number, now_ns = -self.context.next_request_id(), self.context.now_ns
-        fork = request.connection.fork_pipeline(number, now_ns, commands, self._may_lock())
+        fork = request.connection.fork_pipeline(number, now_ns, commands, lockable)
         fork.divert_output(partial(self._on_output, request, fork))
         self.dispatch(fork)
 
