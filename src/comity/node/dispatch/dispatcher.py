@@ -438,6 +438,8 @@ class Dispatcher:
         uncertain = group.has_locks or connection.proxied_group not in (NO_GROUP, group.key)
         was_reset = connection.cover_epoch != self.clients.cover_epoch
         if uncertain or was_reset or self.admission.rejection(group, write=False) is not None:
+            if not (connection.is_uncounted or connection.is_subrequest):
+                self.clients.stats.add_calls(list(islice(connection.queue, count)), -1)
             return self.next_request(connection)
         total = len(connection.queue)
         commands = connection.take_many(count)
