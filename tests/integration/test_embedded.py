@@ -230,3 +230,20 @@ def test_failed_transaction_has_no_effect(tmp_path: Path) -> None:
         with pytest.raises(ValueError, match="read before you write"):
             store.transact(backwards)
         assert store.execute("MGET", "alice", "bob") == [None, b"2"]
+
+
+@pytest.mark.slow
+def test_store_needs_the_stemmer_only_while_it_has_a_stemmed_index(tmp_path, monkeypatch):
+    create = "FT.CREATE", "i", "LANGUAGE", "english", "SCHEMA", "t", "TEXT"
+    with monkeypatch.context() as patch:
+        patch.setattr("comity.server.node.stemmer_problem", lambda: "another stemmer")
+        with comity.open(str(tmp_path)) as store, pytest.raises(CommandError, match="lacks the stemmer"):
+            store.execute(*create)
+    with comity.open(str(tmp_path)) as store:
+        store.execute(*create)
+    with monkeypatch.context() as patch:
+        patch.setattr("comity.server.node.stemmer_problem", lambda: "another stemmer")
+        with pytest.raises(StartError, match="stems words, but another stemmer"):
+            comity.open(str(tmp_path))
+    with comity.open(str(tmp_path)) as store:
+        assert store.execute("FT._LIST") == [b"i"]

@@ -113,7 +113,7 @@ class Node:
             peers=self.peers,
             peer_input=self.peers,
             fast_path=SimpleNamespace(on_frame=self.peers.on_step),
-            context=SimpleNamespace(on_fast_path=False, now_ns=0),
+            context=SimpleNamespace(on_fast_path=False, now_ns=0, stemmers=None),
             deadline_ns=NEVER,
             set_time=lambda *_: None,
             has_work=lambda: self.peers.waiting_frames,

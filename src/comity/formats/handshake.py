@@ -63,6 +63,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster formats that the connecting node can read."""
     invitation: str = ""
     """The join token of a new node; see `comity.node.control.join_tokens`."""
+    can_stem: bool = True
+    """Whether the node has the right stemmer. Sent only if false: format 11 used to require that stemmer."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -101,7 +103,8 @@ _rejection_decoder = msgspec.msgpack.Decoder(str)
 
 def encode_hello(hello: Hello) -> bytes:
     """Encode the frame that opens a peer connection."""
-    return encode_frame([(0, HELLO_KIND, _encode(hello))])
+    fields = msgspec.structs.astuple(hello)
+    return encode_frame([(0, HELLO_KIND, _encode(fields[:-1] if hello.can_stem else fields))])
 
 
 def encode_challenge(challenge: Challenge) -> bytes:

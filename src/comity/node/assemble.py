@@ -106,6 +106,7 @@ from comity.node.runtime.export_messages import ExportLauncher
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.process_info import ProcessInfo
+from comity.node.runtime.stemmers import Stemmers
 from comity.node.scrub.files import StoredFiles
 from comity.node.scrub.scrubber import Scrubber
 from comity.node.search.service import Search
@@ -171,6 +172,8 @@ class DriverHooks:
     """The path of the data directory, for messages about its disk."""
     repair: RepairHooks | None = None
     """Lets the node repair its data from its peers. Without it, the node only supplies theirs."""
+    stemmers: Stemmers | None = None
+    """Which nodes can stem words. None if all of them run in this process, and so cannot differ."""
 
     def free_disk_bytes(self) -> int:
         """Return the free space on the data disk, which counts as unlimited if it is unknown."""

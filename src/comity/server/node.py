@@ -19,6 +19,7 @@ from comity.formats.errors import CorruptLog, TruncatedLog
 from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.node.clients.connection import REPLICA, SENTINEL
 from comity.node.runtime.repair_messages import RepairOrder
+from comity.node.runtime.stemmers import Stemmers
 from comity.node.scrub.files import StoredFiles
 from comity.protocols.plugins import with_outside
 from comity.replica import ReplicaError, UnusableRecord
@@ -49,7 +50,7 @@ from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import REBUILD_ADVICE, EngineError, StoreError
-from comity.store.search.replica import StemmerError, load_stemmer
+from comity.store.search.replica import stemmer_problem
 from comity.system.calls import trim_heap
 from comity.system.limits import limit_blas_threads, scaled_cache_bytes
 from comity.version import __version__
@@ -104,10 +105,6 @@ class Node:
 
         With `peers_only`, the ports for clients stay closed. Raises `StartError`.
         """
-        try:
-            load_stemmer()  # Any log entry may need it, so fail before touching the data.
-        except StemmerError as error:
-            raise StartError(error.what, error.remedy) from error
         settings = self.settings
         if settings.engine != "memory":
             settings = settings.with_bootstrap(read_bootstrap(settings.data, settings.node))
@@ -155,6 +152,7 @@ class Node:
             export_launcher=self._exports,
             data_path=os.path.abspath(path) if path else "",
             repair=self._repair if listen else None,
+            stemmers=Stemmers(stemmer_problem()),
         )
         host = self._build_host(config, journal, files, hooks, scrubs=True)
         headroom = None

@@ -34,6 +34,7 @@ class PeerAuthenticator:
         self.node = config.node
         self.frame_bytes = config.bounds.frame_bytes
         """Messages larger than this are sent in parts."""
+        stemmers = driver.host.context.stemmers
         self._hello = Hello(
             cluster=config.cluster,
             node=config.node,
@@ -42,6 +43,7 @@ class PeerAuthenticator:
             redis=own.redis if own is not None else "",
             directory=config.directory,
             invitation=config.invitation,
+            can_stem=stemmers is None or not stemmers.problem,
         )
         self.configured_addresses = dict(addresses)
         """Each peer's address in the current settings, tried when its address in the membership fails."""

@@ -1,16 +1,20 @@
-"""A node computes the stems of Snowball 2.2.0, or does not start."""
+"""A node computes the stems of Snowball 2.2.0, or runs only while no index needs stems."""
 
 import shutil
 import sys
+from itertools import permutations
 
 import pytest
 import snowballstemmer
+from tests.support.memory_client import OK, Client
+from tests.support.memory_cluster import Cluster
 from tests.support.search_shards import Shards
 
-from comity.server.config import ServerConfig
-from comity.server.errors import StartError
-from comity.server.node import Node
-from comity.store.search.text.snowball import StemmerError, load_stemmer
+from comity.formats.frames import FrameParser
+from comity.formats.handshake import Hello, decode_hello, encode_hello
+from comity.node.assemble import DriverHooks
+from comity.node.runtime.stemmers import Stemmers
+from comity.store.search.text.snowball import StemmerError, load_stemmer, stemmer_problem
 from comity.store.search.text.stems import stem_of
 
 
@@ -32,15 +36,69 @@ def test_pystemmer_has_no_effect(packages):
     assert stem_of("english", b"universities") == b"univers"
 
 
-def test_another_stemmer_stops_a_node_at_its_start_and_a_replay_at_its_first_stem(packages):
+def test_another_stemmer_is_reported_and_stops_a_replay_at_its_first_stem(packages):
     english = (
         shutil.copytree(snowballstemmer.__path__[0], packages / "snowballstemmer") / "english_stemmer.py"
     )
     english.write_text(english.read_text().replace('"gener"', '"univers"'))
-    node = Node(ServerConfig(data=str(packages / "data")), print)
-    with pytest.raises(StartError, match=r"pip install --force-reinstall snowballstemmer==2\.2\.0"):
-        node.open(listen=False).send(None)
-    assert not (packages / "data").exists()
+    assert "pip install --force-reinstall snowballstemmer==2.2.0" in stemmer_problem()
     shards = Shards("LANGUAGE english SCHEMA t TEXT")
     with pytest.raises(StemmerError):
         shards.write([[b"HSET", b"k", b"t", b"uncachedwords"]])
+
+
+class MixedCluster(Cluster):
+    """Three nodes, of which those in `lacking` start with another stemmer."""
+
+    def __init__(self, lacking):
+        self.lacking = lacking
+        super().__init__(3)
+        self.elect()
+        self.run(500)
+
+    def hooks(self, node):
+        return DriverHooks(stemmers=Stemmers("it has another stemmer" if node in self.lacking else ""))
+
+    def start(self, node):
+        super().start(node)
+        for host, peer in permutations(self.hosts.values(), 2):
+            host.context.stemmers.can_stem_by_peer[peer.context.node] = not peer.context.stemmers.problem
+
+
+STEMMED = "FT.CREATE stemmed LANGUAGE english SCHEMA t TEXT"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [1, 3])
+def test_index_that_needs_stems_is_refused_if_a_member_lacks_the_stemmer(node):
+    cluster = MixedCluster({3})
+    client = Client(cluster, node)
+    assert client("FT.CREATE plain SCHEMA t TEXT") == OK
+    assert client("FT.CREATE tags ANALYSIS redis SCHEMA t TAG") == OK
+    for command in (STEMMED, STEMMED + " NOSTEM", "FT.ALTER tags SCHEMA ADD u TEXT"):
+        assert "node 3 lacks the stemmer" in client(command)
+    assert client("HSET k t games u games") == 2
+    assert client("FT.SEARCH plain games NOCONTENT") == [1, b"k"]
+    assert not any(host.fatal for host in cluster.hosts.values())
+
+
+@pytest.mark.slow
+def test_member_that_is_down_counts_by_its_last_handshake_and_stops_if_it_returns_unable():
+    cluster = MixedCluster(set())
+    cluster.kill(3)
+    cluster.kill(2)
+    cluster.start(2)
+    cluster.run(3000)
+    assert "node 3 has not reported" in Client(cluster, 2)(STEMMED)
+    assert Client(cluster, 1)(STEMMED) == OK
+    cluster.lacking.add(3)
+    cluster.start(3)
+    host = cluster.hosts[3]
+    cluster.run(2000)
+    assert host.fatal == "search index 'stemmed' stems words, but it has another stemmer"
+
+
+def test_hello_says_that_a_node_cannot_stem():
+    hello = Hello(cluster="c", node=1, incarnation=1, can_stem=False)
+    (frame,) = FrameParser(1000).feed(encode_hello(hello))
+    assert decode_hello(frame) == hello

@@ -13,6 +13,7 @@ from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.database_swaps import held_databases
 from comity.node.clients.connection import Connection
+from comity.node.control.cluster_version import HANDSHAKE_WAIT_NS
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS, DestructiveRecorder, Target
 from comity.node.dispatch.local import Commands, Handler, NodeCommand
 from comity.node.runtime.errors import HELD
@@ -23,11 +24,20 @@ from comity.node.search.scope import UNKNOWN_TO_DROP, Rejected, Scope
 from comity.store.compat.arguments import syntax_error
 from comity.store.search.alter_syntax import parse_alteration
 from comity.store.search.create_syntax import parse_definition
+from comity.store.search.definitions import STEMMER_REMEDY
 from comity.store.search.search_syntax import timeout_ms_of
 from comity.store.state.index_definition import Analysis, Definition
 
 FLAGS = "noscript no_multi"
 REMOVAL = "the removal of the index"
+OTHER_STEMMER = (
+    b"-ERR this index stems words, and node %d lacks the stemmer: nothing was done; use ANALYSIS plain, or "
+    b"%b\r\n"
+)
+UNKNOWN_STEMMER = (
+    b"-TRYAGAIN this index stems words, and node %d has not reported whether it has the stemmer: nothing "
+    b"was done; start that node, or remove it\r\n"
+)
 PARTLY_DELETED = (
     b"-INDETERMINATE some documents may have been deleted, and the index may remain; repeat the command. It "
     b"failed with: %b"
@@ -120,9 +130,24 @@ class SearchCommands(Commands):
 
     def _admit(self, database: int, definition: Definition) -> None:
         """Raise `Rejected` unless the shards of an index can build it."""
+        if definition.needs_stemmer:
+            self._require_stemmers()
         for group in self.scopes.groups_of(database, definition):
             if rejection := group.oom_rejection():
                 raise Rejected(rejection)
+
+    def _require_stemmers(self) -> None:
+        """Raise `Rejected` unless every member can stem. Any of them may get a replica or a query."""
+        context = self.context
+        if (stemmers := context.stemmers) is None:
+            return
+        can_stem = stemmers.can_stem_by_peer | {context.node: not stemmers.problem}
+        for node in sorted({context.node, *self.metadata.members.everyone()}):
+            if node not in can_stem:
+                is_starting = context.now_ns < context.started_ns + HANDSHAKE_WAIT_NS
+                raise Rejected(HELD if is_starting else UNKNOWN_STEMMER % node)
+            if not can_stem[node]:
+                raise Rejected(OTHER_STEMMER % (node, STEMMER_REMEDY.encode()))
 
     def _drop(self, connection: Connection, args: list[bytes]) -> bytes | None:
         # Older versions of redis-py send an empty word in place of DD.

@@ -7,7 +7,7 @@ import msgspec
 from comity.store.search import activation, deletion, shard_search
 from comity.store.search.activation import CONFIGURE
 from comity.store.search.aggregation import shard_rows
-from comity.store.search.text.snowball import StemmerError, load_stemmer
+from comity.store.search.text.snowball import stemmer_problem
 from comity.store.search.transaction_cost import indexing_visits
 from comity.store.search.upkeep import Upkeep
 
@@ -15,11 +15,10 @@ __all__ = [
     "CONFIGURE",
     "READS",
     "WRITES",
-    "StemmerError",
     "Upkeep",
     "indexes_read_by",
     "indexing_visits",
-    "load_stemmer",
+    "stemmer_problem",
 ]
 
 WRITES = (*activation.COMMANDS, *deletion.COMMANDS)

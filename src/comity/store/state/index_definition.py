@@ -85,6 +85,11 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
         values = msgspec.structs.astuple(self)
         return values if self.keeps_statistics else values[: self.__struct_fields__.index("analysis")]
 
+    @property
+    def needs_stemmer(self) -> bool:
+        """Whether documents or queries are stemmed. A query's words are, even if all fields have NOSTEM."""
+        return self.analysis == "redis" and any(field.kind == "TEXT" for field in self.fields)
+
     def stems(self, field: Field) -> bool:
         """Return whether the words of a field are stored with their stems."""
         return self.analysis == "redis" and field.kind == "TEXT" and b"NOSTEM" not in field.reported_flags
