@@ -45,6 +45,9 @@ AWAITS_LEASE = Denial(AUTH, b"", LEASE_EXPIRED.text)
 WRITE = "write"
 """The `Denial.missing` of a command that the `WriteGate` or a pin rejects. It is not logged."""
 REPLACED = Denial(WRITE, b"", "REPLACED this connection's keyspace was swapped or dropped: nothing was done")
+NO_DEBUGGER = Denial(
+    WRITE, b"", "ERR comity has no script debugger: this connection runs no scripts until SCRIPT DEBUG NO"
+)
 STATE_COMMANDS = frozenset(
     {"select", "multi", "discard", "unwatch", "readonly", "readwrite", "asking"}
     | {"unsubscribe", "punsubscribe", "sunsubscribe"}
@@ -181,8 +184,9 @@ class AccessControl:
         """
         rights = connection.login.permissions
         free = rights is not None and rights.unrestricted and not self.lease_expired
-        is_gated = bool(self.gate.reason(connection) or connection.login.pin)
-        connection.login.has_fence = bool(connection.login.follower or connection.login.pin)
+        is_fenced = bool(connection.login.pin or connection.login.expects_debugger)
+        is_gated = is_fenced or bool(self.gate.reason(connection))
+        connection.login.has_fence = is_fenced or bool(connection.login.follower)
         connection.login.needs_acl_check = not free or connection.on_cluster_port or is_gated
         connection.login.changed_ns = self.context.now_ns
 
@@ -203,6 +207,11 @@ class AccessControl:
     def set_pin(self, connection: Connection, holds: Callable[[], bool]) -> None:
         """Reject a connection's commands whenever `holds` returns False."""
         connection.login.pin = holds
+        self._update_restricted(connection)
+
+    def set_debugging(self, connection: Connection, is_on: bool) -> None:
+        """Reject a connection's scripts and functions, or allow them again."""
+        connection.login.expects_debugger = is_on
         self._update_restricted(connection)
 
     # -- commands
@@ -232,6 +241,8 @@ class AccessControl:
         if denied is None and (self.gate.state.since or connection.login.has_fence):
             if connection.login.has_lost_pin() and "no_auth" not in info.command.flags:
                 return REPLACED
+            if connection.login.expects_debugger and info.runs_script:
+                return NO_DEBUGGER
             if reason := self.gate.rejection(connection, info.kind, args):
                 return Denial(WRITE, b"", reason)
         if denied is None and connection.on_cluster_port:

@@ -58,8 +58,10 @@ class Login(msgspec.Struct, eq=False):
     """Whether the audit log has recorded a COMITY.BACKUP of this connection. It records only the first."""
     pin: Callable[[], bool] | None = None
     """After COMITY.PIN, returns whether the connection still has its keyspace."""
+    expects_debugger: bool = False
+    """Whether the client has sent SCRIPT DEBUG, and so does not mean its scripts to simply run."""
     has_fence: bool = False
-    """Whether `follower` or `pin` is set."""
+    """Whether `follower`, `pin` or `expects_debugger` is set."""
 
     def has_lost_pin(self) -> bool:
         """Return whether the keyspace to which the connection is pinned has been swapped or dropped."""

@@ -125,8 +125,14 @@ class LocalCommands:
             return INTERNAL_ERROR
 
     def _subcommand(self, info: CommandInfo, args: list[bytes]) -> Handler:
-        """Return the handler of a subcommand, or raise its `subcommand_error` as a `CommandError`."""
+        """Return the handler of a subcommand, or raise its `subcommand_error` as a `CommandError`.
+
+        A subcommand that is not declared may still have a handler, which rejects it in its own way.
+        """
         if error := subcommand_error(info, args):
+            handler = self.handlers.get(f"{info.name}|{printable(args[1].lower())}")
+            if handler is not None and entry_of(info, args) is info.command:
+                return handler
             raise CommandError(error[1:-2])
         name = entry_of(info, args).name
         if name.endswith(b"|HELP"):

@@ -13,6 +13,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_TRANSACTIONS
+from comity.node.auth.acl import NO_DEBUGGER
 from comity.node.auth.write_gate import is_write
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.additions import adds_data
@@ -147,6 +148,15 @@ class ScriptRunner(Commands):
                 "Abort the running scripts and discard their writes"),
             subcommand("SCRIPT HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
         )  # fmt: skip
+        self.handlers["script|debug"] = self._debug
+
+    def _debug(self, connection: Connection, args: list[bytes]) -> bytes:
+        """Reject SCRIPT DEBUG, and the scripts that follow it. `redis-cli --ldb` ignores the error, and sends
+        a script whose writes it expects to be rolled back.
+        """
+        is_on = [word.upper() for word in args[2:]] != [b"NO"]
+        self.admission.access.set_debugging(connection, is_on)
+        return resp.error(NO_DEBUGGER.text) if is_on else resp.OK
 
     def _configure(self) -> None:
         self.lua.timeout_ms = self.context.settings.number("comity-script-milliseconds")
