@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import NamedTuple
 
-from comity.formats import resp
 from comity.keyspaces.slots import SlotRange, slot_map
 from comity.node.auth.acl_log import READY_REPLY, SLOT
 from comity.node.clients.command_info import CommandInfo
@@ -29,15 +28,14 @@ from comity.store.compat.glob import literal_prefix
 from comity.store.errors import CommandError
 
 CROSS_SLOT = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
+OWNS_NO_SLOTS = Denial(SLOT, b"", "READONLY You can't write against a read only replica.")
 
 EMPTY_REPLIES = {
     "dbsize": b":0\r\n",
-    "flushall": resp.OK,
-    "flushdb": resp.OK,
     "keys": b"*0\r\n",
     "scan": b"*2\r\n$1\r\n0\r\n*0\r\n",
 }
-"""Empty replies to commands on all keys. Cluster clients send these to every slot owner and combine the
+"""Empty replies to reads of all keys. Cluster clients send these to every slot owner and combine the
 results, so one node answers for the whole cluster and the other nodes give these replies.
 """
 
@@ -153,7 +151,9 @@ class SlotMap:
 
     def denial(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
         """Return the reply that replaces a command on the Redis Cluster port (a MOVED redirect, a CROSSSLOT
-        error, or an entry of `EMPTY_REPLIES`), or None if this node should run the command.
+        or READONLY error, or an entry of `EMPTY_REPLIES`), or None if this node should run the command.
+
+        Every owner of slots flushes all keys, because a client with an old slot map may reach only some.
         """
         if info.single_key:
             slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}
@@ -162,6 +162,9 @@ class SlotMap:
             slots = {slot for each, inner_args in queued for slot in _command_slots(each, inner_args)}
         else:
             slots = _command_slots(info, args)
+        if info.is_flush and connection.multi.commands is None:
+            self.refresh()
+            return None if self.context.node in self._masters else OWNS_NO_SLOTS
         if not slots:
             return self._empty_reply(connection, info, args) if info.name in EMPTY_REPLIES else None
         if len(slots) > 1:
@@ -177,16 +180,16 @@ class SlotMap:
         return Denial(SLOT, b"", f"MOVED {slot} {address.host}:{address.port}")
 
     def _empty_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
-        """Return the empty reply to a command on all keys, or None if this node must run the command.
+        """Return the empty reply to a read of all keys, or None if this node must run the command.
 
-        The owner of `_answering_slot` runs it, and a read also runs on the nodes that are listed as its
-        replicas. So does any node inside MULTI, or for a SCAN that has already started.
+        The owner of `_answering_slot` runs it, as do the nodes that are listed as its replicas.
+        So does any node inside MULTI, or for a SCAN that has already started.
         """
         started = info.name == "scan" and args[1] != b"0"
         if started or connection.multi.commands is not None:
             return None
         nodes = self.owners(_answering_slot(info, args))
-        if self.context.node in (self.listed(nodes) if _is_read_only(connection, info) else nodes[:1]):
+        if self.context.node in self.listed(nodes):
             return None
         return Denial(READY_REPLY, EMPTY_REPLIES[info.name])
 

@@ -185,7 +185,17 @@ def test_only_one_node_reports_keys_for_keyless_commands(cluster: Cluster) -> No
         assert found.pop(first) not in (0, [], [b"0", []])
         assert all(each in (0, [], [b"0", []]) for each in found.values())
     assert clients[0].all(("MULTI",), ("DBSIZE",), ("EXEC",))[1] == b"QUEUED"
-    assert [client("FLUSHALL") for client in clients] == [b"OK"] * 3
+    for client in clients:
+        cluster.send(client.node, client.connection, ("FLUSHALL",))
+    assert [client.replies(1) for client in clients] == [[b"OK"]] * 3
+
+
+@pytest.mark.parametrize("flush", ["FLUSHALL", "FLUSHDB"])
+def test_every_owner_of_slots_flushes_all_keys(cluster: Cluster, flush: str) -> None:
+    for node in (1, 2, 3):
+        assert Client(cluster, owner(cluster, "k"))("SET", "k", 1) == b"OK"
+        assert Client(cluster, node)(flush) == b"OK"
+        assert Client(cluster, owner(cluster, "k"))("GET", "k") is None
 
 
 def test_keys_of_other_keyspaces_are_served_by_the_owner_of_their_slot(cluster: Cluster) -> None:
@@ -288,7 +298,8 @@ def test_listed_replica_reads_all_keys_as_its_owner_does() -> None:
     assert cluster.call(1, ("SET", "k", 1)) == OK
     _, _, *listed = Client(cluster, 1)("CLUSTER", "SLOTS")[0]
     master, replica = (int(host.removeprefix(b"host")) for host, *_ in listed)
-    assert Client(cluster, replica)("FLUSHALL") == b"OK"  # Only the owner flushes.
+    for flush in ("FLUSHALL", "FLUSHDB"):
+        assert Client(cluster, replica)(flush).startswith("READONLY")
     for node in (1, 2, 3):
         keys = [b"k"] * (node in (master, replica))
         found = Client(cluster, node).all(("DBSIZE",), ("KEYS", "*"), ("SCAN", 0, "COUNT", 1000))
