@@ -24,6 +24,9 @@ REDIS_VERSION = b"7.4.0"
 
 MAX_NAME_BYTES = 1 << 10
 
+MAX_TIME_LEAD_US = 1_000_000
+"""TIME goes back only if the clock is set back by this much. Applications compute expiry times from it."""
+
 HELLO_NEEDS_AUTH = (
     b"-NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH "
     b"<user> <pass> option can be used to authenticate the client and select the RESP protocol version at "
@@ -42,6 +45,8 @@ class ConnectionCommands(Commands):
     """The version of comity, which HELLO reports."""
     authenticator: Authenticator
     databases: Databases
+    _last_time_us: int = 0
+    """The latest reply to TIME."""
 
     def __post_init__(self) -> None:
         self.declare(
@@ -90,9 +95,13 @@ class ConnectionCommands(Commands):
         return resp.bulk(args[1])
 
     def _time(self, connection: Connection, args: list[bytes]) -> bytes:
-        wall_ms = self.context.wall_ms
-        seconds, milliseconds = divmod(wall_ms, 1000)
-        return resp.array([resp.bulk(b"%d" % seconds), resp.bulk(b"%d" % (milliseconds * 1000))])
+        """Handle TIME. Applications use it as a unique value, but the node's clock has milliseconds and
+        stands still for a turn. So the microseconds count calls, from a start that differs between nodes.
+        """
+        clock_us = self.context.wall_ms * 1000 + self.context.node % 8 * 100
+        is_behind = 0 <= self._last_time_us - clock_us < MAX_TIME_LEAD_US
+        self._last_time_us = self._last_time_us + 1 if is_behind else clock_us
+        return resp.array([resp.bulk(b"%d" % part) for part in divmod(self._last_time_us, 1_000_000)])
 
     def _quit(self, connection: Connection, args: list[bytes]) -> None:
         self.clients.answer(connection, resp.OK)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.memory_client import started
+from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
@@ -325,3 +325,18 @@ def test_killed_script_has_no_effect_and_script_writes_are_limited(
     assert evaluate(cluster, text).startswith(b"-ERR a script can write at most")
     cluster.run(50)
     assert cluster.call(2, ("DBSIZE",)) == b":0\r\n"
+
+
+def test_time_differs_between_scripts_and_nodes_and_stands_still_within_a_script(cluster: Cluster) -> None:
+    text = "local now = redis.call('TIME') assert(now[2] == redis.call('TIME')[2]) return now"
+    seen, began_ms = set(), cluster.wall_ms
+    clients = [Client(cluster, node) for node in (1, 2, 3)]
+    for client in clients:
+        client.send(*[("EVAL", text, 1, "k")] * 20, "TIME", "TIME", "MULTI", "TIME", "EXEC")
+    for client in clients:
+        *times, _, _, (queued,) = client.receive(25)
+        micros = [int(seconds) * 1_000_000 + int(rest) for seconds, rest in (*times, queued)]
+        assert micros == sorted(micros)
+        assert began_ms <= micros[0] // 1000 <= micros[-1] // 1000 <= cluster.wall_ms
+        seen.update(micros)
+    assert len(seen) == 3 * 23

@@ -229,6 +229,7 @@ class ScriptRunner(Commands):
                 return rejection
         only = table.sole_owner
         guarded = connection.login.permissions is not None and not connection.login.permissions.unrestricted
+        times: dict[int, bytes] = {}  # Within a script, TIME changes only with the node's clock.
 
         def call(words: list[bytes]) -> bytes:
             """Execute one `redis.call` of the script on the overlay, and return the encoded reply."""
@@ -238,9 +239,11 @@ class ScriptRunner(Commands):
             if not arity_fits(command, len(words)):
                 return WRONG_ARITY
             name = command.name
+            reply: bytes | None
             if "in_script" in command.flags:
                 info = self.admission.command_index.by_name[name]
-                return self.node_commands.run_in_script(connection, info, words) or resp.OK
+                reply = self.node_commands.run_in_script(connection, info, words) or resp.OK
+                return times.setdefault(self.context.wall_ms, reply) if name == b"TIME" else reply
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
             if "write" in command.flags or name in PUBLISH_COMMANDS:
