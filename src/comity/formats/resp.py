@@ -56,9 +56,9 @@ def mapping(pairs: list[tuple[bytes, bytes]], protocol: int) -> bytes:
     return (b"*%d\r\n" % (2 * len(pairs)) if protocol == 2 else b"%%%d\r\n" % len(pairs)) + body
 
 
-def verbatim(text: bytes, protocol: int) -> bytes:
-    """Encode human-readable text as a RESP3 verbatim string or a RESP2 bulk string."""
-    return bulk(text) if protocol == 2 else b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text)
+def verbatim(text: bytes, protocol: int, kind: bytes = b"txt") -> bytes:
+    """Encode human-readable text as a RESP3 verbatim string or a RESP2 bulk string. `kind` has 3 bytes."""
+    return bulk(text) if protocol == 2 else b"=%d\r\n%b:%b\r\n" % (len(text) + 4, kind, text)
 
 
 def page(text: str, protocol: int) -> bytes:

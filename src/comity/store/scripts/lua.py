@@ -557,12 +557,16 @@ class Lua:
 
     # -- replies
 
-    def _encode_result(self, found: Any, protocol: int) -> bytes:
-        """Encode a script's return value as a RESP reply."""
-        self._reply_bytes_left -= ELEMENT_OVERHEAD_BYTES + (len(found) if isinstance(found, bytes) else 0)
+    def _charge_reply(self, size: int) -> None:
+        """Count an element of `size` bytes towards the limit on a script's reply."""
+        self._reply_bytes_left -= ELEMENT_OVERHEAD_BYTES + size
         if self._reply_bytes_left < 0:
             self.aborted = True
             raise ScriptError(b"ERR the script's reply exceeds %d bytes" % MAX_RESULT_BYTES)
+
+    def _encode_result(self, found: Any, protocol: int) -> bytes:
+        """Encode a script's return value as a RESP reply."""
+        self._charge_reply(len(found) if isinstance(found, bytes) else 0)
         if found.__class__ is int:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))
         if isinstance(found, bytes):
@@ -586,6 +590,15 @@ class Lua:
             return b"+%b\r\n" % replies.error(text)[1:-2]
         if isinstance(number := found[b"double"], int | float):
             return resp.double(float(number), protocol)
+        if isinstance(text := found[b"big_number"], bytes):
+            self._charge_reply(len(text))
+            digits = text.replace(b"\r", b" ").replace(b"\n", b" ")
+            return replies.bulk(digits) if protocol == 2 else b"(%b\r\n" % digits
+        if (held := found[b"verbatim_string"]) is not None and lua51.lua_type(held) == "table":
+            kind, text = held[b"format"], held[b"string"]
+            if isinstance(kind, bytes) and isinstance(text, bytes):
+                self._charge_reply(len(text))
+                return resp.verbatim(text, protocol, kind[:3].ljust(3))
         if (held := found[b"map"]) is not None and lua51.lua_type(held) == "table":
             pairs = [[self._encode_result(part, protocol) for part in pair] for pair in held.items()]
             return resp.mapping([(key, value) for key, value in pairs], protocol)

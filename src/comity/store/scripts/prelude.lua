@@ -385,7 +385,7 @@ world.load = function(held, name)
 end
 
 -- Copy a script's result without its metatables, so that none of its code runs after it has ended.
-local SPECIAL = {"err", "ok", "double", "map", "set", "source", "line"}
+local SPECIAL = {"err", "ok", "double", "big_number", "verbatim_string", "map", "set", "source", "line"}
 local PARTS, DEPTH = 262144, 64
 local parts
 local function plain(held, depth)
@@ -432,6 +432,7 @@ local function encode_array(held, last, depth)
   if depth > MAX_ENCODED_DEPTH or last + 3 * size > MAX_PIECES then return nil end
   if getmetatable(held) ~= nil then return nil end
   if not (held.err == nil and held.ok == nil and held.double == nil and held.map == nil and held.set == nil
+    and held.big_number == nil and held.verbatim_string == nil
     and held.source == nil and held.line == nil) then return nil end  -- These give the table another meaning.
   last = last + 1
   into[last] = ARRAY_HEADERS[size]

@@ -340,3 +340,25 @@ def test_time_differs_between_scripts_and_nodes_and_stands_still_within_a_script
         assert began_ms <= micros[0] // 1000 <= micros[-1] // 1000 <= cluster.wall_ms
         seen.update(micros)
     assert len(seen) == 3 * 23
+
+
+@pytest.mark.parametrize(
+    ("result", "resp2", "resp3"),
+    [
+        ("{big_number = '12\\r\\n3'}", b"$5\r\n12  3\r\n", b"(12  3\r\n"),
+        ("{{big_number = '7'}}", b"*1\r\n$1\r\n7\r\n", b"*1\r\n(7\r\n"),
+        ("{verbatim_string = {format = 'md', string = 'hi'}}", b"$2\r\nhi\r\n", b"=6\r\nmd :hi\r\n"),
+        ("{verbatim_string = {format = 'text', string = ''}}", b"$0\r\n\r\n", b"=4\r\ntex:\r\n"),
+        ("{verbatim_string = {string = 'hi'}}", b"*0\r\n", b"*0\r\n"),
+        ("{big_number = 7}", b"*0\r\n", b"*0\r\n"),
+    ],
+)
+def test_script_returns_big_numbers_and_verbatim_strings(
+    cluster: Cluster, result: str, resp2: bytes, resp3: bytes
+) -> None:
+    assert evaluate(cluster, f"return {result}") == resp2
+    client = Client(cluster)
+    client("HELLO 3")
+    client.send(("EVAL", f"return {result}", 0))
+    cluster.run(20)
+    assert cluster.received(1, client.connection) == resp3
