@@ -138,6 +138,10 @@ class DatabaseOverlay(Overlay):
         """Whether the requests so far have done as much work as one log entry should."""
         return self.is_budget_spent or any(each.overlay.is_budget_spent for each in self._recorders.values())
 
+    @property
+    def has_lacked_data(self) -> bool:
+        return self._fetched.is_incomplete or self._fetched.has_borrowed_too_much
+
     def begin_command(self) -> None:
         """Undo the SELECT of an earlier script, which lasts only until that script ends."""
         self._selected = self.command_database
@@ -298,6 +302,6 @@ class DatabaseOverlay(Overlay):
         """Return the reads and writes of each database. They are valid only if no keys remain to be fetched
         afterwards.
         """
-        if self.abort_reason or self._fetched.is_incomplete or self._fetched.has_borrowed_too_much:
+        if self.abort_reason or self.has_lacked_data:
             return {}
         return {database: recorder.outcome() for database, recorder in self._recorders.items()}

@@ -149,13 +149,14 @@ class Program(NamedTuple):
 
 
 class LoadedLibrary(NamedTuple):
-    """A loaded library: its Lua tables of functions and of globals, and its approximate memory size
-    in bytes.
+    """A loaded library: its Lua tables of functions and of globals, its approximate memory size
+    in bytes, and its compiled code.
     """
 
     functions: Any
     globals_table: Any
     size: int
+    chunk: Any
 
 
 class Lua:
@@ -209,6 +210,8 @@ class Lua:
         self._run: Any = None
         self._library: Any = None
         """The Lua function that loads a function library."""
+        self._instantiate: Any = None
+        """The Lua function that runs the compiled code of a library."""
 
     def _restart(self) -> None:
         """Start a fresh runtime, discarding all compiled scripts and loaded libraries."""
@@ -232,7 +235,7 @@ class Lua:
             b"long": _guarded(lua_libs.pack_int64),
             b"seed": self._seed(),
         }
-        self._compile, self._run, self._library = runtime.execute(
+        self._compile, self._run, self._library, self._instantiate = runtime.execute(
             _PRELUDE,
             runtime.compile(_MODULES),
             self._command,
@@ -255,7 +258,7 @@ class Lua:
 
     def reset(self) -> None:
         """Discard the runtime with all its compiled scripts and libraries."""
-        self._runtime = self._compile = self._run = self._library = None
+        self._runtime = self._compile = self._run = self._library = self._instantiate = None
         self._scripts.clear()
         self._libraries.clear()
 
@@ -318,12 +321,24 @@ class Lua:
                     b"ERR libraries can use at most %d bytes of memory in total, and %d bytes each"
                     % (LIBRARIES_BYTES, LIBRARY_BYTES)
                 )
-            self._libraries[text] = LoadedLibrary(found, place, size)
+            self._libraries[text] = LoadedLibrary(found, place, size, ran[2])
         described = {}
         for name, held in self._libraries[text].functions.items():
             flags = tuple(held[b"flags"].decode().split())
             described[name.decode()] = Function(held[b"description"], flags)
         return described
+
+    def reset_variables(self, text: bytes) -> None:
+        """Give the variables of a library their initial values. If that fails, its next call loads it."""
+        if (loaded := self._libraries.pop(text, None)) is None:
+            return
+        try:
+            functions, place = self._instantiate(loaded.chunk, RELOAD_TIMEOUT_MS)
+        except lua51.LuaError:  # Out of memory.
+            self._restart()
+            return
+        if functions is not None:
+            self._libraries[text] = loaded._replace(functions=functions, globals_table=place)
 
     def _load_program(self, program: Program) -> tuple[Any, Any]:
         """Return the Lua function to call, and its table of globals if it belongs to a library."""

@@ -341,6 +341,11 @@ class Overlay(CommandContext):
         self.restart(MemoryEngine())
         self.all_keys_deleted = True
 
+    @property
+    def has_lacked_data(self) -> bool:
+        """Whether a command has used a placeholder for data that must be fetched for the next run."""
+        return bool(self.underlying.rows.reader.missed)
+
     def begin_command(self) -> None:
         """Prepare for the next command of a transaction. An overlay of one database has nothing to do."""
 

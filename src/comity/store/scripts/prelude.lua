@@ -570,21 +570,28 @@ beginning.redis = readonly(setmetatable(registering, {__index = missing}))
 beginning.server = beginning.redis
 setmetatable(beginning, {__index = missing})
 
-local function library(text, milliseconds)
-  if byte(text) == 27 then return nil, "only text can be loaded" end
-  local chunk, problem = loadstring(text, "@user_function")
-  if not chunk then return nil, problem end
+-- Run a compiled library, which creates its variables. Returns its functions and globals, or nil and an error.
+local function instantiate(chunk, milliseconds)
   local seen = beginning
   local place = setmetatable({}, unchangeable(function(_, name) return seen[name] end))
-  collectgarbage()
-  local before = collectgarbage("count")
   registered, env = {}, place
   local ok, failed = run(setfenv(chunk, place), place, milliseconds, 0)
   local found = registered
   registered, seen = nil, world
-  if not ok then return nil, type(failed) == "table" and failed.err or failed, true end
-  collectgarbage()
-  return found, place, true, collectgarbage("count") - before
+  if not ok then return nil, type(failed) == "table" and failed.err or failed end
+  return found, place
 end
 
-return compile, run, library
+local function library(text, milliseconds)
+  if byte(text) == 27 then return nil, "only text can be loaded" end
+  local chunk, problem = loadstring(text, "@user_function")
+  if not chunk then return nil, problem end
+  collectgarbage()
+  local before = collectgarbage("count")
+  local found, place = instantiate(chunk, milliseconds)
+  if not found then return nil, place, true end
+  collectgarbage()
+  return found, place, true, collectgarbage("count") - before, chunk
+end
+
+return compile, run, library, instantiate

@@ -338,6 +338,9 @@ class ScriptRunner(Commands):
             overlay.abort_reason = OUTGROWN
         elif lua.aborted:
             overlay.abort_reason = overlay.abort_reason or reply
+        if program.is_function and long_script is None and (overlay.abort_reason or overlay.has_lacked_data):
+            # The run may have seen placeholders, or stopped halfway. A long one has its own library.
+            lua.reset_variables(program.text)
         return reply
 
     def _call_with_checks(
