@@ -16,7 +16,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, NodeId
 from comity.store.cache_pool import CachePool
 from comity.store.machine.access_tracker import AccessTracker
-from comity.units import MILLISECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 REPORT_DELAY_NS = 50 * MILLISECOND_NS
 """How long reads are collected for one report."""
@@ -43,7 +43,10 @@ class AccessReports:
                 lambda: replica.machine.applied,
                 lambda: self._timer.advance(self.context.now_ns + REPORT_DELAY_NS),
                 self._pool,
+                lambda: self.context.now_ns // SECOND_NS,
             )
+            tracker.is_lfu = policy.endswith("lfu")
+            tracker.mark_time()
         replica.access_tracker = tracker
         if replica.has_log:
             replica.machine.access_tracker = tracker

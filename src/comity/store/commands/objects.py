@@ -16,10 +16,16 @@ from comity.store.types.registry import type_of
 _SUBCOMMANDS = (b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT")
 NODE_MEMORY_SUBCOMMANDS = frozenset({b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS"})
 """The subcommands of MEMORY that the client's node answers, without a group."""
+FREQUENCY_NOT_TRACKED = (
+    b"ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that "
+    b"when switching between policies at runtime LRU and LFU data will take some time to adjust."
+)
 
 
 def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """OBJECT: inspect a value, such as the encoding that Redis would use."""
+    """OBJECT: inspect a value, such as the encoding that Redis would use. For IDLETIME and FREQ, see
+    `AccessTracker.record_reads`.
+    """
     sub = args[1].upper()
     if sub == b"HELP" and len(args) == 2:
         return array([simple(f"OBJECT {name.decode()} <key>") for name in _SUBCOMMANDS])
@@ -34,10 +40,7 @@ def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
     if sub == b"ENCODING":
         return bulk(type_of(cell[0]).encoding_name(cell[0], ctx.encoding_limits))
     if sub == b"FREQ":
-        raise CommandError(
-            b"ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that "
-            b"when switching between policies at runtime LRU and LFU data will take some time to adjust."
-        )
+        raise CommandError(FREQUENCY_NOT_TRACKED)
     return number(1 if sub == b"REFCOUNT" else 0)
 
 

@@ -6,18 +6,25 @@ remembers them here, in memory. Keys are kept as 64-bit hashes, whatever their l
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
+from math import isqrt
 
 from xxhash import xxh3_64_intdigest
 
+from comity.formats.resp import integer
 from comity.store.cache_pool import CachePool
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, keys_of
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.migration import READ_KEYS
+from comity.store.commands.objects import FREQUENCY_NOT_TRACKED
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import PREPARE, decode_prepare
+from comity.store.compat import replies
+from comity.store.engines.layout import Cell
+from comity.store.state.key_versions import INDEX_MASK
 
 MIN_GENERATION_KEYS = 1000
 """The number of distinct keys that a generation holds in a small shard. Otherwise it is half of all keys."""
@@ -25,6 +32,11 @@ TRACKED_KEY_BYTES = 200
 """The memory of one key in one generation."""
 MAX_REPORTED_KEYS = 20_000
 """The limit on `AccessTracker.unreported`. Reads of further keys count only on this replica."""
+MAX_TIME_MARKS = 512
+"""The number of moments whose time is remembered. Beyond it, the older ones are thinned out."""
+
+_UNTRACKED_REPLIES = {b"IDLETIME": replies.ZERO, b"FREQ": replies.error(FREQUENCY_NOT_TRACKED)}
+"""What the handler of OBJECT replies for an existing key."""
 
 _INSPECTING = b"EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME OBJECT MEMORY WATCH".split()
 """The commands that do not count as a use of a key, as in Redis."""
@@ -72,6 +84,7 @@ class AccessTracker:
 
     `key_count` returns the number of keys in the shard, and `applied` the replica's log index.
     `on_unreported` is called when `unreported` stops being empty. A full `pool` ends periods early.
+    `now_s` returns the seconds of a monotonic clock.
     """
 
     def __init__(
@@ -80,7 +93,15 @@ class AccessTracker:
         applied: Callable[[], int],
         on_unreported: Callable[[], None],
         pool: CachePool | None = None,
+        now_s: Callable[[], int] = int,
     ) -> None:
+        self.is_lfu = False
+        """Whether keys are evicted by frequency."""
+        self._now_s = now_s
+        self._marks: list[tuple[Moment, int]] = []
+        """For each second with accesses or writes, its last moment and its time. Oldest first."""
+        self._older_end = self._forgotten_end = _NEVER
+        """The last moment of the previous period, and of those that have been dropped."""
         self._pool, self.rotated_at = pool, 0
         self._key_count = key_count
         self._applied = applied
@@ -111,12 +132,56 @@ class AccessTracker:
         """Count one access for each key hash of a list, or the counts that another replica has reported."""
         self._sequence += 1
         self._recent_counts.update(hashes)
-        self._recent_moments.update(dict.fromkeys(hashes, (self._applied(), self._sequence)))
+        self._recent_moments.update(dict.fromkeys(hashes, self.mark_time()))
         size = len(self._recent_moments)
         if size > MIN_GENERATION_KEYS and size > self._key_count() // 2:
             self.rotate()
         elif self._pool is not None:
             self._pool.charge(TRACKED_KEY_BYTES * len(hashes))
+
+    def mark_time(self) -> Moment:
+        """Remember the time of the current moment, and return that moment."""
+        marks, moment, now_s = self._marks, (self._applied(), self._sequence), self._now_s()
+        if marks and marks[-1][1] == now_s:
+            marks.pop()
+        marks.append((moment, now_s))
+        if len(marks) > MAX_TIME_MARKS:
+            kept = [marks.pop()]
+            for mark in reversed(marks):  # The gaps grow with age, so the relative error is bounded.
+                if 16 * (kept[-1][1] - mark[1]) >= now_s - mark[1]:
+                    kept.append(mark)
+            self._marks = kept[::-1]
+        return moment
+
+    def idle_seconds(self, key: bytes, written: int) -> int:
+        """Return a lower bound on the time since a key was used. `written` is the index of its last write."""
+        used = max(next(self.lru_ranks([key], [written])), self._forgotten_end)
+        at = bisect_left(self._marks, (used,))
+        return self._now_s() - self._marks[at][1] if at < len(self._marks) else 0
+
+    def frequency(self, key: bytes) -> int:
+        """Return a key's access count on about the scale of Redis's counter, which ends at 255."""
+        count, _ = next(self.lfu_ranks([key], [0]))
+        return min(255, 6 + isqrt(count // 10)) if count else 0
+
+    def record_reads(
+        self, commands: Sequence[list[bytes]], answers: list[bytes], cell: Callable[[bytes], Cell | None]
+    ) -> None:
+        """Count the accesses of reads that bypass the log, and correct their `answers` to OBJECT IDLETIME and
+        FREQ. The handler of OBJECT does not, because log entries and stored votes run it on every replica.
+        """
+        start = 0
+        for at, (args, answer) in enumerate(zip(commands, answers, strict=False)):
+            if len(args) != 3 or args[0].upper() != b"OBJECT":
+                continue
+            if answer == _UNTRACKED_REPLIES.get(subcommand := args[1].upper()):
+                self.record_local(used_keys(commands[start:at]))
+                start = at
+                if subcommand == b"IDLETIME" and (found := cell(args[2])) is not None:
+                    answers[at] = integer(self.idle_seconds(args[2], found[1] & INDEX_MASK))
+                elif self.is_lfu and subcommand == b"FREQ":
+                    answers[at] = integer(self.frequency(args[2]))
+        self.record_local(used_keys(commands[start:]))
 
     def generation_bytes(self) -> tuple[int, int]:
         """Return the memory of the current period, and of the one before it."""
@@ -124,6 +189,7 @@ class AccessTracker:
 
     def rotate(self) -> None:
         """Start a new period."""
+        self._forgotten_end, self._older_end = self._older_end, self._marks[-1][0] if self._marks else _NEVER
         self._older_counts, self._recent_counts = self._recent_counts, Counter()
         self._older_moments, self._recent_moments = self._recent_moments, {}
         if self._pool is not None:
@@ -131,6 +197,7 @@ class AccessTracker:
 
     def drop_cold(self) -> None:
         """Forget the previous period."""
+        self._forgotten_end = self._older_end
         self._older_counts, self._older_moments = Counter(), {}
 
     def lru_ranks(self, keys: Iterable[bytes], written: Iterable[int]) -> Iterator[Moment]:

@@ -42,7 +42,7 @@ from comity.store.execution import (
 from comity.store.feed.log import FeedLog
 from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
-from comity.store.machine.access_tracker import AccessTracker, used_keys
+from comity.store.machine.access_tracker import AccessTracker
 from comity.store.machine.batch_dedup import MAX_RECENT_REPLY_BYTES, OriginRow
 from comity.store.machine.digest import digest_of
 from comity.store.machine.footprint import Footprint
@@ -446,6 +446,8 @@ class StateMachine:
                     self._carry_over(row, batch, replies)
                 if context.validations:
                     self._report_validations(batch.origin)
+            if self.access_tracker is not None:
+                self.access_tracker.mark_time()
             # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
             self._last_batch_cache_misses = context.misses - misses
         self._origins.record_applied(row, batch, index)
@@ -642,7 +644,7 @@ class StateMachine:
             self._abandonable, reader.is_attempt = None, False
         if self.access_tracker is not None:
             is_long = self.stopped_at_long_read and not self.missed_records
-            self.access_tracker.record_local(used_keys(commands[: len(answers) + is_long]))
+            self.access_tracker.record_reads(commands[: len(answers) + is_long], answers, context.cell)
         self._last_batch_cache_misses += context.misses
         if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.memory_client import Client
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import SUPPORTED, WITH_ACCESS_REPORTS, Formats
@@ -123,3 +124,25 @@ def test_reads_share_one_report_if_the_policy_needs_it_and_the_format_allows_it(
         cache.run_all(cache.follower(), command)
     cache.run(500)
     assert cache.reports == expected
+
+
+@pytest.mark.slow
+def test_object_reports_the_idle_time_and_frequency_that_eviction_tracks():
+    cache = Cache()
+    node, (read, written, unused) = cache.follower(), HOT[:3]
+    client, other = Client(cache, node), Client(cache, node % 3 + 1)
+    cache.run(5000)
+    other.pipeline(*[f"GET {read}"] * 100)
+    assert other(f"SET {written} 1") == b"OK"
+    cache.run(3000)
+    for key, seconds in ((read, 3), (written, 3), (unused, 8)):
+        assert abs(client(f"OBJECT IDLETIME {key}") - seconds) <= 1
+    assert client("OBJECT IDLETIME c:missing") is None
+    assert "LFU" in client(f"OBJECT FREQ {read}")
+    before, _, after = client.pipeline(
+        *[f"{name} {written}" for name in ("OBJECT IDLETIME", "GET", "OBJECT IDLETIME")]
+    )
+    assert before > after == 0
+    assert client("CONFIG SET c:maxmemory-policy allkeys-lfu") == b"OK"
+    cache.run(100)
+    assert [client(f"OBJECT FREQ {key}") for key in (read, written, unused)] == [10, 6, 0]

@@ -58,3 +58,18 @@ def test_only_local_accesses_are_reported_and_their_number_is_limited():
 )
 def test_used_keys_are_those_whose_values_a_valid_command_needs(args, expected):
     assert list(used_keys([args])) == expected.split()
+
+
+def test_idle_time_is_a_close_lower_bound_and_allows_for_forgotten_reads():
+    now = 0
+    tracker = AccessTracker(lambda: 0, lambda: now, lambda: None, now_s=lambda: now)
+    while now < 5000:
+        now += 1
+        tracker.mark_time()
+    for written in range(1, now, 7):
+        assert 0.85 * (now - written) <= tracker.idle_seconds(b"k", written) <= now - written
+    tracker.record_local([b"k"])
+    now += 10
+    for _ in range(3):
+        assert tracker.idle_seconds(b"k", 1) == 10
+        tracker.rotate()
