@@ -203,6 +203,17 @@ class RequestParser:
                 self._buffer = bytearray()
         return commands
 
+    def leading_arguments(self, count: int) -> list[bytes]:
+        """Return up to `count` complete arguments from the first 16 KiB of the incomplete request."""
+        buffer, found = self._buffer, list[bytes]()
+        position = header.end() if (header := _COUNT(buffer)) else len(buffer)
+        while len(found) < count and (header := _LENGTH(buffer, position)):
+            position = header.end() + int(header[1]) + 2
+            if position > min(len(buffer), _SPLIT_BYTES):
+                break
+            found.append(bytes(buffer[header.end() : position - 2]))
+        return found
+
     def skip_incomplete(self, error: bytes) -> SkippedRequest | None:
         """Discard the incomplete request, including the part that has not arrived, and return its stand-in.
 

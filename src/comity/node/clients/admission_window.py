@@ -31,6 +31,8 @@ class AdmissionWindow:
         self.used = 0
         self.requests = 0
         """The number of requests in progress."""
+        self.queued_bytes = 0
+        """The input of the clients that wait in line for this window."""
         self.adjusted_ns = 0
         """When the size was last set. Only a request that was admitted since then shows the effect."""
         self._base_ns = 0

@@ -3,12 +3,16 @@
 Such a client waits in one of two kinds of line: for room in a group's `AdmissionWindow`, or for time on the
 event loop. Meanwhile little of its input is parsed, and no more is read. A light client, which has only a few
 small commands, passes both lines.
+
+Once the lines for windows hold many bytes, large requests stay in their sockets. A slow line does that only
+to the requests for its own group.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import islice
 
 from comity.node.clients.admission_window import AdmissionWindow
 from comity.node.clients.connection import Connection
@@ -27,6 +31,10 @@ PARSE_AHEAD_BYTES = 512 << 10
 """The input that all waiting clients together parse at a time. Parsed commands take ten times the memory."""
 SWEEP_INTERVAL_NS = 100 * MILLISECOND_NS
 """While clients wait for a window, the interval of a search for requests that ended without a reply."""
+SLOW_LINE_NS = 500 * MILLISECOND_NS
+"""The line for a window is slow if its first client has waited this long."""
+READERS_PER_SWEEP = 8
+"""How many unread requests are continued at each of those searches, in case no line advances."""
 
 _Grant = tuple[AdmissionWindow, int, int, int, int]
 """An admitted request: its window, its commands, its bytes, its size in the window, and its time."""
@@ -40,8 +48,8 @@ class Pacing:
         self._wake = wake
         self.windows: dict[int, AdmissionWindow] = {}
         """The window of each group, by scheduling key."""
-        self._window_lines: dict[AdmissionWindow, deque[tuple[Connection, int]]] = {}
-        """The clients that wait for each window, with the bytes that they have queued. No line is empty."""
+        self._window_lines: dict[AdmissionWindow, deque[tuple[Connection, int, int]]] = {}
+        """The clients that wait for each window, with their bytes and arrival time. No line is empty."""
         self.loop_line: deque[Connection] = deque()
         """The clients that wait for time on the event loop."""
         self.waiting = 0
@@ -56,8 +64,9 @@ class Pacing:
         self._called: Connection | None = None
         """The client that has just left the head of a window's line, and may start one request."""
         self._admitted_bytes = self._queued_bytes = 0
-        self._unread: dict[Connection, None] = {}
-        """The clients whose large request is not read any further until the lines are shorter."""
+        self._unread: dict[Connection, int] = {}
+        """The clients whose large request is not read any further for now, with the key of its group."""
+        self._max_queued_bytes = min(context.bounds.waiting_bytes, context.bounds.input_bytes) // 16
         self._unit_bytes = max(1, context.bounds.batch_bytes // context.bounds.batch_commands)
         self._timer = context.timers.register(TimerId.PACING, self._sweep)
 
@@ -80,7 +89,9 @@ class Pacing:
             self._called, count = None, len(connection.queue)
             return window.share(others) * count // max(count, connection.queue_bytes // self._unit_bytes) or 1
         if not connection.pace.is_in_line:
-            self._window_lines.setdefault(window, deque()).append((connection, connection.queue_bytes))
+            line = self._window_lines.setdefault(window, deque())
+            line.append((connection, connection.queue_bytes, self._context.now_ns))
+            window.queued_bytes += connection.queue_bytes
             self._queued_bytes += connection.queue_bytes
             self.waiting += 1
             connection.pace.is_in_line = True
@@ -135,6 +146,7 @@ class Pacing:
             self.release(connection)
         for line in self._window_lines.values():
             self._wake(line[0][0])
+        self._read_more(READERS_PER_SWEEP)
         self._timer.set(self._context.now_ns + SWEEP_INTERVAL_NS if self._window_lines else NEVER)
 
     # -- input
@@ -143,13 +155,26 @@ class Pacing:
         """Return how much of one client's input to parse at a time."""
         return max(LIGHT_BYTES, PARSE_AHEAD_BYTES // max(1, self.waiting, len(self.with_unparsed_input)))
 
-    def holds_large_request(self, connection: Connection) -> bool:
+    def holds_large_request(self, connection: Connection, group_key_of: Callable[[Connection], int]) -> bool:
         """Return whether to stop reading a large request, because many bytes wait for windows already."""
-        bounds = self._context.bounds
-        if self._queued_bytes <= min(bounds.waiting_bytes, bounds.input_bytes) // 16:
+        if self._queued_bytes <= self._max_queued_bytes:
             return False
-        self._unread[connection] = None
+        group_key = group_key_of(connection)
+        if not (self._are_moving_lines_full() or self._is_behind_line(group_key)):
+            return False
+        self._unread[connection] = group_key
         return True
+
+    def _are_moving_lines_full(self) -> bool:
+        """Return whether the lines that are not slow are enough to hold up all large requests."""
+        since_ns = self._context.now_ns - SLOW_LINE_NS
+        moving = [window.queued_bytes for window, line in self._window_lines.items() if line[0][2] > since_ns]
+        return sum(moving) > self._max_queued_bytes
+
+    def _is_behind_line(self, group_key: int) -> bool:
+        """Return whether all lines together are full, and a request for this group would add to them."""
+        is_full = self._queued_bytes > self._max_queued_bytes
+        return is_full and self.windows.get(group_key) in self._window_lines
 
     # -- taking turns
 
@@ -171,7 +196,8 @@ class Pacing:
             yield self._leave(self.loop_line.popleft())
         for window, line in list(self._window_lines.items()):
             while line and self._has_room(window):
-                connection, size = line.popleft()
+                connection, size, _ = line.popleft()
+                window.queued_bytes -= size
                 self._queued_bytes -= size
                 if not line:
                     del self._window_lines[window]
@@ -188,8 +214,11 @@ class Pacing:
         return connection
 
     def _read_more(self, count: int) -> None:
-        for _ in range(min(count, len(self._unread))):
-            connection = next(iter(self._unread))
+        """Continue with up to `count` of the unread requests that need not wait any longer."""
+        if not self._unread or self._are_moving_lines_full():
+            return
+        free = (each for each, group_key in self._unread.items() if not self._is_behind_line(group_key))
+        for connection in list(islice(free, count)):
             del self._unread[connection]
             self._wake(connection)
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import encode
+
+from comity.node import NodeLimits
 
 pytestmark = pytest.mark.slow
 
@@ -54,3 +57,53 @@ def test_pipeline_locks_no_shard_that_only_one_of_its_scripts_turns_out_to_use()
     Client(cluster).send(f"EVAL {both} 2 j:own k:own", wider, wider)
     cluster.run(200)
     assert Client(cluster, 2)("INCR k:own", within_ms=200) == 2
+
+
+class Uploader(Client):
+    """A client whose socket yields 64 KiB at a time, and nothing while the node has paused reading."""
+
+    unread = b""
+
+    def upload(self, *command):
+        self.unread += encode(command)
+        return self
+
+    def feed(self):
+        host = self.cluster.hosts[self.node]
+        while self.unread and not host.clients.connections[self.connection].input.paused:
+            data, self.unread = self.unread[: 64 << 10], self.unread[64 << 10 :]
+            host.set_time(self.cluster.now_ns, self.cluster.wall_ms)
+            host.client_input.on_data(self.connection, data)
+            self.cluster.turn(self.node)
+
+
+def feed(cluster, uploaders, milliseconds):
+    for _ in range(milliseconds // 20):
+        for uploader in uploaders:
+            uploader.feed()
+        cluster.run(20)
+
+
+@pytest.mark.parametrize("is_once", [False, True])
+def test_large_writes_for_hung_shards_slow_only_their_own_senders(is_once):
+    bounds, value = NodeLimits(waiting_bytes=32 << 20, batch_bytes=64 << 10), b"x" * (512 << 10)
+    cluster = cluster_with_keyspace("SHARDS 2 REPLICAS 1 NODES 3", bounds=bounds)
+    assert Client(cluster)("CONFIG SET comity-outage wait") == OK
+    isolate(cluster, 3, (1, 2))
+    cluster.run(3000)
+    hung = [
+        Uploader(cluster).upload(*("CLIENT", "ONCE", f"c{n}", 1) * is_once, "SET", f"k:{n}", value)
+        for n in range(30)
+    ]
+    early = Uploader(cluster).upload("SET", "early", value)
+    feed(cluster, [*hung, early], 700)
+    assert early.receive(within_ms=2) == [OK]
+    late = Uploader(cluster).upload("SET", "late", value)
+    feed(cluster, [*hung, late], 20)
+    assert late.receive(within_ms=2) == [OK]
+    slowed = [each for each in hung if each.unread]
+    assert len(slowed) >= 20
+
+    cluster.cut = set()
+    feed(cluster, hung, 3500)
+    assert [each.receive(within_ms=2) for each in slowed] == [[OK]] * len(slowed)
