@@ -554,7 +554,7 @@ class Components:
             self.context, self.clients, self.access, dispatcher, self.traffic, blocked
         )
         proxy_server = ProxyServer(
-            *self._common_arguments, self.client_input.dispatch, self.client_input.direct
+            *self._common_arguments, self.client_input.dispatch, self.client_input.direct, self.peers
         )
         self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
 

@@ -64,6 +64,7 @@ class BatchedReadServer:
             or part.swap_epoch != group.swap_epoch
             or not group.has_log
             or group.is_lagging
+            or not group.leader
             or part.group in router.restoring
             or context.has_slow_disk
         ):

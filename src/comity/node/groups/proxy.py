@@ -1,9 +1,9 @@
 """Proxies commands to a group that is replicated on other nodes.
 
 Each batch from one connection is one request to one replica. The connection waits for the replies before it
-continues, which preserves its order. If the replica is lost or silent, reads go to another one. For writes,
-the proxy first settles the request's ticket (`store.sessions.tickets`), delivers the replies to the commands
-that were executed, and sends only the others again. So callers see no more than a delay.
+continues, which preserves its order. If the replica is lost, silent or cut off, reads go to another one. For
+writes, the proxy first settles the request's ticket (`store.sessions.tickets`), delivers the replies to the
+commands that were executed, and sends only the others again. So callers see no more than a delay.
 
 Single commands of many connections share a request; see `relay_pool`.
 """
@@ -56,6 +56,8 @@ WARM_UP_NS = 1_000_000_000
 """A replica whose connection is younger than this is avoided, because it may still be catching up."""
 AVOID_LAGGING_NS = 100_000_000
 """How long a replica is avoided after it has reported that it lags."""
+AVOID_CUT_OFF_NS = 1_000_000_000
+"""How long a replica is avoided after it has reported that it is cut off from its group."""
 GRACE_NS = 200_000_000
 """The extra time before a request times out here. The replica times out first, and knows more about the
 outcome.
@@ -97,8 +99,8 @@ class GroupProxy(RemoteGroup):
         self.waiting_bytes = 0
         self._epoch = 0
         """The epoch of the replica set (view) that `replica_nodes` comes from."""
-        self._lag_reported_ns: dict[int, int] = {}
-        """The time at which each replica last reported that it lags."""
+        self._avoided_until_ns: dict[int, int] = {}
+        """For each replica that has lagged or been cut off, when it may be tried again."""
         self._next_check_ns = 0
 
     def apply_view(self, view: View) -> None:
@@ -269,6 +271,21 @@ class GroupProxy(RemoteGroup):
             has_reconnected = self.peers.last_handshake_ns.get(inflight.target, 0) > inflight.sent_ns
             inflight.is_lost |= has_reconnected or (has_choice and inflight.target in silent)
 
+    def _avoid(self, node: int, duration_ns: int) -> None:
+        until_ns = self.context.now_ns + duration_ns
+        self._avoided_until_ns[node] = max(until_ns, self._avoided_until_ns.get(node, 0))
+
+    def _on_replica_cut_off(self, peer: int) -> None:
+        """Avoid a replica, and mark its requests as lost if another one may do better."""
+        self._avoid(peer, AVOID_CUT_OFF_NS)
+        now_ns = self.context.now_ns
+        if any(
+            self._avoided_until_ns.get(node, 0) <= now_ns and self._is_responsive(node)
+            for node in self._candidate_replicas()
+        ):
+            for inflight in self.requests.values():
+                inflight.is_lost |= inflight.target == peer
+
     def _recover_lost_requests(self) -> None:
         lost = [each for each in self.requests.items() if each[1].is_lost]
         for request, inflight in lost:
@@ -370,9 +387,9 @@ class GroupProxy(RemoteGroup):
         linked = [
             node for node in linked if now - peers.connected_since_ns.get(node, 0) >= WARM_UP_NS
         ] or linked
-        if not self._lag_reported_ns:
+        if not self._avoided_until_ns:
             return linked
-        late = {node for node, since_ns in self._lag_reported_ns.items() if now - since_ns < AVOID_LAGGING_NS}
+        late = {node for node, until_ns in self._avoided_until_ns.items() if now < until_ns}
         return [node for node in linked if node not in late] or linked[:1]
 
     def _choose_replica(self, able: Sequence[int], request: ClientRequest, level: str) -> int:
@@ -397,7 +414,10 @@ class GroupProxy(RemoteGroup):
         are ignored, because request IDs repeat.
         """
         if kind == messages.KIND_RELAYS_ADVANCING:
-            self.on_requests_advancing(messages.decode(messages.RelaysAdvancing, body))
+            notice = messages.decode(messages.RelaysAdvancing, body)
+            self.on_requests_advancing(notice)
+            if notice.is_cut_off:
+                self._on_replica_cut_off(peer)
             return True
         if kind != messages.KIND_RELAYED:
             return False
@@ -411,7 +431,7 @@ class GroupProxy(RemoteGroup):
         return True
 
     def _on_replies(self, inflight: InflightRequest, relayed: messages.Relayed) -> None:
-        run, replies, now_ns = inflight.client_request, relayed.replies, self.context.now_ns
+        run, replies = inflight.client_request, relayed.replies
         if len(replies) != run.count:
             self._fail(relayed.request)
             return
@@ -420,7 +440,8 @@ class GroupProxy(RemoteGroup):
             and (INDETERMINATE in replies or REPLY_NOT_STORED in replies)
             and (run.arrived_ns > self.deadlines.late_ns() or self._awaits_outcome(inflight))
         ):
-            self._lag_reported_ns[inflight.target], inflight.is_lost = now_ns, True
+            self._avoid(inflight.target, AVOID_LAGGING_NS)
+            inflight.is_lost = True
             self._settle(relayed.request, inflight)
             return
         self._finish(relayed.request)
@@ -431,7 +452,7 @@ class GroupProxy(RemoteGroup):
             self.request_ids.discard_channels()
         if inflight.may_decline and replies[-1][:1] == b"-" and not lacks_room:
             if replies[-1] == REPLICA_BEHIND or all(reply in NODE_REJECTIONS for reply in replies):
-                self._lag_reported_ns[inflight.target] = now_ns
+                self._avoid(inflight.target, AVOID_LAGGING_NS)
                 self._resend(inflight)
                 return
             if replies[-1] in NODE_REJECTIONS and run.finish is None:
@@ -439,7 +460,7 @@ class GroupProxy(RemoteGroup):
                 replies = replies[:done] + [MOVED] * (run.count - done)
             has_stopped_early = relayed.is_partial or relayed.spans_groups or len(inflight.members) > 1
             if replies[-1] == MOVED and not has_stopped_early:
-                self._lag_reported_ns[inflight.target] = now_ns  # It may be starting or stopping.
+                self._avoid(inflight.target, AVOID_LAGGING_NS)  # It may be starting or stopping.
         if not self.request_ids.release(inflight, relayed.replies):
             renewed = self.request_ids.build_request(run, 0, self.has_log)
             renewed.swap_epoch = inflight.swap_epoch

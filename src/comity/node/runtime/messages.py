@@ -356,6 +356,8 @@ class RelaysAdvancing(msgspec.Struct, frozen=True, array_like=True):
 
     incarnation: int
     requests: list[int]
+    is_cut_off: bool = False
+    """Whether the replica has lost touch with its group, so that requests should go to another one."""
 
 
 class AccessReport(msgspec.Struct, frozen=True, array_like=True):

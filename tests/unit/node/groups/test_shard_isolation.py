@@ -107,3 +107,55 @@ def test_large_writes_for_hung_shards_slow_only_their_own_senders(is_once):
     cluster.cut = set()
     feed(cluster, hung, 3500)
     assert [each.receive(within_ms=2) for each in slowed] == [[OK]] * len(slowed)
+
+
+PROXY = 4
+
+
+def cut_off_replica(mode):
+    """Cut the replica that `PROXY` prefers off from the other two. Return the cluster and one of those."""
+    cluster = cluster_with_keyspace(f"REPLICATION {mode} REPLICAS 3 NODES 1,2,3", nodes=4)
+    assert Client(cluster, PROXY)("SET k:a 1") == OK
+    victim = cluster.hosts[PROXY].router.by_name[b"k"].preferred_leader
+    others = sorted({1, 2, 3} - {victim})
+    isolate(cluster, victim, others)
+    return cluster, others[0]
+
+
+def test_requests_in_flight_leave_a_replica_that_is_cut_off():
+    cluster, _ = cut_off_replica("raft")
+    requests = {
+        "GET k:a": [b"1"],
+        "INCR k:b": [1],
+        f"EVAL {INCR} 1 k:c": [1],
+        "MULTI;INCR k:d;EXEC": [OK, b"QUEUED", [1]],
+    }
+    clients = {text: Client(cluster, PROXY) for text in requests}
+    for text, client in clients.items():
+        client.send(*text.split(";"))
+    cluster.run(4900)
+    assert {text: client.receive(within_ms=2) for text, client in clients.items()} == requests
+
+
+@pytest.mark.parametrize("mode", ["raft", "paxos", "quorum"])
+def test_new_requests_avoid_a_replica_that_is_cut_off(mode):
+    cluster, _ = cut_off_replica(mode)
+    for number in range(2):
+        cluster.run(4000)
+        for client in [Client(cluster, PROXY) for _ in range(3)]:
+            assert client.pipeline(f"SET k:a {number}", "GET k:a", within_ms=200) == [OK, b"%d" % number]
+
+
+def test_blocked_client_and_subscriber_outlast_a_replica_that_is_cut_off():
+    cluster, working = cut_off_replica("raft")
+    cut, cluster.cut = cluster.cut, set()
+    worker, subscriber, producer = Client(cluster, PROXY), Client(cluster, PROXY), Client(cluster, working)
+    assert producer("CONFIG SET notify-keyspace-events El") == OK
+    subscriber("SUBSCRIBE __keyevent@0__:rpush")
+    worker.send("BLPOP k:jobs 0")
+    cluster.run(500)
+    cluster.cut = cut
+    cluster.run(4000)
+    assert producer("RPUSH k:jobs job") == 1
+    assert worker.receive(within_ms=200) == [[b"k:jobs", b"job"]]
+    assert subscriber.receive(within_ms=200) == [[b"message", b"__keyevent@0__:rpush", b"k:jobs"]]
