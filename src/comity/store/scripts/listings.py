@@ -7,7 +7,7 @@ set, this costs other writes nothing, and only a change to the result is a confl
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 from xxhash import xxh3_64
@@ -19,10 +19,10 @@ from comity.store.commands.migration import MALFORMED, MOVED
 from comity.store.compat.arguments import integer
 from comity.store.compat.glob import matcher
 from comity.store.compat.replies import bulk
-from comity.store.engines.layout import HASH_BYTES
+from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
-from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
+from comity.store.state.probe_keys import count_probe_keys, is_probe_key
 
 LIST_KEYS = b"COMITY.LIST"
 
@@ -78,16 +78,27 @@ def listing_of(args: list[bytes], now_ms: int) -> Listing:
     return listing
 
 
+def selector(listing: Listing) -> Callable[[bytes, Cell], bool]:
+    """Return the test of whether a key in a listing's range belongs to its result. The test takes what a walk
+    yields, and raises `CommandError` if the pattern is too expensive for the key.
+    """
+    matches, now_ms, type_name = matcher(listing.pattern or b""), listing.now_ms, listing.type_name
+
+    def selects(place: bytes, cell: Cell) -> bool:
+        if 0 < cell[2] <= now_ms or (type_name and type_name != type_of(cell[0])):
+            return False
+        key = place[HASH_BYTES:]
+        return not is_probe_key(key) and bool(matches(key))
+
+    return selects
+
+
 def _places(ctx: CommandContext, listing: Listing) -> Iterator[bytes]:
-    matches, end = matcher(listing.pattern or b""), listing.end.to_bytes(HASH_BYTES, "big")
-    for place, (value, _, expires_ms) in without_probe_keys(ctx.walk(listing.start)):
+    selects, end = selector(listing), listing.end.to_bytes(HASH_BYTES, "big")
+    for place, cell in ctx.walk(listing.start):
         if listing.end and place >= end:
             return
-        if (
-            not 0 < expires_ms <= listing.now_ms
-            and listing.type_name in (b"", type_of(value))
-            and matches(place[HASH_BYTES:])
-        ):
+        if selects(place, cell):
             yield place
 
 

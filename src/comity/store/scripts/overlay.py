@@ -7,20 +7,16 @@ The overlay records the version of each key read, and the write commands execute
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from heapq import merge
+from contextlib import contextmanager, suppress
 from operator import itemgetter
 from typing import NamedTuple, cast
 
 import msgspec
-from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
 from comity.formats.versions import FIRST, WITH_LARGE_REQUESTS, WITH_LONG_SCRIPTS, WITH_WHOLE_REQUESTS
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_of
-from comity.store.commands.keys import scan_options
-from comity.store.compat.cursors import parse_cursor
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError, LimitError, Uncached
@@ -29,6 +25,7 @@ from comity.store.limits import MIN_COUNTED_REPLY_BYTES
 from comity.store.script_forms import Draft
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.scripts.hard_limits import HardLimits
+from comity.store.scripts.listing_loops import ListingLoop, Page
 from comity.store.scripts.listings import as_read, digest_of, listing_of
 from comity.store.search.replica import indexing_visits
 from comity.store.state.context import CommandContext
@@ -99,6 +96,7 @@ class Overlay(CommandContext):
     """
 
     __slots__ = (
+        "_loop",
         "abort_reason",
         "all_keys_deleted",
         "drafts",
@@ -162,6 +160,7 @@ class Overlay(CommandContext):
         self.reads: dict[bytes, Read] = {}
         self.listings: dict[Read, None] | None = None
         """The reads that validate the listings so far, as an ordered set. None if they are not recorded."""
+        self._loop: ListingLoop | None = None
         self.listing_count = 0
         """The number of commands so far that have listed or counted keys."""
         self.effects: list[list[bytes]] = []
@@ -192,6 +191,7 @@ class Overlay(CommandContext):
     def begin_request(self) -> None:
         """Prepare for another request, which sees the writes of the earlier ones but has its own limits."""
         self.touched_keys.clear()
+        self._loop = None
         self.effects, self.written_bytes, self.script_flushed_all, self.script_flushes = [], 0, False, ()
         if self.format >= WITH_LONG_SCRIPTS:
             self.hard_limits = HardLimits(self.generated_bytes, self.scanned_count, self.rows.dirty_bytes)
@@ -323,23 +323,20 @@ class Overlay(CommandContext):
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
         """Yield the overlay's keys merged with the underlying ones."""
-        start = position.to_bytes(8, "big")
-        changed = self.dirty
-        mine = sorted(
-            [(xxh3_64_digest(key) + key, cell) for key, cell in changed.items() if cell[0] is not None]
-        )
-        above = [(place, cell) for place, cell in mine if place >= start]
-        if self.all_keys_deleted:
-            return iter(above)
-        below = ((place, cell) for place, cell in self.underlying.walk(position) if place[8:] not in changed)
-        return merge(above, below, key=lambda found: found[0])
+        below = () if self.all_keys_deleted else self.underlying.walk(position)
+        return self._listing_loop().walk(self.dirty, below, position)
+
+    def _listing_loop(self) -> ListingLoop:
+        if self._loop is None:
+            self._loop = ListingLoop()
+        return self._loop
 
     def flush_all(self) -> None:
         """Hide all keys. Storing a bound method in the base class's attribute would form a cycle, and leave
         each overlay to the garbage collector.
         """
         self.restart(MemoryEngine())
-        self.all_keys_deleted = True
+        self.all_keys_deleted, self._loop = True, None
 
     @property
     def has_lacked_data(self) -> bool:
@@ -382,27 +379,53 @@ class Overlay(CommandContext):
         if not (self.underlying.has_all_keys or command.first_key or is_listing):
             return _CROSSSLOT_ERROR
         keys = () if "reads_any_key" in command.flags else keys_of(command, args)
-        if self.revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
+        if self.revalidates and (
+            self.abort_reason
+            or not (self._can_list() if is_listing else self.are_reads_current(keys or self.reads))
+        ):
             self.abort_reason = self.abort_reason or STALE
             return self.abort_reason
         if self.drafts:
             for key in [*(keys or self.drafts)]:
                 if key in self.drafts:
                     self.settle(key)
+        if is_listing:
+            return self._execute_listing(args)
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
-        if is_listing and reply[:1] != b"-":
-            self.listing_count += 1
-            self._record_listing(args, reply)
         self.touched_keys.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
             rewrite = command.script.rewrite
             self.effects += rewrite(args, reply) if rewrite else [args]
         return reply
 
-    def _record_listing(self, args: list[bytes], reply: bytes) -> None:
+    def _can_list(self) -> bool:
+        """Return whether all reads are current. They are checked once for each underlying state."""
+        loop, state = self._listing_loop(), (self.underlying.index, self.underlying.now_ms)
+        if loop.checked_at != state and self.are_reads_current(self.reads):
+            loop.checked_at = state
+        return loop.checked_at == state
+
+    def _execute_listing(self, args: list[bytes]) -> bytes:
+        loop, page = self._listing_loop(), None
+        if self.listings is not None and args[0].upper() == b"SCAN":
+            with suppress(CommandError):  # The command reports that.
+                page = Page(args, self.short_cursors, self.now_ms)
+        loop.page = page
+        reply = execute_guarded(self, args)
+        loop.page = None
+        if reply[:1] != b"-":
+            self.listing_count += 1
+            self._record_listing(args, reply, page)
+        self.touched_keys.update(loop.new_keys(self.reads, self.dirty))
+        return reply
+
+    def _record_listing(self, args: list[bytes], reply: bytes, page: Page | None) -> None:
         """Record what the reply to a command such as KEYS depends on in the underlying state."""
         if self.listings is None or self.all_keys_deleted:
+            return
+        if page is not None and page.is_complete:
+            self._listing_loop().record(page, page.end(reply), self.listings)
             return
         name, listing, below = args[0].upper(), listing_of(args, self.now_ms), self.underlying
         if name == b"RANDOMKEY" and reply != self.null:
@@ -410,10 +433,8 @@ class Overlay(CommandContext):
             return
         if name == b"DBSIZE" and below.keys != self.initial_key_count:
             self.abort_reason = STALE
-        if name == b"SCAN":
-            start = scan_options(args, self.short_cursors).cursor
-            end = parse_cursor(reply.split(b"\r\n", 3)[2], start.is_short)
-            listing = msgspec.structs.replace(listing, start=start.position, end=end.position)
+        if page is not None:
+            listing = msgspec.structs.replace(page.listing, end=page.end(reply))
         self.listings[as_read(listing, digest_of(below, listing))] = None
 
 

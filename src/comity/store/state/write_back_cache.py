@@ -43,10 +43,12 @@ class CreatedKeys:
     them all at once would stall the event loop.
     """
 
-    __slots__ = ("_buckets",)
+    __slots__ = ("_buckets", "_sorted_lengths")
 
     def __init__(self) -> None:
         self._buckets: defaultdict[int, list[bytes]] = defaultdict(list)
+        self._sorted_lengths: dict[int, int] = {}
+        """The length of each bucket when it was sorted, so that the next page of a scan need not sort it."""
 
     def add(self, key: bytes) -> None:
         """Record a newly created key. Duplicates are allowed."""
@@ -65,6 +67,7 @@ class CreatedKeys:
             at = bisect_left(part, place)
             if part[at : at + 1] == [place]:
                 del part[at]
+                self._sorted_lengths.pop(place[0], None)
             if not part:
                 del self._buckets[place[0]]
 
@@ -95,7 +98,9 @@ class CreatedKeys:
         for number in range(start[0], 256):
             part = self._buckets.get(number)
             if part is not None:
-                part.sort()
+                if self._sorted_lengths.get(number) != len(part):
+                    part.sort()
+                    self._sorted_lengths[number] = len(part)
                 yield part[bisect_left(part, start) :]
 
 

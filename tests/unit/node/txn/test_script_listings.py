@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from cProfile import Profile
+from random import Random
+
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.replies import parse_replies
 from tests.support.scripts import call, clients, evaluate, send_together
 
-from comity.formats.versions import FIRST, WITH_DATABASES, Formats
+from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, Formats
+from comity.store.engines.memory import MemoryEngine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.scripts.effects import are_current
+from comity.store.scripts.overlay import STALE, Overlay
 
 SCAN_ALL = """(function()
   local cursor, count = '0', 0
@@ -125,3 +133,65 @@ def test_listing_leaves_out_the_keyspaces_that_a_script_cannot_use(newest_format
         expected = [b"jobs:k", b"k"] if newest_format == 10 and key != b"cache:k" else [key]
         count, *keys = evaluate(client, text, key)
         assert (count, sorted(keys)) == (len(expected), expected)
+
+
+def overlay_above(keys):
+    """Return an overlay that records its listings, above a state with these keys."""
+    below = StateMachine(1, MemoryEngine()).context
+    below.format, below.now_ms, below.index = SUPPORTED.newest, 1000, 1
+    for key in keys:
+        below.put(key, b"v", 0)
+    overlay = Overlay(below)
+    overlay.listings = {}
+    return overlay
+
+
+def scan_pages(overlay, *options):
+    cursor = None
+    while cursor != b"0":
+        ((cursor, keys),) = parse_replies(overlay.call([b"SCAN", cursor or b"0", *options]), error=str)
+        yield keys
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_scan_loop_among_its_own_writes_is_validated_as_one_listing(seed):
+    random, names = Random(seed), [b"%d" % number for number in range(200)]
+    existing = set(random.sample(names, 150))
+    overlay, present, written, found = overlay_above(existing), set(existing), set(), []
+    for keys in scan_pages(overlay, b"MATCH", b"*[05]", b"COUNT", b"%d" % random.randint(1, 9)):
+        assert present.issuperset(keys)
+        found += keys
+        created, deleted = random.sample(names, 2)
+        overlay.call([b"SET", created, b"w"])
+        overlay.call([b"DEL", deleted])
+        present, written = (present | {created}) - {deleted}, written | {created, deleted}
+    assert len(found) == len(set(found))
+    assert set(found) - written == {key for key in existing - written if key.endswith((b"0", b"5"))}
+    assert overlay.touched_keys == written
+    assert len(overlay.listings) == 1
+    for key in names:
+        is_current = are_current(overlay_above(existing ^ {key}).underlying, overlay.listings, 1000)
+        assert is_current != key.endswith((b"0", b"5"))
+
+
+def test_scan_loop_that_deletes_costs_in_proportion_to_the_keys():
+    def calls(count):
+        overlay = overlay_above(b"%d" % number for number in range(count))
+        overlay.expect_changes()
+        with Profile() as profile:
+            for keys in scan_pages(overlay, b"COUNT", b"5"):
+                overlay.call([b"DEL", *keys])
+        assert len(overlay.dirty) == count
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert calls(800) < 5 * calls(200)
+
+
+def test_scan_loop_stops_once_a_key_that_it_has_read_changes():
+    overlay = overlay_above([b"a"])
+    overlay.expect_changes()
+    overlay.call([b"GET", b"a"])
+    assert overlay.call([b"SCAN", b"0"]) != STALE
+    overlay.underlying.index += 1
+    overlay.underlying.put(b"a", b"w", 0)
+    assert overlay.call([b"SCAN", b"0"]) == STALE
