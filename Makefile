@@ -194,7 +194,7 @@ release:
 lock:
 	$(PYTHON) tools/environment.py .lock-venv
 	.lock-venv/bin/python -m pip install --quiet --upgrade "pip>=25.1"
-	.lock-venv/bin/python -m pip install --quiet -e '.[stemming]'
+	.lock-venv/bin/python -m pip install --quiet -e .
 	.lock-venv/bin/python -m pip freeze --exclude-editable > requirements.lock
 	.lock-venv/bin/python -m pip install --quiet -e . --group dev
 	.lock-venv/bin/python -m pip freeze --exclude-editable > requirements-dev.lock
