@@ -140,6 +140,15 @@ def simulate(
             show_default=False,
         ),
     ] = None,
+    bystanders: Annotated[
+        bool | None,
+        typer.Option(
+            "--bystanders/--no-bystanders",
+            help="Run only the workload that checks that an outage or a heavy client leaves other clients "
+            "alone, or leave it out (default: each seed of raft runs it).",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -183,7 +192,13 @@ def simulate(
     if crowd and (generated or load or mixed):
         simulations.usage_error("--crowd cannot be combined with --generated, --load or --mixed")
     simulations.crowd = False if crowd is None and (generated is not None or mixed) else crowd
-    only = "--load" if load else "--crowd" if crowd else "--generated" if generated else ""
+    if bystanders and (generated or load or crowd or mixed):
+        simulations.usage_error(
+            "--bystanders cannot be combined with --generated, --load, --crowd or --mixed"
+        )
+    simulations.bystanders = False if bystanders is None and (generated is not None or mixed) else bystanders
+    parts = {"--load": load, "--crowd": crowd, "--bystanders": bystanders, "--generated": generated}
+    only = next((option for option, is_chosen in parts.items() if is_chosen), "")
     if only and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
         simulations.usage_error(f"{only} cannot be combined with --all, --mutants, --replay or two-phase")
     if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):
@@ -223,7 +238,7 @@ def simulate(
             "raft, chain or primary-backup" if load or crowd or change_feed or search else "a built-in mode"
         )
         simulations.usage_error(
-            f"{only} requires {modes}, and cannot be combined with --mutant, "
+            f"{only} requires {'raft' if bystanders else modes}, and cannot be combined with --mutant, "
             "--byzantine, --topology or --schedule"
         )
     if seed is not None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
     from comity.simulator.errors import Violation
     from comity.simulator.plugins import Included
-    from comity.simulator.settings import Case, Load
+    from comity.simulator.settings import Bystanders, Case, Load
     from comity.simulator.simulation import Result
 
 SHRINK_RUNS = 400
@@ -90,6 +90,8 @@ class Simulations:
         """The same for the load workload."""
         self.crowd: bool | None = None
         """The same for the crowd workload."""
+        self.bystanders: bool | None = None
+        """The same for the bystander workload."""
         self.feeds = False
         """Whether --change-feed was passed."""
         self.searches = False
@@ -174,6 +176,7 @@ class Simulations:
             generated="also" if self.generated is None else "only" if self.generated else "no",
             load="also" if self.load is None else "only" if self.load else "no",
             crowd="also" if self.crowd is None else "only" if self.crowd else "no",
+            bystanders="also" if self.bystanders is None else "only" if self.bystanders else "no",
             feeds=self.feeds,
             searches=self.searches,
         )
@@ -333,6 +336,8 @@ class Simulations:
             workload = f"{_format_rounds(case)} ({result.undecided_rounds} undecided)"
         elif case.load:
             workload = _format_load(case.load)
+        elif case.bystanders:
+            workload = _format_bystanders(case.bystanders)
         self.console.print(
             f"  {workload}, "
             f"{_format_fault_count(case)}, "
@@ -577,7 +582,13 @@ def _format_load(load: Load) -> str:
     return f"the load {load.theme!r} from {pluralize(sum(each.clients for each in load.traffic), 'client')}"
 
 
+def _format_bystanders(workload: Bystanders) -> str:
+    return f"{pluralize(len(workload.operations), 'operation')} of bystanders and their neighbours"
+
+
 def _format_case_size(case: Case) -> str:
+    if case.bystanders:
+        return f"{_format_fault_count(case)}, {_format_bystanders(case.bystanders)}"
     if case.load:
         return f"{_format_fault_count(case)}, {_format_load(case.load)}"
     if case.rounds:
@@ -603,6 +614,8 @@ def _rerun_arguments(plan: Plan, seed: int) -> str:
         words.append("--load")
     elif plan.crowd == "only":
         words.append("--crowd")
+    elif plan.bystanders == "only":
+        words.append("--bystanders")
     elif plan.feeds or plan.searches:
         words += ["--change-feed"] * plan.feeds + ["--search"] * plan.searches
     elif plan.generated != "also":

@@ -11,6 +11,7 @@ from typing import Any, Literal
 import msgspec
 
 from comity.replica import SeededRng
+from comity.simulator.bystanders.plan import bystander_case
 from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
 from comity.simulator.crowds.plan import crowd_case
 from comity.simulator.errors import Violation
@@ -25,7 +26,7 @@ from comity.simulator.rounds.deployments import with_deployment
 from comity.simulator.rounds.plan import PROTOCOLS, generated_case, with_slow_hardware, with_suitable_faults
 from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
-from comity.simulator.sim_profiles import Trial, trial_of
+from comity.simulator.sim_profiles import RAFT, Trial, trial_of
 from comity.simulator.simulation import Result
 from comity.system.limits import usable_cpus
 from comity.workers import Notify, silent, spread
@@ -79,11 +80,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether some seeds also run the load workload, or all seeds run nothing else; see `load`."""
     crowd: Literal["no", "also", "only"] = "no"
     """Whether a seed also runs the crowd workload, or nothing else; see `crowds`."""
+    bystanders: Literal["no", "also", "only"] = "no"
+    """The same for the bystander workload, which only Raft has; see `bystanders`."""
 
     @property
     def can_generate(self) -> bool:
-        """Whether the generated, crowd and load workloads suit the protocol and the other parameters."""
+        """Whether the further workloads suit the protocol and the other parameters."""
         is_fixed = self.source or self.mutant or self.liars or self.choice.story or self.choice.topology
+        if self.bystanders == "only":
+            return self.protocol == RAFT and not is_fixed
         needs_log = self.feeds or self.searches or "only" in (self.load, self.crowd)
         return self.protocol in (PROTOCOLS if needs_log else PROTOCOLS + MODES) and not is_fixed
 
@@ -101,6 +106,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             return self.load_case(seed)
         if self.crowd == "only":
             return self.crowd_case(seed)
+        if self.bystanders == "only":
+            return self.bystander_case(seed)
         if self.generated == "only":
             return self.generated_case(seed)
         if not self.mutant:
@@ -137,6 +144,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the crowd part of `seed`. It has a cluster of its own size."""
         return self._with_allowed_faults(crowd_case(seed, self.protocol, self.duration_ms))
 
+    def bystander_case(self, seed: int) -> Case:
+        """Return the bystander part of `seed`. It has a cluster and a duration of its own."""
+        return self._with_allowed_faults(bystander_case(seed))
+
     def _with_allowed_faults(self, case: Case) -> Case:
         """Remove the faults that the user's choice excludes, but add none."""
         kinds, allowed = (
@@ -148,12 +159,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     def further_cases(self, seed: int) -> Iterator[Case]:
         """Yield the parts of `seed` that run after `case`."""
-        if not self.can_generate or self.protocol in MODES or "only" in (self.load, self.crowd):
+        is_alone = "only" in (self.load, self.crowd, self.bystanders)
+        if not self.can_generate or self.protocol in MODES or is_alone:
             return
         if self.generated == "also":
             yield self.generated_case(seed)
         if self.crowd == "also":
             yield self.crowd_case(seed)
+        if self.bystanders == "also" and self.protocol == RAFT:
+            yield self.bystander_case(seed)
         if self.load == "also" and seed % LOAD_EVERY_SEEDS == LOAD_EVERY_SEEDS - 1:
             yield self.load_case(seed)
 
@@ -163,6 +177,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             return self.load_case(seed)
         if violation.is_crowd and not self.mutant:
             return self.crowd_case(seed)
+        if violation.is_bystander and not self.mutant:
+            return self.bystander_case(seed)
         return self.generated_case(seed) if violation.is_generated and not self.mutant else self.case(seed)
 
 

@@ -38,6 +38,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - election, unavailable, backlog, resends, clean-up, starved, catch-up: see `load.progress`.
     - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.
       Or a key that no client wrote has changed.
+    - bystander: a client of a healthy shard got an error, or waited too long.
     - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
     - mutant-crash: a mutant crashed instead of breaking a rule.
@@ -59,6 +60,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its load part found it."""
     is_crowd: bool = False
     """Whether its crowd part found it."""
+    is_bystander: bool = False
+    """Whether its bystander part found it."""
 
 
 class ViolationFound(Exception):

@@ -8,6 +8,8 @@ import msgspec
 
 from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
+from comity.simulator.bystanders.plan import bystander_case
+from comity.simulator.bystanders.simulation import BystanderSimulation
 from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
 from comity.simulator.byzantine.charters import IDEAL_SIGNATURE_PATCHES
 from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
@@ -148,6 +150,8 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     if mutant.load:
         return msgspec.structs.replace(load_case(seed, mutant.protocol, mutant.load), mutant=mutant.name)
+    if mutant.bystanders:
+        return msgspec.structs.replace(bystander_case(seed), mutant=mutant.name)
     if mutant.crowd:
         return msgspec.structs.replace(crowd_case(seed, mutant.protocol), mutant=mutant.name)
     if mutant.generated and mutant.protocol in MODES:
@@ -182,6 +186,8 @@ def _simulation_type(case: Case) -> type[Simulation]:
         return ByzantineModeSimulation if case.rounds else ByzantineSimulation
     if case.rounds:
         return ModeSimulation if case.protocol in MODES else RoundsSimulation
+    if case.bystanders:
+        return BystanderSimulation
     if case.crowd:
         return CrowdSimulation
     return LoadSimulation if case.load else Simulation

@@ -191,7 +191,7 @@ class Client(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     doubts: bool = False
     """Whether this is a BFT client, which trusts no single node; see `byzantine.clients`."""
     user: str = ""
-    """In the crowd workload, the ACL user. It may not use the stored keys."""
+    """In the crowd and bystander workloads, the ACL user, which may use only some keys."""
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -263,6 +263,27 @@ class Crowd(msgspec.Struct, frozen=True, kw_only=True):
     """The number of keys that are stored first, and that no client uses."""
 
 
+class Bystanders(msgspec.Struct, frozen=True, kw_only=True):
+    """The bystander workload; see `bystanders.plan`."""
+
+    victim: int
+    """The node that has the only replica of one keyspace."""
+    leader: int
+    """The node that leads the other keyspaces at first."""
+    shards: int = 1
+    waits: bool = False
+    """Whether `comity-outage` is `wait`."""
+    excused_ms: tuple[int, int] = (0, 0)
+    """The start and end of the time in which even the healthy shards may be unavailable."""
+    clients: tuple[Client, ...] = ()
+    numbers: tuple[int, ...] = ()
+    """Which of the clients are bystanders."""
+    operations: tuple[Operation, ...] = ()
+    """See `bystanders.ledger`. Spaces separate the keys, `amount` is the padding of a value in bytes, and the
+    operations of one client and time form a pipeline.
+    """
+
+
 class Case(msgspec.Struct, frozen=True, kw_only=True):
     """All inputs of a simulation. The same case always produces the same run."""
 
@@ -288,9 +309,10 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     lies: tuple[str, ...] = ()
     """The misbehaviors of the Byzantine nodes listed in `liars`; see the `byzantine` package."""
     rounds: tuple[Round, ...] = ()
-    """The generated workload. A case has either these, or a `load`, or `clients` and `operations`."""
+    """The generated workload. A case has these, a `load`, `bystanders`, or `clients` and `operations`."""
     load: Load | None = None
     crowd: Crowd | None = None
+    bystanders: Bystanders | None = None
     format: int = FORMAT
 
     @property

@@ -10,71 +10,43 @@ from comity.replica import SeededRng
 from comity.simulator.crowds.client import CrowdClient
 from comity.simulator.crowds.plan import CLIENT_KEYS, STORED_KEYS
 from comity.simulator.errors import Violation, ViolationFound
-from comity.simulator.load.client import LoadClient
 from comity.simulator.load.commands import Request
 from comity.simulator.model.data import Data
-from comity.simulator.rounds.observer import Observer
+from comity.simulator.operated import OperatedSimulation
 from comity.simulator.settings import Case, Client
-from comity.simulator.simulation import Result, Simulation
-from comity.units import DAY_MS, MILLISECOND_NS
+from comity.simulator.simulation import Result
+from comity.units import DAY_MS
 
-POLL_NS = 20 * MILLISECOND_NS
 LARGE_VALUES, LARGE_VALUE_BYTES = 2, 1_200
 """Some stored strings exceed a simulated node's snapshot chunks, and so travel in parts."""
 _COLLECTIONS = (("HSET", "field"), ("RPUSH",), ("SADD",), ("ZADD", 1))
 """The commands that create a collection, without the key and the last argument."""
 
 
-class CrowdSimulation(Simulation):
+class CrowdSimulation(OperatedSimulation):
     """Runs a case that has a `crowd`."""
 
     def __init__(self, case: Case) -> None:
         super().__init__(case)
         assert case.crowd is not None
         self._crowd = case.crowd
-        self._observer = Observer(self.cluster)
         self._stored: Data = {}
-        self._deadline_ns = 0
 
     def client(self, plan: Client) -> CrowdClient:
         return CrowdClient(self.cluster, plan, self.collection_checker)
 
     def _prepare(self) -> None:
-        self._extend_deadline()
-        for node in self.case.settings.gateways:
-            while node not in self._observer.hosts[0].metadata_group.members.everyone():
-                self.nemesis.add_learner(node)
-                self._wait(f"gateway {node} has not joined", 5 * POLL_NS)
+        self.join_gateways()
         super()._prepare()
         users = sorted({client.user for client in self.case.clients if client.user})
         logins = [("ACL", "SETUSER", user, "on", "nopass", "+@all", f"~{CLIENT_KEYS}*") for user in users]
-        self._administer([*logins, *self._storing_commands()])
+        self.administer([Request(words) for words in (*logins, *self._storing_commands())])
         self._stored = self._stored_keys()
-
-    def _extend_deadline(self) -> None:
-        self._deadline_ns = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
-
-    def _wait(self, reason: str, duration_ns: int = POLL_NS) -> None:
-        if self.world.now_ns > self._deadline_ns:
-            raise ViolationFound("liveness", f"after {self.case.recovery_ms} ms without a fault, {reason}")
-        self.world.run_until(self.world.now_ns + duration_ns)
-
-    def _administer(self, commands: list[tuple[object, ...]]) -> None:
-        """Send an operator's commands until all succeed."""
-        errors: list[str] = []
-        operator = LoadClient(self.cluster, 1, lambda _, __, error: errors.append(error))
-        operator.send([Request(words) for words in commands])
-        while operator.unanswered or errors:
-            self._wait(errors[-1] if errors else "the operator has no reply")
-            if errors and not operator.unanswered:
-                errors.clear()
-                operator.send([Request(words) for words in commands])
-        operator.close()
 
     def _storing_commands(self) -> Iterator[tuple[object, ...]]:
         """Yield the commands for strings and small collections. Half of them have a TTL."""
         stream = SeededRng(self.case.seed, "stored keys")
-        now_ms = max(self._observer.times_ms())
+        now_ms = max(self.observer.times_ms())
         # In few cases, because a deposed leader serves no reads once a key is due, which hides other bugs.
         expires_soon = stream.chance(0.25)
         for number in range(self._crowd.stored_keys):
@@ -92,12 +64,11 @@ class CrowdSimulation(Simulation):
 
     def _stored_keys(self) -> Data:
         """Return the stored keys that outlast the run. This also checks the replicas' derived state."""
-        while isinstance(reason := self._observer.progress(), str):
-            self._wait(reason)
-        late_ms = max(self._observer.times_ms()) + DAY_MS // 2
+        self.wait_for_rest()
+        late_ms = max(self.observer.times_ms()) + DAY_MS // 2
         return {
             key: stored
-            for key, stored in self._observer.data().items()
+            for key, stored in self.observer.data().items()
             if key[1].startswith(STORED_KEYS.encode()) and not 0 < stored.expires_ms < late_ms
         }
 
@@ -107,7 +78,7 @@ class CrowdSimulation(Simulation):
 
     def _recover(self) -> None:
         super()._recover()
-        self._extend_deadline()
+        self.extend_deadline()
         found = self._stored_keys()
         for key in sorted(found.keys() | self._stored.keys()):
             if (before := self._stored.get(key)) != (after := found.get(key)):

@@ -627,7 +627,7 @@ class Nemesis:
     def _administer(self, operation: Operation) -> None:
         """Submit a membership or leadership operation to the `default` group's leader, if there is one."""
         leader = self.cluster.leader()
-        if self.cluster.trial.prefix and leader is not None and leader.host is not None:
+        if (self.cluster.trial.prefix or self.cluster.case.bystanders) and leader and leader.host:
             # That may be the leader of the keyspace under test.
             leader = self.cluster.processes.get(leader.host.default.core.leader)
         if leader is not None and leader.host is not None:

@@ -4,7 +4,8 @@ A guarantee counts as verified when thousands of seeds pass and every mutant is 
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
 are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
 cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`,
-`change_feed`, `expiry`, `promises` and `search`. The crowd workload finds those in `shortcuts`.
+`change_feed`, `expiry`, `promises` and `search`. The crowd workload finds those in `shortcuts`,
+and the bystander workload those in `isolation`.
 """
 
 from comity.simulator.mutants import (
@@ -19,6 +20,7 @@ from comity.simulator.mutants import (
     expiry,
     flow_control,
     gossip,
+    isolation,
     lost_disk,
     moving,
     node,
@@ -47,6 +49,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *shared_rules.MUTANTS,
     *shared_reads.MUTANTS,
     *shortcuts.MUTANTS,
+    *isolation.MUTANTS,
     *node.MUTANTS,
     *clocks.MUTANTS,
     *versions.MUTANTS,

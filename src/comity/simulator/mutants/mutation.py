@@ -59,6 +59,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The theme of the load workload whose progress checks have to find the bug; see `load.plan`."""
     crowd: bool = False
     """Whether the crowd part of the default seeds has to find the bug."""
+    bystanders: bool = False
+    """The same for their bystander part."""
 
 
 def always(value: Any) -> Callable[..., Any]:

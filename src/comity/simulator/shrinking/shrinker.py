@@ -13,7 +13,7 @@ from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
 from comity.simulator.modes.plan import MODES
 from comity.simulator.settings import Case
-from comity.simulator.shrinking import load, reductions, rounds
+from comity.simulator.shrinking import bystanders, load, reductions, rounds
 from comity.simulator.simulation import Result, Simulation
 
 Item = TypeVar("Item")
@@ -112,6 +112,12 @@ class _Shrinker:
         """Apply all reductions in rounds until none helps, starting with those that make runs cheaper."""
         if self.case.rounds:
             self._reduce_rounds()
+            return
+        if self.case.bystanders:
+            before = None
+            while self.case != before:
+                before = self.case
+                self._apply(bystanders.fewer_operations)
             return
         if self.case.load:
             self._minimise_list("faults")

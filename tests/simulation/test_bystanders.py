@@ -1,0 +1,53 @@
+"""The bystander part of the default seeds passes, replays and shrinks, and finds the mutants of isolation."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.simulator.bystanders.plan import TROUBLES
+from comity.simulator.campaign import Plan
+from comity.simulator.coverage import catching_seeds
+from comity.simulator.errors import Violation
+from comity.simulator.generate import run_case
+from comity.simulator.mutants.isolation import MUTANTS
+from comity.simulator.settings import decode_case, encode_case
+from comity.simulator.shrinking.shrinker import shrink
+
+DEFAULT = Plan(generated="also", crowd="also", bystanders="also", load="also")
+SEEDS = 2 * len(TROUBLES)
+DEFAULT_SEEDS = 100
+"""The number of seeds that `comity simulate` runs."""
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(SEEDS), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(SEEDS, 200))]
+)
+def test_bystanders_are_served_and_transactions_are_whole(seed):
+    result = run_case(DEFAULT.bystander_case(seed))
+    assert result.violation is None
+    assert result.operations["ok"] > 30
+
+
+def test_saved_case_replays_exactly():
+    case = DEFAULT.bystander_case(0)
+    assert run_case(decode_case(encode_case(case))) == run_case(case)
+
+
+def test_shrinking_removes_operations():
+    name = "publish-checks-lease-again"
+    case = Plan(mutant=name).case(catching_seeds()[name][0])
+    small = shrink(case, runs=6).case
+    assert len(small.bystanders.operations) < len(case.bystanders.operations)
+
+
+@pytest.mark.parametrize("name", [mutant.name for mutant in MUTANTS])
+def test_catching_case_of_a_mutant_is_part_of_a_default_seed(name):
+    """`test_mutants` runs it."""
+    recorded, _ = catching_seeds()[name]
+    assert recorded < DEFAULT_SEEDS
+    assert Plan(mutant=name, bug=False).case(recorded) in DEFAULT.further_cases(recorded)
+
+
+def test_violation_among_bystanders_leads_to_their_case():
+    violation = Violation(kind="bystander", detail="", is_bystander=True)
+    assert DEFAULT.failing_case(3, violation) == DEFAULT.bystander_case(3)
