@@ -64,6 +64,9 @@ SCRIPT_CONTENTION_ERROR = (
     b"try again\r\n"
 )
 
+PIPELINE_DROPPED = CONTENTION_ERROR
+"""Ends a combined pipeline, whose commands then run one by one."""
+
 MISROUTED = frozenset({HELD, MOVED, migration.MOVED})
 """The errors with which a group reports that its keys have migrated or are migrating."""
 TRANSIENT_ERRORS = MISROUTED | {OVERLOADED}
@@ -129,7 +132,7 @@ class Retries:
         Call this before anything that a pipeline must not cause, such as holding up other clients.
         """
         if is_tentative := txn.request.connection.is_tentative:
-            self.order.send(txn, CONTENTION_ERROR)
+            self.order.send(txn, PIPELINE_DROPPED)
         return is_tentative
 
     def fail_all(self, txns: Sequence[Transaction], reason: bytes) -> None:
