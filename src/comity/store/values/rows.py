@@ -273,8 +273,17 @@ class Rows:
         else:
             if self.view_count:
                 self.hot = self.hot.copy()  # The views must not see what has been flushed.
-            self.hot.update({number: node for number, node in self.flushing.items() if node is not None})
+            for number, node in self.flushing.items():
+                if node is None:
+                    self.hot.pop(number, None)  # Otherwise a queue fills the cache with deleted rows.
+                else:
+                    self.hot[number] = node
             self.hot_bytes += self.flushing_bytes
+            if gone := set(self.flushing_deleted_collections):
+                self.hot, self.cold = (
+                    {number: node for number, node in layer.items() if number >> ROW_BITS not in gone}
+                    for layer in (self.hot, self.cold)
+                )
         self.flushing, self.flushing_bytes = {}, 0
 
     def restart(self, engine: Engine) -> None:
