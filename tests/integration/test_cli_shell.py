@@ -138,7 +138,9 @@ def test_lost_connection_ends_the_session_without_repeating_anything(store):
     with started() as process:
         process.stdin.write(b"CLIENT ID\nBLPOP jobs 0\nSET later 1\n")
         process.stdin.flush()
-        store.client_kill_filter(_id=int(process.stdout.readline()))
+        client = int(process.stdout.readline())
+        until("BLPOP is blocked", lambda: "b" in store.client_list(client_id=[str(client)])[0]["flags"])
+        store.client_kill_filter(_id=client)
         _, err = process.communicate(timeout=60)
     assert (process.returncode, b"may or may not have taken effect" in err) == (1, True)
     assert not store.exists("later")
