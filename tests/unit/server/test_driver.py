@@ -46,6 +46,7 @@ class FakeHost:
             settings=DynamicConfig(),
             now_ns=0,
             on_fast_path=False,
+            stemmers=None,
             allow_long_turns=lambda *_: None,
             note_corruption=lambda _: None,
         )
