@@ -77,7 +77,8 @@ _DIFFERENCES = """\
 
 The keys of one command can be in different keyspaces or shards. `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`
 run separately on each shard, and other commands as a [cross-shard transaction](../concepts/transactions.md).
-The commands of a pipeline go to all shards in parallel. Commands in the same shard
+The commands of a pipeline go to all shards in parallel, except for
+[transactions and scripts](execution.md#pipelines). Commands in the same shard
 [keep their order](../concepts/consistency.md#order-in-a-pipeline).
 
 ### Listing keys
