@@ -8,6 +8,7 @@ from tests.releases.old_sources import LAST, THIRD, files_of
 from tests.support.lease_cluster import COUNTER, DAY_MS, WEEK_MS, YEAR_MS, LeaseCluster, assert_increasing
 
 from comity.client import leases
+from comity.pooling import blocking
 from comity.system import elapsed
 
 pytestmark = pytest.mark.slow
@@ -19,6 +20,7 @@ PATH = "src/comity/client/leases.py"
 def old(request, monkeypatch):
     """The release's module `comity.client.leases`."""
     monkeypatch.setitem(sys.modules, "comity.elapsed", elapsed)
+    monkeypatch.setitem(sys.modules, "comity.client.blocking", blocking)
     module = ModuleType("old_leases")
     exec(files_of(request.param, (PATH,))[PATH], vars(module))
     return module
