@@ -210,7 +210,7 @@ class LoadBalancer(Subclassable, Generic[T]):
             self._shares = None
 
     def remove_server(self, server: T) -> None:
-        """Remove a server. Its calls in flight go on."""
+        """Remove a server. Its calls in flight continue."""
         with self._lock:
             self._members.remove(self._member(server))
             self._shares = None

@@ -85,7 +85,7 @@ class FailureDetector(_Verdicts):
             return tuple(node for node, _ in self._heartbeats.values())
 
     def receive_heartbeat(self, node_id: int | str) -> None:
-        """Record that a node is alive now. Any sign of life will do, such as a reply to a request."""
+        """Record that a node is alive now. Any message counts, such as a reply to a request."""
         with self._lock:
             self._heartbeats[node_key("node_id", node_id)] = node_id, _now_ns(self._clock)
 

@@ -47,7 +47,7 @@ class CallTracer:
             if call.requests and (api := sys.modules.get(OPENTELEMETRY)) is not None:
                 parent = api.get_current_span().get_span_context()
                 return _OpenTelemetrySpan(api, parent, _name_of(call)) if parent.is_valid else None
-        except Exception:  # noqa: BLE001, S110 - the call goes on without a span
+        except Exception:  # noqa: BLE001, S110 - the call continues without a span
             pass
         return None
 

@@ -12,7 +12,7 @@ from comity.client.errors import NotDoneError, UnknownOutcomeError
 
 
 class CopyStoppedError(Exception):
-    """The local copy of a replicated object is closed or cannot go on. The call was not executed."""
+    """The local copy of a replicated object is closed or cannot continue. The call was not executed."""
 
 
 class DivergedError(CopyStoppedError):

@@ -1,4 +1,4 @@
-"""The protocol of one copy. `Copy.run` yields commands and pauses, and a driver carries them out.
+"""The protocol of one copy. `Copy.run` yields commands and pauses, and a driver executes them.
 
 Writes: the waiting calls form a batch, which is appended until the copy sees it in the log. One batch is in
 flight at a time, so concurrent callers share appends, and one sequence number for each copy finds duplicates.

@@ -41,7 +41,7 @@ class _VirtualFuture(Future[Any]):
 
 
 class SimulatedDriver(RespConnection):
-    """Carries out the steps of a copy over a connection of its own. Not thread-safe."""
+    """Executes the steps of a copy over a connection of its own. Not thread-safe."""
 
     def __init__(
         self, new_copy: Callable[[bytes, Callable[[], float]], Copy], client: SimulatedClient

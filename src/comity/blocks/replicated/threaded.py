@@ -25,7 +25,7 @@ CLOSE_WAIT_S = 1.0
 
 
 class ThreadDriver:
-    """Carries out the steps of a copy on a thread of its own. Thread-safe."""
+    """Executes the steps of a copy on a thread of its own. Thread-safe."""
 
     def __init__(self, copy: Copy, link: EmbeddedLink | ClientLink) -> None:
         self.copy = copy

@@ -78,7 +78,7 @@ class _Planner:
     def cut_some_links(self) -> None:
         """The victim loses some of its peers, mostly all but the gateway."""
         peers = self._other_voters
-        if self._stream.chance(0.3):  # The victim may go on leading, and its lost peer then has no leader.
+        if self._stream.chance(0.3):  # The victim may keep leading, and its lost peer then has no leader.
             peers = (self._stream.pick(self._bystander_nodes),)
             self._bystander_nodes = tuple(node for node in self._bystander_nodes if node not in peers)
         for peer in peers:
