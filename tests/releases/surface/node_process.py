@@ -47,8 +47,9 @@ class Node:
                 return error.code, ""
 
     def cli(self, words):
+        timeout_s = 5 * TIMEOUT_S  # A simulation takes many seconds of CPU time.
         return subprocess.run(
-            [*COMITY, *words], capture_output=True, text=True, cwd=self.folder, timeout=TIMEOUT_S, check=False
+            [*COMITY, *words], capture_output=True, text=True, cwd=self.folder, timeout=timeout_s, check=False
         )
 
 
