@@ -433,6 +433,11 @@ class ExecutorMixin:
     _has_executor = False
     """Whether the connection pool has a `CommandExecutor`."""
 
+    @property
+    def has_failover(self) -> bool:
+        """Whether comity routes and retries the commands. If not, redis-py may repeat a write unnoticed."""
+        return not self._is_plain()
+
     def _is_plain(self) -> bool:
         """Return True if the client uses a plain redis-py pool or connection, without cluster routing."""
         return not self._has_executor or not (

@@ -113,7 +113,7 @@ def _command_runner(store: Any) -> Callable[..., Any]:
         from comity.client import Client
 
         # redis-py may repeat a command whose reply was lost, and would then report a commit as refused.
-        if isinstance(store, Client) and not store._is_plain():  # noqa: SLF001
+        if isinstance(store, Client) and store.has_failover:
             return store.execute_command
     elif callable(run := getattr(store, "execute", None)) and not hasattr(store, "cursor"):
         if hasattr(store, "partition"):

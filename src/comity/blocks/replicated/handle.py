@@ -174,7 +174,7 @@ def _start(
     if _is_instance(store, "comity.server.embedded", "Embedded"):
         return ThreadDriver(copy, EmbeddedLink(store))
     # Plain redis-py may repeat a command unnoticed, so its errors do not show that nothing was executed.
-    if isinstance(store, Client) and not store._is_plain():  # noqa: SLF001
+    if isinstance(store, Client) and store.has_failover:
         return ThreadDriver(copy, ClientLink(store))
     raise TypeError(
         "store must come from comity.open or SimulatedCluster.client, or be a comity.Client without a "
