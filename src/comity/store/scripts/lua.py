@@ -134,6 +134,10 @@ class ScriptError(Exception):
         self.text = text
 
 
+_VERBATIM_TEXT = b"string"
+"""The field of a `verbatim_string` table that holds its text. It does not name a data type."""
+
+
 class Program(NamedTuple):
     """A script or library function to run.
 
@@ -610,7 +614,7 @@ class Lua:
             digits = text.replace(b"\r", b" ").replace(b"\n", b" ")
             return replies.bulk(digits) if protocol == 2 else b"(%b\r\n" % digits
         if (held := found[b"verbatim_string"]) is not None and lua51.lua_type(held) == "table":
-            kind, text = held[b"format"], held[b"string"]
+            kind, text = held[b"format"], held[_VERBATIM_TEXT]
             if isinstance(kind, bytes) and isinstance(text, bytes):
                 self._charge_reply(len(text))
                 return resp.verbatim(text, protocol, kind[:3].ljust(3))
