@@ -68,20 +68,20 @@ def random_order(rng: random.Random, customer: str, number: int) -> Order:
 
 
 def audit(answers: dict[Order, str], copies: list[Books]) -> None:
-    """Exit with an error unless every copy's books match what the customers were told."""
+    """Exit with an error unless every copy's books match the replies to customers."""
     accepted = [order for order, answer in answers.items() if answer == "accepted"]
     stock, balances = dict(STOCK), dict(BALANCES)
     for order in accepted:
         stock[order.item] -= order.quantity
         balances[order.customer] -= PRICES[order.item] * order.quantity
     books = copies[0]
-    told, sold = Counter(order.id for order in accepted), Counter(books["sales"])
+    acked, sold = Counter(order.id for order in accepted), Counter(books["sales"])
     spent = sum(BALANCES.values()) - sum(balances.values())
     problems = {
         "no order was accepted": not accepted,
         "the copies differ": any(copy != books for copy in copies),
-        f"lost: {list(told - sold)}": bool(told - sold),
-        f"doubled or never acknowledged: {list(sold - told)}": bool(sold - told),
+        f"lost: {list(acked - sold)}": bool(acked - sold),
+        f"doubled or never acknowledged: {list(sold - acked)}": bool(sold - acked),
         "the stock is wrong": books["stock"] != stock or min(stock.values()) < 0,
         "the balances are wrong": books["balances"] != balances or min(balances.values()) < 0,
         "the revenue is wrong": books["revenue"] != spent,

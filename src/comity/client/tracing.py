@@ -1,7 +1,7 @@
 """Adds the client's calls to the caller's trace, which is a `comity.blocks.Trace` or one of OpenTelemetry.
 
 A traced call is preceded by COMITY.TRACE in the same write. The nodes keep their spans, which are fetched
-only when somebody reads the trace. No error in here may reach the call.
+only when the trace is read. A tracing error must never fail the call.
 """
 
 from __future__ import annotations
