@@ -15,7 +15,8 @@ format what is new in it
 9      numbered databases, short SCAN cursors, larger transactions and values, new data commands
 10     a transaction or script runs whole, whatever shares its log entry; Bloom filters; commands on
        millions of elements; the change feed; write blocks and standbys; JSON; search indexes
-11     a speculative run in this format commits only in a log entry of this format
+11     catch-up from a backlog on disk; failover of proxied commands; ranking, stemming and aggregation
+12     temporary search indexes
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -25,7 +26,8 @@ handshake. So messages and most records need no version of their own. Log entrie
 
 A new format gets a line above and the next number in `SUPPORTED`. Each behaviour that it changes gets its own
 `WITH_` constant. Fields may be appended to a message or record without a new format, provided that nodes that
-do not know them can ignore them.
+do not know them can ignore them. A speculative run never commits in a log entry of an older format than its
+own (`comity.store.scripts.effects`), so a changed command needs nothing but its constant.
 """
 
 from __future__ import annotations
@@ -117,7 +119,6 @@ WITH_STORED_CATALOGUE = 11
 WITH_OUTCOME_QUERIES = 11
 WITH_CROSS_SHARD_RECEIPTS = 11
 WITH_DISTANT_BACKUPS = 11
-WITH_FORMAT_11_RUNS = 11
 WITH_INDEXING_LIMITS = 11
 WITH_UNINDEXED_HIDDEN_KEYS = 11
 WITH_PACED_CLEANUP = 11
@@ -125,6 +126,8 @@ WITH_STAGED_RESYNC = 11
 WITH_PAXOS_CATCH_UP = 11
 WITH_NAMED_BLOCKS = 11
 WITH_FULL_TEXT = 11
+
+WITH_TEMPORARY_INDEXES = 12
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""
@@ -152,7 +155,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 11)
+SUPPORTED = Formats(FIRST, 12)
 """The formats that this version of comity can read."""
 
 UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)

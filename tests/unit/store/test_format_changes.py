@@ -55,6 +55,11 @@ def test_commit_of_a_run_fails_only_in_an_entry_of_an_older_format(run_format, e
     assert (reply != b"+OK\r\n") == (vote == CHANGED) == (entry_format < run_format)
 
 
+@pytest.mark.parametrize(("run_format", "check"), [(9, -2), (10, -5), (11, -6), (12, -7)])
+def test_format_check_is_logged_as_released_versions_expect_it(run_format, check):
+    assert with_format_check([], run_format) == [(b"", 0, check)]
+
+
 @pytest.mark.parametrize("ignores", [False, True])
 @pytest.mark.parametrize("run_format", RUN_FORMATS)
 def test_format_check_says_whether_a_run_ignores_maxmemory(run_format, ignores):

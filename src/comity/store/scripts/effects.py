@@ -13,9 +13,8 @@ import msgspec
 
 from comity.formats.resp import OK
 from comity.formats.versions import (
+    SUPPORTED,
     WITH_COLLECTIONS,
-    WITH_FORMAT_11_RUNS,
-    WITH_LARGE_COLLECTIONS,
     WITH_LONG_SCRIPTS,
     WITH_RUN_FORMATS,
     WITH_SCRIPT_CLOCKS,
@@ -36,18 +35,11 @@ ANY_DELETION = -1
 Since cluster format 9.
 """
 
-NEEDS_FORMAT_9 = -2
-"""In place of a `Read`'s last deletion: a read that is current in exactly the log entries of format 9 or
-later. No log index is negative, so the validation of older formats fails.
+_FORMAT_CHECKS = (-2, *range(-5, -5 - (SUPPORTED.newest - WITH_RUN_FORMATS), -1))
+"""In place of a `Read`'s last deletion, one for each format from 9 on: a read that is current in exactly the
+log entries of that format or a later one. No log index is negative, so the validation of older formats fails.
+-3 and -4 are `LISTING` and `WATCHED`.
 """
-
-NEEDS_FORMAT_10 = -5
-"""The same for format 10, in which commands have other results and limits."""
-
-NEEDS_FORMAT_11 = -6
-"""The same for format 11."""
-
-_FORMAT_CHECKS = (NEEDS_FORMAT_9, NEEDS_FORMAT_10, NEEDS_FORMAT_11)
 
 IGNORES_MAXMEMORY = 1
 """In place of the version of a read of these kinds, which validation ignores: the writes are accepted at
@@ -94,11 +86,7 @@ def with_format_check(reads: list[Read], cluster_format: int, ignores_maxmemory:
 
 def format_checks(cluster_format: int) -> tuple[int, ...]:
     """Return the checks that hold in a log entry of format 9 or later, the strictest one last."""
-    if cluster_format >= WITH_FORMAT_11_RUNS:
-        return _FORMAT_CHECKS
-    return (
-        (NEEDS_FORMAT_9, NEEDS_FORMAT_10) if cluster_format >= WITH_LARGE_COLLECTIONS else (NEEDS_FORMAT_9,)
-    )
+    return _FORMAT_CHECKS[: max(cluster_format - WITH_RUN_FORMATS, 0) + 1]
 
 
 def ignores_maxmemory(encoded_reads: bytes) -> bool:
