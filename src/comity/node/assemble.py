@@ -104,6 +104,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS, KIND_EVENT_INTEREST, EventInterest
 from comity.node.runtime.export_messages import ExportLauncher
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.index_messages import KIND_IDLE_QUERY, KIND_IDLE_REPORT, IdleQuery, IdleReport
 from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.runtime.stemmers import Stemmers
@@ -457,7 +458,13 @@ class Components:
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
         saves = SaveCommands(*common, self.exports)
         self.write_commands = WriteCommands(*common, updates, self.reconciler.write_drain)
-        searches = Search(*common, self.reconciler.indexes, self.catalogue_lease, self.recorder)
+        searches = Search(
+            *common,
+            self.reconciler.indexes,
+            self.reconciler.index_expiry,
+            self.catalogue_lease,
+            self.recorder,
+        )
         self.command_modules: tuple[Commands, ...] = (
             self.backup,
             saves,
@@ -629,6 +636,8 @@ class Components:
             messages.KIND_ACCESS_REPORT: decoding_handler(
                 messages.AccessReport, keyspaces.memory_limits.access_reports.on_report
             ),
+            KIND_IDLE_QUERY: decoding_handler(IdleQuery, keyspaces.index_expiry.on_query),
+            KIND_IDLE_REPORT: decoding_handler(IdleReport, keyspaces.index_expiry.on_report),
             messages.KIND_WRITE_DRAIN: decoding_handler(
                 messages.WriteDrainReport, keyspaces.write_drain.on_report
             ),

@@ -147,6 +147,7 @@ ERROR_TEXTS = (
     "ERR Script killed by user with … KILL: nothing was done",
     "ERR Second argument must be numeric",
     "ERR Syntax error in HELLO option '…'",
+    "ERR TEMPORARY",
     "ERR The 'default' user cannot be removed",
     "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.",
     "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",

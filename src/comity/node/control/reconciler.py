@@ -28,6 +28,7 @@ from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
 from comity.node.control.index_activation import IndexActivation
+from comity.node.control.index_expiry import IndexExpiry
 from comity.node.control.memory_limits import MemoryLimits
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds
@@ -98,6 +99,7 @@ class CatalogueReconciler:
         self.router = router = self.factory.router
         self.feeds = feeds = FeedActivation(context, router, metadata)
         self.indexes = IndexActivation(context, router, metadata)
+        self.index_expiry = IndexExpiry(context, metadata, self.peers)
         self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed, feeds)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.stored = StoredCatalogue(context, router, self.peers, self.factory.jobs)
@@ -390,6 +392,7 @@ class CatalogueReconciler:
             self.factory.clients.fail_uncertain_commands(swapped)
         self.feeds.on_catalogue_changed(catalogue)
         self.indexes.on_catalogue_changed(catalogue)
+        self.index_expiry.on_catalogue_changed(catalogue)
         self.migration_workers.on_catalogue_changed(self.metadata.catalogue)
         for group in leaving:
             if group.name not in keyspaces:

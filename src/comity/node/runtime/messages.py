@@ -13,6 +13,7 @@ from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, TermQu
 from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.index_messages import IdleQuery, IdleReport
 from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
 from comity.node.runtime.scrub_messages import DigestQuery, DigestReport, ScrubRequest
@@ -865,6 +866,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(KeySubscription, KeyChanges),
         *(EventInterest, EntryEvents),
         *(HistoryRequest, HistorySamples),
+        *(IdleQuery, IdleReport),
         *(ExportRequest, ExportResponse, BarrierNotice),
         *(
             DirtyKeysRequest,

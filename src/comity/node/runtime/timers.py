@@ -68,6 +68,7 @@ class TimerId(IntEnum):
     INDEX_ACTIVATION = auto()
     SEARCHES = auto()
     SEARCH_CURSORS = auto()
+    INDEX_EXPIRY = auto()
 
 
 class Timer:

@@ -53,4 +53,5 @@ class AliasCommands(Commands):
             raise CommandError(b"Alias does not exist")
         for definition in filter(None, (old, new)):
             self.scopes.check_permission(connection, args, definition)
+            self.scopes.expiry.record_use(definition.number)
         return indexes.with_alias(catalogue, database, alias, new)

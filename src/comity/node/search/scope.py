@@ -11,6 +11,7 @@ from comity.keyspaces.catalogue import Catalogue
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.connection import Connection
 from comity.node.control.index_activation import IndexActivation
+from comity.node.control.index_expiry import IndexExpiry
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import HELD
@@ -77,6 +78,7 @@ class Scopes:
 
     admission: Admission
     activation: IndexActivation
+    expiry: IndexExpiry
 
     def check_available(self, database: int) -> None:
         """Hold a command while it is unknown which indexes a database has."""
@@ -85,12 +87,13 @@ class Scopes:
             raise Rejected(HELD)
 
     def definition_of(self, connection: Connection, args: list[bytes]) -> Definition:
-        """Return the index that a command names, if the client may use it."""
+        """Return the index that a command names, if the client may use it. That counts as a use."""
         catalogue, database = self.activation.metadata.catalogue, connection.database
         self.check_available(database)
         if (definition := indexes.resolve(catalogue, database, args[1])) is None:
             raise unknown_index(args)
         self.check_permission(connection, args, definition)
+        self.expiry.record_use(definition.number)
         return definition
 
     def find(self, connection: Connection, args: list[bytes]) -> Scope:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.node.control.index_activation import IndexActivation
+from comity.node.control.index_expiry import IndexExpiry
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.local import Commands
@@ -24,12 +25,15 @@ class Search(Commands):
     """Assembles the `modules` that declare the FT.* commands."""
 
     activation: IndexActivation
+    expiry: IndexExpiry
     lease: CatalogueLease
     recorder: DestructiveRecorder
 
     def __post_init__(self) -> None:
         common = self.context, self.clients, self.router, self.admission
-        self._runner = runner = Runner(*common, Scopes(self.admission, self.activation), self.lease)
+        self._runner = runner = Runner(
+            *common, Scopes(self.admission, self.activation, self.expiry), self.lease
+        )
         editor = Editor(*common, self.activation.metadata, self.lease)
         self.modules: tuple[Commands, ...] = (
             SearchCommands(*common, editor, runner, self.recorder),

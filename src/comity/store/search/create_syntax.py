@@ -7,7 +7,7 @@ from typing import Any, Literal, cast
 
 from msgspec.structs import replace
 
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_FULL_TEXT
+from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, WITH_FULL_TEXT, WITH_TEMPORARY_INDEXES
 from comity.store.compat.arguments import arity_error
 from comity.store.compat.case_folding import fold
 from comity.store.errors import CommandError
@@ -38,7 +38,6 @@ _UNSUPPORTED = {
     b"NOOFFSETS": b"leave it out",
     b"PAYLOAD_FIELD": b"use RETURN",
     b"SKIPINITIALSCAN": b"an index always includes the existing keys",
-    b"TEMPORARY": b"remove the index with FT.DROPINDEX",
 }
 _WITHOUT_EFFECT = frozenset({b"MAXTEXTFIELDS", b"NOFREQS", b"NOHL"})
 """These only change how Redis stores an index."""
@@ -56,7 +55,7 @@ _TUNING_COUNTS = frozenset({b"INITIAL_CAP", b"BLOCK_SIZE", b"M", b"EF_CONSTRUCTI
 
 
 def parse_definition(
-    number: int, args: Sequence[bytes], cluster_format: int = WITH_FULL_TEXT, analysis: Analysis = "plain"
+    number: int, args: Sequence[bytes], cluster_format: int = SUPPORTED.newest, analysis: Analysis = "plain"
 ) -> Definition:
     """Parse all words of FT.CREATE, or raise `CommandError`. ANALYSIS and LANGUAGE override `analysis`."""
     if len(args) < 3:
@@ -71,6 +70,7 @@ def parse_definition(
     chosen: Analysis | None = None
     arguments = list(args[2:])
     language, score, score_field = "english", 1.0, b""
+    idle_seconds = None
     while options and (name := options.value(b"FT.CREATE").upper()) != b"SCHEMA":
         if name == b"ON":
             if (found := options.value(name).upper().decode("latin-1")) not in SOURCES:
@@ -90,12 +90,19 @@ def parse_definition(
         elif name == b"ANALYSIS":
             chosen = _choice(options, name, b"PLAIN", b"REDIS").lower()
             del arguments[-options.remaining - 2 : len(arguments) - options.remaining]
+        elif name == b"TEMPORARY":
+            if cluster_format < WITH_TEMPORARY_INDEXES:
+                raise CommandError(b"ERR TEMPORARY " + REQUIRES_FINALIZE.encode())
+            idle_seconds = None if options.accept(b"-1") else options.count(name)  # -1 is Redis's default.
+            del arguments[-options.remaining - 2 : len(arguments) - options.remaining]
         elif name in _UNSUPPORTED:
             raise unsupported(name, _UNSUPPORTED[name])
         elif name not in _WITHOUT_EFFECT:
             raise CommandError(b"Unknown argument `%b`" % shown(args[-options.remaining - 1]))
     if name != b"SCHEMA":
         raise CommandError(b"No schema found")
+    if idle_seconds is not None:
+        arguments[:0] = b"TEMPORARY", b"%d" % idle_seconds
     analysis = chosen or analysis
     if analysis != implied:
         arguments[:0] = b"ANALYSIS", analysis.encode()
@@ -110,6 +117,7 @@ def parse_definition(
         tuple(sorted(set(map(fold, stop_words)))),
         tuple(arguments),
         score_field=score_field,
+        idle_seconds=idle_seconds,
     )
     if score_field:
         SOURCES[on].is_single(score_field)  # Rejects a malformed path.

@@ -72,6 +72,8 @@ def info_reply(
     ]
     if b"STOPWORDS" in map(bytes.upper, definition.arguments):
         pairs.append((b"stopwords_list", _strings(definition.stop_words)))
+    if definition.idle_seconds is not None:
+        pairs.append((b"temporary_seconds", integer(definition.idle_seconds)))
     return _encoded(pairs, protocol)
 
 

@@ -68,6 +68,7 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     arguments: tuple[bytes, ...] = ()
     """The arguments of FT.CREATE after the name, with which another server can create the same index.
     ANALYSIS can only be the first, and is there unless the rest implies it under the default setting.
+    TEMPORARY can only be next.
     """
     analysis: Analysis = "plain"
     """With "redis", words are stemmed, parameters are unescaped, and results are ranked by default."""
@@ -79,11 +80,15 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     """The SCORE of the documents that have none of their own."""
     score_field: bytes = b""
     """The field of a hash, or the JSON path, that has a document's own score."""
+    idle_seconds: int | None = None
+    """For a TEMPORARY index, how long it may be unused before it is dropped. Since format 12."""
 
     def stored_form(self) -> tuple[object, ...]:
-        """Return what a shard stores and hashes. For format 10, that is the same in every release."""
+        """Return what a shard stores and hashes. For each format, that is the same in every release."""
         values = msgspec.structs.astuple(self)
-        return values if self.keeps_statistics else values[: self.__struct_fields__.index("analysis")]
+        if self.idle_seconds is not None:
+            return values
+        return values[: self.__struct_fields__.index("idle_seconds" if self.keeps_statistics else "analysis")]
 
     @property
     def needs_stemmer(self) -> bool:

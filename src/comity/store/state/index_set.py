@@ -16,11 +16,13 @@ VERSION_KEY = b""
 class IndexSet(dict[int, ShardIndex]):
     """The indexes by `Definition.number`. `version` is the catalogue version that last configured them."""
 
-    __slots__ = ("_flushed_numbers", "_flushed_version", "_numbers", "version")
+    __slots__ = ("_flushed_numbers", "_flushed_version", "_numbers", "version", "written")
 
     def __init__(self, rows: Rows, records: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """`records` are the stored ones, with keys that lack their family's prefix."""
         self.version = 0
+        self.written: set[int] = set()
+        """The indexes with a document that was written since `take_written`. This is not replicated state."""
         for key, record in records:
             if key == VERSION_KEY:
                 self.version = int.from_bytes(record, "big")
@@ -31,10 +33,16 @@ class IndexSet(dict[int, ShardIndex]):
 
     def map_prefixes(self) -> None:
         """Prepare `numbers_for`, after indexes have been added or removed."""
+        self.written.intersection_update(self)
         self._numbers = PrefixMap[list[int]]()
         for number in sorted(self):
             for prefix in self[number].definition.prefixes:
                 self._numbers.setdefault(prefix, []).append(number)
+
+    def take_written(self) -> set[int]:
+        """Return and reset `written`."""
+        written, self.written = self.written, set()
+        return written
 
     def numbers_for(self, key: bytes) -> list[int]:
         """Return the indexes that have a prefix of a key, in order. The other indexes cost nothing."""

@@ -52,7 +52,7 @@ class ServerIndexes:
             return
         analysis = analysis_of(spec)
         try:
-            send(ANALYSIS, analysis.encode(), *spec.redis_arguments)
+            send(ANALYSIS, analysis.encode(), *spec.without_analysis)
         except redis.ResponseError as error:
             if analysis != "plain" or "`ANALYSIS`" not in str(error):
                 raise

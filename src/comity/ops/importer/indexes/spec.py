@@ -25,9 +25,14 @@ class IndexSpec(NamedTuple):
     """None if the server cannot list them."""
 
     @property
-    def redis_arguments(self) -> tuple[bytes, ...]:
+    def without_analysis(self) -> tuple[bytes, ...]:
         """The arguments without the option that only comity has."""
-        return self.arguments[2:] if self.arguments[:1] == (ANALYSIS,) else self.arguments
+        return _without_leading(ANALYSIS, self.arguments)
+
+    @property
+    def redis_arguments(self) -> tuple[bytes, ...]:
+        """The arguments for Redis. It would delete the documents along with a TEMPORARY index."""
+        return _without_leading(b"TEMPORARY", self.without_analysis)
 
     def parse(self) -> Definition:
         """Return the definition without a name, or raise `CommandError`."""
@@ -47,6 +52,10 @@ class IndexSpec(NamedTuple):
             ]
             return replace(found, fields=fields, arguments=())
         return spec.arguments
+
+
+def _without_leading(option: bytes, arguments: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    return arguments[2:] if arguments[:1] == (option,) else arguments
 
 
 Name = tuple[int, bytes]
