@@ -31,7 +31,6 @@ import numpy as np
 from benchmarks.cliffs.connection import Command, Connection, wait_for
 from benchmarks.cliffs.options import THIS_BUILD
 from benchmarks.cliffs.servers import Server, comity, settle
-from benchmarks.stalls import term
 from comity.units import MIB
 
 MAX_RATIO = 2.0
@@ -262,7 +261,7 @@ def knn(options: argparse.Namespace) -> list[str]:
         schema = ("SCHEMA", "v", "VECTOR", "FLAT", len(space), *space)
         wait_for(lambda: server.admin("FT.CREATE", "vectors", "PREFIX", 1, "vector:", *schema), "an index")
         load(server, range(options.vectors), vectors.write)
-        first_term, pings_ms, queries = term(server), [0.0], vectors.draw(KNN_PER_ROUND)
+        first_term, pings_ms, queries = server.term(), [0.0], vectors.draw(KNN_PER_ROUND)
         with closing(server.connect()) as connection:
             with repeating(server, PING_INTERVAL_S, lambda other: pings_ms.append(elapsed_ms(other, "PING"))):
                 cold_ms = elapsed_ms(search, connection, queries[0])
@@ -273,7 +272,7 @@ def knn(options: argparse.Namespace) -> list[str]:
             with repeating(server, WRITE_INTERVAL_S, lambda other: vectors.write_some(other, count)):
                 busy = compare(connection, vectors, options.rounds)
             rows[f"{vectors.written / (time.monotonic() - start_s):,.0f} writes/s"] = busy
-        used_bytes, elections = metric(server, "comity_vector_cache_bytes"), term(server) - first_term
+        used_bytes, elections = metric(server, "comity_vector_cache_bytes"), server.term() - first_term
     print("| Load | KNN | Plain NumPy | Ratio | Range |\n|---|--:|--:|--:|--:|")
     for title, (own_ms, plain_ms, ratios) in rows.items():
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"

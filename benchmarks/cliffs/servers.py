@@ -92,6 +92,12 @@ class Server(ExitStack):
         """Return the parsed reply to KEYSPACE INFO."""
         return json.loads(self.admin("KEYSPACE", "INFO", name, node=node))
 
+    def term(self) -> int:
+        """Return the highest Raft term of the default keyspace, or 0 for a single server."""
+        if len(self.ports) == 1:
+            return 0
+        return max(self.keyspace(node=node)["here"]["term"] for node in range(len(self.ports)))
+
     def aim_at_leader(self, keyspace: str = "default") -> None:
         """Rotate `ports` so that the leader of a keyspace comes first."""
         if self.name == "comity":

@@ -18,7 +18,7 @@ from comity.replica import Done, TransferLeadership
 from comity.security.rights import Permissions
 from comity.security.users import DEFAULT_USER
 from comity.server import http
-from comity.server.admin import AdminPort, check_browser_request
+from comity.server.admin import ROUTES, AdminPort, check_browser_request
 from comity.server.driver import AsyncioDriver
 from comity.server.http import MAX_BODY_BYTES, Request
 from comity.server.listener import bind
@@ -314,6 +314,6 @@ def test_dashboard_data_requires_a_login(path: str) -> None:
         disabled = SimpleNamespace(user=SimpleNamespace(enabled=False))
         admin.port.driver.host.access.users[DEFAULT_USER_NAME] = cast("Permissions", disabled)
         assert (await admin.request(request(f"GET {path}")))[0] == 401
-        assert admin.port.routes[path].required_command == (b"COMITY.CLUSTER",)
+        assert ROUTES[path].required_command == (b"COMITY.CLUSTER",)
 
     run(body)
