@@ -39,6 +39,7 @@ class MemorySession(Session):
         return replies
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip", "engine", "byzantine"]
 )
@@ -62,6 +63,7 @@ def test_keys_have_details_and_values(mode):
         assert "marker" in str(asyncio.run(queries.read(session, row["key"]["text"].encode(), b""))["rows"])
 
 
+@pytest.mark.slow
 def test_search_without_matches_stops_after_a_bounded_scan(monkeypatch):
     monkeypatch.setattr(queries, "MAX_SCANS", 3)
     deployment = Deployment("raft", 1)

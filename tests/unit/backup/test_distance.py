@@ -86,7 +86,7 @@ def capture_under_writes(backup: DistantBackup, attempts: int) -> int:
     return complete
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("between_members", "to_backup", "pause_ms"),
     [
@@ -189,7 +189,7 @@ def test_snapshot_resumes_after_lost_replies() -> None:
     assert {piece.serial for pack in packs for piece in pack.pieces if isinstance(piece, Chunk)} == {1}
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_many_groups_share_round_trips(mode: str) -> None:
     created = [("KEYSPACE", "CREATE", f"k{n}", "REPLICATION", mode, "REPLICAS", 1) for n in range(32)]

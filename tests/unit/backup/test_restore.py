@@ -78,6 +78,7 @@ def test_recover_reports_lost_keys_when_the_survivor_missed_a_migration(
     assert any("keys of any age" in group["lost"] for group in report["groups"])
 
 
+@pytest.mark.slow
 def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +110,7 @@ def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
         assert not data.count(b"a secret")
 
 
+@pytest.mark.slow
 def test_verify_accepts_a_keyspace_that_is_over_its_memory_limit(tmp_path: Path) -> None:
     backup = start_backup(count=1)
     backup.do("MSET", *[word for key in range(100) for word in (key, bytes(2000))])

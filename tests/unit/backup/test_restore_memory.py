@@ -46,6 +46,7 @@ def test_scan_of_a_shard_leaves_no_rows_in_its_cache() -> None:
     assert not rows.cold
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replication", ["raft", "gossip"])
 def test_load_waits_for_the_flush_at_the_unflushed_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replication: str

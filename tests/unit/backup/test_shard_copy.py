@@ -56,6 +56,7 @@ def contents(machine: StateMachine) -> list[object]:
     ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(4))
 def test_copied_shard_equals_one_built_by_commands_also_after_more_writes(seed, monkeypatch) -> None:
     monkeypatch.setattr(shard_copy, "SLICE_BYTES", 500)

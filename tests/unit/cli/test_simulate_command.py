@@ -45,6 +45,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
     return int(str(ended.value.code)), capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_undecided_seed_is_named_with_its_round_and_has_not_passed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ def test_tick_advances_even_when_physical_clock_goes_back(time: HybridTime, now_
     assert after.drift_ns(now_ns) > -TICK_NS
 
 
+@pytest.mark.slow
 @given(times, instants, times)
 def test_receive_advances_past_local_and_remote_time(own: HybridTime, now_ns: int, sent: HybridTime) -> None:
     after = own.receive(now_ns, sent, max_drift_ns=100 * TICK_NS)

@@ -46,6 +46,7 @@ def flat(text: str) -> str:
     return " ".join(text.split())
 
 
+@pytest.mark.slow_after_first
 @kinds
 @pytest.mark.parametrize("replicas", [1, 2, 3, 4, 5])
 def test_explanation_is_json_and_fits_a_terminal(kind: str, replicas: int) -> None:

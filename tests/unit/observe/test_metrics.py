@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster
 from tests.support.monitoring_files import FOLDER, grafana_queries
@@ -57,6 +58,7 @@ def test_commands_are_counted_by_keyspace() -> None:
     assert samples(cluster)[series] == before + 10
 
 
+@pytest.mark.slow
 def test_node_without_a_replica_names_the_keyspace() -> None:
     """`ComityKeyspaceUnserved` relies on this when all replicas are down."""
     cluster = started(3)

@@ -51,6 +51,7 @@ def destination(monkeypatch):
     return Destination(monkeypatch)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("layout", "count"),
     [("SHARDS 3", 8), ("REPLICATION chain", 4), ("REPLICATION paxos", 2), ("REPLICATION gossip", 2)],
@@ -66,6 +67,7 @@ def test_each_shard_with_a_log_gets_one_block_of_each_form(destination, layout, 
     assert destination.sent[RESTORE_BLOCK] == count
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("restoring", [False, True])
 @pytest.mark.parametrize("change", ["ALTER default SHARDS 3", "CREATE k REPLICATION paxos"])
 def test_blocks_arrive_with_an_outdated_shard_map(destination, change, restoring):
@@ -97,6 +99,7 @@ def test_values_of_blocks_are_read_back(destination):
         assert sorted(target.report.different) == [(0, b"k:0"), (0, b"k:1")]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("rules", ["-restore", "-comity.restore -mset -set", "-comity.routes"])
 def test_keys_arrive_without_the_commands_for_blocks(destination, rules):
     destination.change(f"ACL SETUSER default {rules}")
@@ -119,6 +122,7 @@ def test_writes_of_one_key_keep_their_order_around_a_block(destination):
     assert destination.client(["EXISTS", KEYS[0]]) == 0
 
 
+@pytest.mark.slow
 def test_invalid_block_changes_nothing(destination):
     large = with_footer(b"\1\x41\0" + b"\1a" * 256)
     destination.change("CONFIG SET comity-command-elements 200000")
@@ -133,6 +137,7 @@ def test_invalid_block_changes_nothing(destination):
     assert destination.client("DBSIZE") == 0
 
 
+@pytest.mark.slow
 def test_blocks_stay_within_the_limit_on_payloads(destination):
     dump = with_footer(b"\2\1" + string(bytes(8000)))
     with destination.target(restoring=True) as target:

@@ -32,6 +32,7 @@ def answer(plain, context):
             sock.sendall(b"+OK\r\n" * data.count(b"*"))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("uri", "host", "query", "is_accepted"),
     [

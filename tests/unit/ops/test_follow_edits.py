@@ -15,6 +15,7 @@ def following_a(kind, size=300):
     return following
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", EDITS)
 def test_generated_edits_arrive_without_another_copy(kind):
     follow_generated_edits(following := Following(), kind, seed=1, rounds=8)

@@ -108,6 +108,7 @@ def test_idle_cluster_is_probed_at_the_idle_rate_only_if_one_is_given(cluster, i
     assert cluster.discoveries == 1, "refreshes reuse the open connections"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "change",
     [

@@ -51,6 +51,7 @@ def test_numbers_of_a_long_array_are_aligned():
     assert lines[-4:] == [b" 9) 1) a", b"    2) b", b"10) 1) a", b"    2) b"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=20), max_size=3))
 def test_shown_strings_can_be_typed_again(words):
     assert split_inline(b" ".join(map(quoted, words))) == words

@@ -65,6 +65,7 @@ def test_a_failed_login_changes_nothing(cluster: AclCluster) -> None:
     assert cluster.ask(1, connection, "ACL", "WHOAMI") == b"$3\r\napp\r\n"
 
 
+@pytest.mark.slow
 def test_password_guessing_is_throttled(cluster: AclCluster) -> None:
     """A client guesses passwords repeatedly. After a threshold, the delay doubles with each guess."""
     connection, right = cluster.connect(2), 0
@@ -148,6 +149,7 @@ def test_token_of_deleted_user_is_rejected_after_name_reuse(cluster: AclCluster)
     assert cluster.ask(3, cluster.connect(3), "AUTH", "app", fresh) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_other_user_names_do_not_reset_throttling(
     cluster: AclCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -132,6 +132,7 @@ def test_node_survives_garbage_before_and_after_tls_handshake(node: TlsNode) -> 
         assert answer(connection, login(node)) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_stalled_tls_handshakes_do_not_block_clients(node: TlsNode) -> None:
     """A thousand connections stall before or during the TLS handshake. Other clients can still connect."""
     held = []
@@ -148,6 +149,7 @@ def test_stalled_tls_handshakes_do_not_block_clients(node: TlsNode) -> None:
             each.close()
 
 
+@pytest.mark.slow
 def test_certificate_authenticates_only_its_own_user(node: TlsNode) -> None:
     """A client uses a user certificate for a different user, or presents one for a nonexistent user."""
     with node.connect(node.node.redis_port) as connection:
@@ -204,6 +206,7 @@ def test_admin_port_enforces_permissions(node: TlsNode) -> None:
         assert b" 403 " in http_request(node, line, "reads:pw")
 
 
+@pytest.mark.slow
 def test_revoked_certificate_is_rejected_without_restart(tmp_path: Path) -> None:
     """A certificate is used after its revocation. The running node reloads the revocation list."""
     with running_tls_node(tmp_path) as node:

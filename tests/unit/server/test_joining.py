@@ -76,6 +76,7 @@ def test_node_does_not_start_on_an_unfinished_restore(tmp_path: Path) -> None:
         DataDirectory(str(tmp_path), "comity", 1)
 
 
+@pytest.mark.slow
 def test_member_of_another_cluster_is_found_although_the_lookup_exceeds_the_timeout(tmp_path, monkeypatch):
     (tmp_path / "cluster.key").write_text(OLD_KEY)
     look_up = socket.getaddrinfo

@@ -63,6 +63,7 @@ def test_keyspace_is_ready_exactly_when_it_accepts_writes(mode: str, with_users:
     assert not cluster.hosts[1].health()[0]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_keyspace_is_ready_again_after_one_node_fails(mode: str) -> None:
     cluster = cluster_with(f"KEYSPACE CREATE carts REPLICATION {mode}")

@@ -156,6 +156,7 @@ def test_unknown_mutant_name_raises():
         mutants.mutant_named("nobody")
 
 
+@pytest.mark.slow
 def test_mutants_assign_only_attributes_that_the_product_has():
     """An assignment to a renamed attribute would create a new one, which nothing reads."""
     unknown = []

@@ -28,6 +28,7 @@ def test_case_saved_before_a_switch_existed_keeps_its_meaning(saved: bytes, swit
     assert {name for name in (*SERVER_SWITCHES, "waiting_clients") if getattr(settings, name)} == switched_on
 
 
+@pytest.mark.slow
 def test_some_default_seeds_have_each_optional_feature() -> None:
     plan = Plan(duration_ms=1000)
     storage = ("scrub_ms=1500", "hung-disk", "bad-block", "lost-table")

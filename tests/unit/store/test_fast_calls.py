@@ -261,6 +261,7 @@ def test_a_few_slow_calls_count_as_a_whole_slice_of_work():
     assert lua.work >= LONG_SCRIPT_LIMITS.slice_work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_long", [False, True])
 def test_random_commands_give_the_same_replies_and_state_with_predictions(is_long):
     lua, text, deferred = Lua(print), b"return {redis.pcall(unpack(ARGV))}", 0

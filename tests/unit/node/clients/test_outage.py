@@ -61,7 +61,7 @@ def pipelines(prefix):
     ]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("delay_ms", [0, 3000])
 def test_every_kind_of_request_outlives_an_outage(layout, delay_ms):

@@ -253,6 +253,7 @@ def test_blocked_client_is_redirected_when_its_slot_moves() -> None:
     assert cluster.received(before[key], clients[key].connection).endswith(b"$1\r\nx\r\n")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("tag", "abcdef")
 @pytest.mark.parametrize(
     ("pattern", "is_confined"),

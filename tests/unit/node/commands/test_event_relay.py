@@ -67,6 +67,7 @@ class Listening:
         return self.cluster.hosts[self.node].clients.connections[self.subscriber.connection].closing
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_events_continue_through_lost_messages_and_a_crash(mode):
     setup, rng, expected = Listening(f"REPLICATION {mode}"), random.Random(1), []
@@ -81,6 +82,7 @@ def test_events_continue_through_lost_messages_and_a_crash(mode):
     assert (setup.heard(), setup.is_closed) == (expected, False)
 
 
+@pytest.mark.slow
 def test_events_of_new_databases_and_shards_arrive():
     setup, expected = Listening(), []
     for database in range(1, 5):
@@ -129,6 +131,7 @@ def test_consumer_that_a_read_or_claim_creates_is_announced_once():
         assert setup.heard() == ["0__:xgroup-createconsumer k:s"]
 
 
+@pytest.mark.slow
 def test_subscriber_is_disconnected_if_the_last_events_of_a_removed_shard_are_lost(monkeypatch):
     setup, send = Listening(), EventSource._send
     old = setup.cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].number
@@ -145,6 +148,7 @@ def test_subscriber_is_disconnected_if_the_last_events_of_a_removed_shard_are_lo
     assert setup.is_closed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["ALTER k SHARDS 2", "DROP k DELETE"])
 def test_subscriber_waits_for_the_late_events_of_a_removed_shard(change):
     setup = Listening()

@@ -112,7 +112,7 @@ RARE = [
 ]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 4])
 def test_generated_pipelines_equal_their_commands_sent_one_by_one(shards):
     cluster = new_client(shards).cluster
@@ -208,6 +208,7 @@ def test_transaction_that_shares_a_commit_with_mset_gets_its_own_replies():
     assert counter("EXEC") == [1] * 12
 
 
+@pytest.mark.slow
 def test_large_remote_reads_between_writes_keep_their_replies(monkeypatch):
     monkeypatch.setattr(reply_estimate, "UNKNOWN_KEY_BYTES", 512)  # In proportion to the limits.
     cluster = started(bounds=NodeLimits(waiting_bytes=4 << 20, connection_output_bytes=1 << 20))

@@ -72,6 +72,7 @@ def test_expired_hash_fields_are_reclaimed_in_paxos():
     assert nodes.ask(2, "HSET", "k:some", "d", "new") == 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_a_replica_that_missed_a_newer_write_does_not_delete_it(mode):
     nodes = Nodes(mode)

@@ -252,6 +252,7 @@ class DistantRepairingCluster(RepairingCluster, DelayedCluster):
         return msgspec.structs.replace(super().configured(config), bounds=bounds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_frames", [False, True])
 def test_distant_repair_keeps_many_chunks_in_flight(loses_frames):
     cluster, rng = settled_cluster(DistantRepairingCluster()), random.Random(1)

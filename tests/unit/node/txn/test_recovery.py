@@ -88,6 +88,7 @@ def is_deleted_within(cluster, number, seconds):
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_prepared", [True, False])
 def test_transaction_that_outlives_a_migrated_shard_runs_once(monkeypatch, was_prepared):
     monkeypatch.setattr(coordinator_module, "OUTCOME_RESEND_MS", 100)
@@ -113,7 +114,7 @@ def test_transaction_that_outlives_a_migrated_shard_runs_once(monkeypatch, was_p
     assert reply == [1, 1]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["", "KEYSPACE ALTER a SHARDS 3 FORCE", "KEYSPACE DROP a DELETE"])
 def test_migrated_shard_without_a_worker_keeps_an_outcome_that_another_shard_needs(monkeypatch, ending):
     cluster, admin, source = with_movable_keyspaces()
@@ -146,7 +147,7 @@ def test_resent_prepare_may_have_voted_in_a_group_that_is_gone(retried, reply):
     ]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "chain"])
 def test_lagging_new_leader_of_a_migrated_shard_keeps_an_outcome(monkeypatch, mode):
     cluster, _, source = with_movable_keyspaces(mode)

@@ -65,6 +65,7 @@ def test_only_one_of_three_concurrent_scripts_finds_no_key(cluster, count, datab
     assert sorted(replies) == ([[0], [0], [1]] if in_transaction else [0, 0, 1])
 
 
+@pytest.mark.slow_after_first
 @each_command
 @pytest.mark.parametrize("newest_format", [WITH_DATABASES, 10])
 def test_read_only_script_on_a_lagging_follower_sees_an_acknowledged_key(count, newest_format):
@@ -121,6 +122,7 @@ def test_listing_that_cannot_be_atomic_is_rejected_without_effect():
     assert client("EXISTS k") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("newest_format", [WITH_DATABASES, 10])
 def test_listing_leaves_out_the_keyspaces_that_a_script_cannot_use(newest_format):
     client = Client(started(formats=Formats(FIRST, newest_format)))
@@ -153,6 +155,7 @@ def scan_pages(overlay, *options):
         yield keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_scan_loop_among_its_own_writes_is_validated_as_one_listing(seed):
     random, names = Random(seed), [b"%d" % number for number in range(200)]
@@ -174,6 +177,7 @@ def test_scan_loop_among_its_own_writes_is_validated_as_one_listing(seed):
         assert is_current != key.endswith((b"0", b"5"))
 
 
+@pytest.mark.slow
 def test_scan_loop_that_deletes_costs_in_proportion_to_the_keys():
     def calls(count):
         overlay = overlay_above(b"%d" % number for number in range(count))

@@ -27,6 +27,7 @@ def client():
     return client
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize(
     ("text", "runs"),

@@ -159,6 +159,7 @@ def test_read_of_a_missing_key_ignores_deletions_only_in_the_new_format(version,
     assert answer.replies[2:] == [reply, b"*-1\r\n"]
 
 
+@pytest.mark.slow
 def test_proxied_pipeline_shares_log_entries_and_keeps_scripts_read_only():
     cluster = settled_cluster(Cluster(4))
     create = ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft", "REPLICAS", 3)
@@ -173,6 +174,7 @@ def test_proxied_pipeline_shares_log_entries_and_keeps_scripts_read_only():
     assert machine.applied == before + 2
 
 
+@pytest.mark.slow
 def test_transaction_with_a_script_runs_on_a_node_without_a_replica():
     cluster = settled_cluster(Cluster(3))
     assert (

@@ -33,6 +33,7 @@ def evaluate(cluster: Cluster, text: str, *rest: str | int, node: int = 1) -> by
     return cluster.call(node, ("EVAL", text, *(rest or (0,))), within_ms=500)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("newest", "replies"),
     [(10, ("15", "0.10000000000000001", "9 1 5", "ERR no job")), (11, ("15", "0.1", "5 2 8", "no job"))],
@@ -176,6 +177,7 @@ def test_script_cannot_run_forever_or_escape_the_sandbox(cluster: Cluster, text:
     assert evaluate(cluster, "return 1") == b":1\r\n"
 
 
+@pytest.mark.slow
 def test_concurrent_scripts_on_one_key_lose_no_update(cluster: Cluster) -> None:
     text = (
         "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) return redis.call('GET', KEYS[1])"
@@ -251,6 +253,7 @@ def test_transaction_runs_scripts_and_aborts_if_a_watched_key_changed(
     assert cluster.call(1, ("GET", "a")) == b"$3\r\n100\r\n"
 
 
+@pytest.mark.slow
 def test_script_is_proxied_and_an_undeclared_key_of_another_keyspace_is_fetched(
     cluster: Cluster,
 ) -> None:
@@ -309,6 +312,7 @@ def test_script_reply_matches_its_effects_despite_clock_skew() -> None:
     assert cluster.call(node, ("HGET", "h", "f")) == b"$3\r\nold\r\n"
 
 
+@pytest.mark.slow
 def test_killed_script_has_no_effect_and_script_writes_are_limited(
     cluster: Cluster,
 ) -> None:

@@ -71,6 +71,7 @@ def commits_for(cluster: Cluster, pairs: list[Pair]) -> int:
     return core.floor - before
 
 
+@pytest.mark.slow
 def test_each_transaction_of_a_shared_commit_gets_its_own_replies() -> None:
     cluster, keys = sharded()
     pairs = ring(keys)
@@ -86,6 +87,7 @@ def test_each_transaction_of_a_shared_commit_gets_its_own_replies() -> None:
     assert core.floor - before == 1
 
 
+@pytest.mark.slow
 def test_shared_commit_has_a_limited_number_of_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(coordinator, "MAX_BATCH_TXNS", 2)
     cluster, keys = sharded()
@@ -106,6 +108,7 @@ def test_shards_on_different_nodes_share_no_commit() -> None:
         assert len(replicas) == 2 or (len(voters) == 1 and None not in voters)
 
 
+@pytest.mark.slow
 def test_shard_without_a_leader_holds_up_no_other_transaction() -> None:
     cluster, keys = sharded()
     spread_leaders(cluster)
@@ -122,6 +125,7 @@ def test_shard_without_a_leader_holds_up_no_other_transaction() -> None:
     assert exec_replies(cluster, 1, connections) == expected
 
 
+@pytest.mark.slow
 def test_shard_with_a_silent_leader_holds_up_no_transaction_once_its_vote_is_overdue() -> None:
     cluster, keys = sharded()
     spread_leaders(cluster)

@@ -102,6 +102,7 @@ def test_replies_to_a_pipeline_do_not_depend_on_the_budget(node):
     assert_replicas_equal(tight)
 
 
+@pytest.mark.slow
 def test_clients_that_share_entries_with_costly_ones_keep_their_order():
     cluster = filled_cluster(TIGHT)
     costly, cheap = ([Client(cluster, node) for node in cluster.hosts] for _ in range(2))
@@ -116,6 +117,7 @@ def test_clients_that_share_entries_with_costly_ones_keep_their_order():
     assert_replicas_equal(cluster)
 
 
+@pytest.mark.slow
 def test_proxied_pipeline_is_carried_over_in_order():
     cluster = filled_cluster(TIGHT)
     client = Client(cluster)
@@ -147,6 +149,7 @@ def test_request_past_a_hard_limit_has_no_effect(form, texts, error, monkeypatch
     assert_replicas_equal(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["transaction", "scripts in a transaction", "across groups"])
 @pytest.mark.parametrize("source", [[], ["RENAME text moved"], ["SET moved " + "x" * 1000]])
 def test_transaction_with_too_large_replies_has_no_effect(form, source):

@@ -169,6 +169,7 @@ def test_new_scan_of_a_leaderless_keyspace_finds_a_deletion_that_was_missed(mirr
     assert mirror.data == {(0, b"k:c"): b"1"}
 
 
+@pytest.mark.slow
 def test_standby_continues_through_snapshots_compaction_expiry_and_a_new_run(mirror):
     backup = mirror.backup
     backup.do("MSET", "a", 1, "b", 2, "c", 3)
@@ -195,6 +196,7 @@ def test_standby_continues_through_snapshots_compaction_expiry_and_a_new_run(mir
     assert mirror.data == {(0, b"a"): b"2"}
 
 
+@pytest.mark.slow
 def test_standby_stays_at_its_point_while_later_ones_are_partial_or_unreadable(mirror, monkeypatch):
     backup = mirror.backup
     backup.do("KEYSPACE", "CREATE", "lone", "REPLICAS", 1, "NODES", 3)
@@ -225,6 +227,7 @@ def test_standby_stays_at_its_point_while_later_ones_are_partial_or_unreadable(m
     assert mirror.data == {(0, b"a"): b"1"}
 
 
+@pytest.mark.slow
 def test_promotion_reports_the_writes_of_a_transaction_that_was_in_doubt(mirror):
     backup, cluster = mirror.backup, mirror.backup.cluster
     for name in "xy":
@@ -291,6 +294,7 @@ def test_external_keyspace_is_a_loss_under_any_selection_and_its_keys_are_unknow
     assert [mirror.source.is_external(*name) for name in names] == [True, False, False]
 
 
+@pytest.mark.slow
 def test_group_starts_over_from_a_snapshot_after_its_log_buffer_overflows(tmp_path):
     mirror = mirror_of("nodes", tmp_path, bounds=NodeLimits(backup_bytes=4000, snapshot_chunk_bytes=300))
     with closing(mirror.source):

@@ -109,6 +109,7 @@ def test_standby_follows_changes_of_keyspaces_and_settings():
     assert admin("SET k 1") == OK
 
 
+@pytest.mark.slow
 def test_plain_follow_creates_keyspaces_by_database_and_keeps_the_others():
     source, admin = admin_of(), admin_of()
     run(source, "KEYSPACE CREATE :db1 REPLICATION chain", "SWAPDB 1 2")

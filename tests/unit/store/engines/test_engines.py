@@ -423,6 +423,7 @@ def test_writes_do_not_wait_for_the_files_that_a_bulk_load_has_left(tmp_path: Pa
     assert waits
 
 
+@pytest.mark.slow
 def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("comity.store.engines.compaction.TABLES_PER_DISK", 1)  # Any disk counts as large.
     monkeypatch.setattr("comity.store.engines.compaction.BULK_FREE_BYTES", 0)

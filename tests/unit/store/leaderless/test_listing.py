@@ -46,6 +46,7 @@ def test_literal_prefix_before_first_colon_is_the_keyspace(pattern: bytes, name:
     assert keyspace_of_pattern(pattern) == name
 
 
+@pytest.mark.slow
 @given(pattern=st.text("ab:*?[]\\^-").map(str.encode), key=st.text("ab:*").map(str.encode))
 def test_keys_matching_a_pattern_belong_to_its_keyspace(pattern: bytes, key: bytes) -> None:
     name = keyspace_of_pattern(pattern)

@@ -27,6 +27,7 @@ def metres_between(*points):
     return 2 * 6372797.560856 * math.asin(min(1, math.dist(*ends) / 2))
 
 
+@pytest.mark.slow
 def test_circles_find_all_points_across_the_poles_and_the_date_line():
     rng = random.Random(1)
     shards = Shards("ON JSON SCHEMA $.at AS at GEO", 2)

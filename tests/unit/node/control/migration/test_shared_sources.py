@@ -82,6 +82,7 @@ def stuck_creation():
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cancelled", "other"), ["ab", "ba"])
 def test_unfinished_creation_can_be_cancelled(cancelled, other):
     cluster = stuck_creation()
