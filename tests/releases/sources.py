@@ -41,9 +41,16 @@ def modules():
 
 @functools.cache
 def _nodes_by_type(module_name):
-    found = {}
-    for node in ast.walk(syntax_tree(module_name)):
+    """This takes half the time of `ast.walk`. It leaves out the `ctx` of expressions."""
+    found, queue = {}, [syntax_tree(module_name)]
+    for node in queue:
         found.setdefault(type(node), []).append(node)
+        for field in node._fields:
+            value = getattr(node, field)
+            if isinstance(value, list):
+                queue += [each for each in value if isinstance(each, ast.AST)]
+            elif isinstance(value, ast.AST) and field != "ctx":
+                queue.append(value)
     return found
 
 

@@ -1,6 +1,7 @@
 """Commands, arguments and flags. Each is parsed through the entry point, without running the command."""
 
 import contextlib
+import functools
 import io
 from pathlib import Path
 from unittest import mock
@@ -101,8 +102,14 @@ def record():
     return recorded
 
 
+@functools.cache
+def _outcome(*words):
+    """Releases share most of their command lines."""
+    return _parse(words)[:2]
+
+
 def check(recorded):
     for label, words in recorded.items():
-        accepted, output, _ = _parse(words)
+        accepted, output = _outcome(*words)
         if not accepted:
             yield f"cli comity {label} is refused: {output}"

@@ -56,15 +56,23 @@ def record():
 
 
 def check(recorded):
+    for name, value in recorded.items():
+        yield from _problems(name, json.dumps(value))
+
+
+@functools.cache
+def _problems(name, encoded):
+    """Releases share most of their settings."""
+    value, problems = json.loads(encoded), []
+    variable = _PREFIX + name.replace(".", "_").upper()
+    text = ",".join(value) if isinstance(value, list) else value
+    environment = {variable: text if isinstance(text, str) else encoded}
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "comity.toml")
-        for name, value in recorded.items():
-            file.write_text(f"{name} = {json.dumps(value)}\n")
-            variable = _PREFIX + name.replace(".", "_").upper()
-            text = ",".join(value) if isinstance(value, list) else value
-            environment = {variable: text if isinstance(text, str) else json.dumps(text)}
-            for label, arguments in ((name, (str(file), {}, {})), (variable, (None, {}, environment))):
-                try:
-                    _loader()(*arguments)
-                except Exception as error:  # noqa: BLE001 - whatever it raises, the setting does not work
-                    yield f"setting {label} is refused: {error}"
+        file.write_text(f"{name} = {encoded}\n")
+        for label, arguments in ((name, (str(file), {}, {})), (variable, (None, {}, environment))):
+            try:
+                _loader()(*arguments)
+            except Exception as error:  # noqa: BLE001 - whatever it raises, the setting does not work
+                problems.append(f"setting {label} is refused: {error}")
+    return problems
