@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from operator import attrgetter
 
 from comity.node import Host, Job, Turn, WalWrite
 from comity.node.control.disk_stalls import DiskWork
@@ -19,6 +18,7 @@ from comity.server.host_loop import HostLoop
 from comity.server.peer_server import PeerPort
 from comity.server.sync_policy import SyncPolicy
 from comity.server.threads import Worker, WorkerPool
+from comity.server.time_slices import TimeSlices
 from comity.server.tls import Tls
 from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, NoFiles, WalFiles
 from comity.server.watchdog import DiskWatchdog
@@ -30,8 +30,6 @@ ENGINE_WRITE_BYTES = 1 << 20
 counts as a large write, so the engine never gets the last part of the ballast, which is kept for votes and
 startup.
 """
-READ_THREADS = 2
-"""The number of long reads that run at a time, which bounds their memory. Further ones wait."""
 WORKER_STOP_S = 5.0
 SPACE_CHECK_BYTES = 256 << 10
 """Free and preallocated disk space are checked each time the WAL has grown by this much. They are also
@@ -68,7 +66,7 @@ class AsyncioDriver(HostLoop):
         """Whether `close` has stopped every thread that uses the storage engine or the WAL files."""
         self._wal_worker = Worker(self.loop, "comity-journal")
         self._task_worker = Worker(self.loop, "comity-checks")
-        self._read_workers = [Worker(self.loop, "comity-reads") for _ in range(READ_THREADS)]
+        self._long_tasks = TimeSlices(self.loop, host.config.bounds.output_bytes // 2, self._may_pause)
         self._audit_worker = Worker(self.loop, "comity-audit")
         self.watchdog = DiskWatchdog(
             self,
@@ -78,7 +76,7 @@ class AsyncioDriver(HostLoop):
                 (DiskWork.WAL, self._wal_worker),
                 (DiskWork.ENGINE, self._engine_worker),
                 (DiskWork.AUDIT, self._audit_worker),
-                *((DiskWork.READ, worker) for worker in self._read_workers),
+                *((DiskWork.READ, lane) for lane in self._long_tasks.lanes),
             ],
         )
         self._readers = WorkerPool(self.loop, "comity-disk", partial(self.watchdog.watch, DiskWork.READ))
@@ -156,11 +154,11 @@ class AsyncioDriver(HostLoop):
         for job in turn.jobs:
             self._submit_job(job)
         for number, work in turn.tasks:
-            if isinstance(work, ReadTask):
-                self._readers.submit(work, partial(self._on_work_done, number))
-                continue
-            workers = self._read_workers if isinstance(work, LongTask) else [self._task_worker]
-            min(workers, key=attrgetter("pending_tasks")).submit(work, partial(self._on_work_done, number))
+            done = partial(self._on_work_done, number)
+            if isinstance(work, LongTask):
+                self._long_tasks.submit(work, done)
+            else:
+                (self._readers if isinstance(work, ReadTask) else self._task_worker).submit(work, done)
         for call in turn.engine_calls:
             self._engine_calls.submit(call)
         if turn.audit and self._audit is not None:
@@ -173,6 +171,9 @@ class AsyncioDriver(HostLoop):
         if turn.cluster_key and not (self.host.byzantine_replicas and self._cluster_key.text):
             # A Byzantine metadata leader could give each node a different key, and so break all connections.
             self.peers.auth.save_cluster_key(turn.cluster_key)
+
+    def _may_pause(self) -> bool:
+        return not self.watchdog.read_lock.is_held_here()
 
     # -- disk
 
@@ -348,7 +349,7 @@ class AsyncioDriver(HostLoop):
             self._engine_worker,
             self._task_worker,
             self._audit_worker,
-            *self._read_workers,
+            self._long_tasks,
         )
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
         self.workers_stopped = self._readers.stop(WORKER_STOP_S) and all(ended)

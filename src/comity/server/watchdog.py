@@ -23,6 +23,7 @@ from comity.server.host_loop import HostLoop
 from comity.server.peer_client import send_without_loop
 from comity.server.peer_server import PeerPort
 from comity.server.threads import Worker
+from comity.server.time_slices import Lane
 from comity.store.engines import ROCKSDB_THREADS
 from comity.system.calls import threads_cpu_ticks
 from comity.units import MILLISECOND_NS, SECOND_NS
@@ -65,15 +66,22 @@ class ReadLock:
     def __init__(self, interval_ns: int) -> None:
         self._lock = threading.Lock()
         self._timeout_s = interval_ns / 2 / SECOND_NS
+        self._holder: int | None = None
         self.waits = 0
         """Rises between any two checks at `interval_ns` while a thread waits."""
 
     def __enter__(self) -> None:
         while not self._lock.acquire(timeout=self._timeout_s):
             self.waits += 1
+        self._holder = threading.get_ident()
 
     def __exit__(self, *_: object) -> None:
+        self._holder = None
         self._lock.release()
+
+    def is_held_here(self) -> bool:
+        """Return whether the calling thread has the lock."""
+        return self._holder == threading.get_ident()
 
 
 def wait_of(work: DiskWork, read_lock: ReadLock | None = None) -> Wait:
@@ -97,7 +105,7 @@ class DiskWatchdog:
         driver: HostLoop,
         clients: ClientPort,
         peers: PeerPort,
-        workers: Sequence[tuple[DiskWork, Worker]],
+        workers: Sequence[tuple[DiskWork, Worker | Lane]],
     ) -> None:
         self._driver, self._clients, self._peers = driver, clients, peers
         self._loop_wait = Wait()

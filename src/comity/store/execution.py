@@ -56,6 +56,10 @@ class ReadAbandoned(BaseException):
     """Raised from `Rows.on_progress` to stop a read. It is no error, so no handler of errors catches it."""
 
 
+class SliceEnded(BaseException):
+    """Raised from `CommandContext.before_slow_read` to leave the remaining reads of a batch for later."""
+
+
 def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _DispatchEntry]:
     found = {}
     for name, command in commands:
@@ -78,13 +82,31 @@ def _without_storing(command: Command) -> Command:
     return replace(command, apply=apply)
 
 
+def _with_time_check(name: bytes, command: Command) -> tuple[bytes, Command]:
+    """Make a read call `before_slow_read` first, unless it is fast."""
+    if "fast" in command.flags:
+        return name, command
+    handler = command.apply
+
+    def apply(ctx: CommandContext, args: list[bytes]) -> bytes:
+        if ctx.before_slow_read:
+            ctx.before_slow_read()
+        return handler(ctx, args)
+
+    return name, replace(command, apply=apply)
+
+
 _UNKNOWN: _DispatchEntry = (node_only, 0, 0, False)
 """Stands in for a name that is not in a table. Its handler is never called."""
 LOG_DISPATCH = _dispatch_table([*TABLE.items(), *INTERNAL.items()])
 """The handlers of all commands that a log entry may contain, by each common spelling of the name."""
 READ_DISPATCH = _dispatch_table(
-    [item for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags]
-    + [(name, _without_storing(entry)) for name, entry in TABLE.items() if "stores" in entry.flags]
+    [_with_time_check(*item) for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags]
+    + [
+        _with_time_check(name, _without_storing(entry))
+        for name, entry in TABLE.items()
+        if "stores" in entry.flags
+    ]
 )
 """The handlers of the commands that can run as reads, by each common spelling of the name."""
 

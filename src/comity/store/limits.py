@@ -42,6 +42,8 @@ KEY_OVERHEAD_BYTES = 200
 """The memory that a key costs beyond its name and value: Python objects and dict slots."""
 
 
+HELD_BYTES_PER_ELEMENT = 128
+"""The typical memory of an element or key that a read keeps."""
 REPLY_BYTES_PER_SCANNED_KEY = 128
 """Scanning one key takes about as long as producing this many bytes of reply."""
 

@@ -1,11 +1,16 @@
 """A node serves other clients during a long read, whose reply shows the state at its start."""
 
+from itertools import pairwise
+
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats import resp
+from comity.node.clients.pacing import SLICE_NS
+from comity.node.groups.log.read_slices import SLICES_PER_TURN
 from comity.node.runtime.turn import LongTask
+from comity.store.types.lists import commands as list_commands
 from comity.store.values import rows
 
 OK = b"+OK\r\n"
@@ -98,12 +103,18 @@ def test_cancelled_read_starts_again(cluster):
     assert cluster.received(1, connection) == REPLY
 
 
-@pytest.mark.slow
-def test_proxied_read_may_outlast_the_request_deadline(cluster):
+def distant_node(cluster):
+    """Create the list `far:big`, and return a node without a replica of it."""
     assert cluster.call(1, ("KEYSPACE", "CREATE", "far", "REPLICAS", 1), within_ms=4000) == OK
     cluster.run(1500)
     node = next(node for node, host in cluster.hosts.items() if host.router.proxies)
     assert cluster.call(node, ("RPUSH", "far:big", *range(1000)), within_ms=2000) == b":1000\r\n"
+    return node
+
+
+@pytest.mark.slow
+def test_proxied_read_may_outlast_the_request_deadline(cluster):
+    node = distant_node(cluster)
     connection = cluster.connect(node)
     cluster.send(node, connection, ("LRANGE", "far:big", 0, -1))
     cluster.run(2 * cluster.bounds.request_deadline_ns // 1_000_000)
@@ -121,3 +132,50 @@ def test_other_clients_write_during_a_long_part_of_an_mget(cluster):
     assert not cluster.received(1, connection)
     cluster.finish_read()
     assert cluster.received(1, connection) == resp.array([resp.bulk(value), resp.bulk(b"s")])
+
+
+def test_parts_of_a_command_share_their_clients_time_and_end_when_it_leaves(cluster):
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k"), within_ms=3000) == OK
+    for prefix in "", "k:":
+        assert cluster.call(1, ("MSET", *[f"{prefix}{n}" for n in range(80)]), within_ms=500) == OK
+    connection = send(cluster, ("KEYS", "*"))
+    host, tasks = cluster.hosts[1], cluster.held
+    assert [task.client for *_, task in tasks] == [host.clients.connections[connection].client_id] * 2
+    host.client_input.on_disconnect(connection)
+    for held in tasks:
+        assert held[2].is_unwanted()
+        cluster.held = (held,)
+        cluster.finish_read()
+        assert not cluster.held
+
+
+@pytest.mark.parametrize("read", [READ, ("SORT", "big")])
+def test_long_read_estimates_its_memory(cluster, read):
+    send(cluster, read)
+    sizes = []
+    cluster.held[0][2].run(lambda *given: sizes.append(given))
+    assert sizes[0] == (0, 0)
+    assert all(held <= wanted for held, wanted in sizes)
+    assert len(REPLY) // 2 <= sizes[-1][1] <= 20 * len(REPLY)
+
+
+@pytest.mark.parametrize("level", ["linearizable", "eventual"])
+def test_pipeline_of_reads_that_are_almost_long_yields_after_a_slice(cluster, monkeypatch, level):
+    host, times_ns, list_tree = cluster.hosts[1], [], list_commands.list_tree
+
+    def take_a_slice(*arguments):
+        times_ns.append(0)
+        return list_tree(*arguments)
+
+    def turned(node, turn):
+        counts.append(len(times_ns))
+
+    counts = [0]
+    monkeypatch.setattr(list_commands, "list_tree", take_a_slice)
+    host.context.timeout_extension.read_clock_ns = lambda: cluster.now_ns + len(times_ns) * SLICE_NS
+    cluster.turned = turned
+    connection = send(cluster, *[("LRANGE", "big", 0, 0)] * 40, setup=[("COMITY.CONSISTENCY", level)])
+    cluster.run(200)
+    assert cluster.received(1, connection) == b"*1\r\n$1\r\n0\r\n" * 40
+    assert counts[-1] == 40
+    assert max(after - before for before, after in pairwise(counts)) <= 2 * SLICES_PER_TURN

@@ -117,7 +117,9 @@ class Connection(msgspec.Struct, eq=False):
     last_input_ns: int = 0
     """The time at which the client last sent data."""
     client_id: int = 0
-    """The ID that clients see, which is unique in the cluster. It is 0 for internal connections."""
+    """The ID that clients see, which is unique in the cluster. An internal connection has 0, or the ID of
+    the client whose search it serves.
+    """
     role: str = MASTER
     """The role that the node reports on the client's port: `MASTER`, `REPLICA` or `SENTINEL`."""
     on_cluster_port: bool = False

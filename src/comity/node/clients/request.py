@@ -178,6 +178,12 @@ class ClientRequest(msgspec.Struct, eq=False):
         return self.connection.closed
 
     @property
+    def origin(self) -> Connection:
+        """The client of whose command this is a part, or else the sender."""
+        origins = self.connection.origins()
+        return origins[0] if len(origins) == 1 and self.finish is None else self.connection
+
+    @property
     def follows_others(self) -> bool:
         """Before `begin`: whether earlier commands of the sender are unanswered."""
         return self.connection.outstanding > 0

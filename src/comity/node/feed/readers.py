@@ -46,6 +46,7 @@ from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.ranked_set import RankedSet
 from comity.node.runtime.timers import TimerId
+from comity.node.runtime.turn import LongTask
 from comity.replica import NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError
@@ -367,7 +368,7 @@ class FeedReaders(Commands):
             for other in others:
                 self._attempt(other)
 
-        self.context.offload(lambda: merged.append(merge()), then)
+        self.context.offload(LongTask(lambda _: merged.append(merge())), then)
 
     def _on_merged(
         self,

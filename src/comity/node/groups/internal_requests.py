@@ -53,6 +53,7 @@ def new_session(
     session: Session | None = None,
     is_subrequest: bool = False,
     database: int = 0,
+    client_id: int = 0,
 ) -> Connection:
     """Return an internal connection for commands that may be proxied. The receiving node also treats them as
     internal.
@@ -65,6 +66,7 @@ def new_session(
         "",
         Input(UNUSED_PARSER),
         now_ns,
+        client_id=client_id,
         is_internal=True,
         is_subrequest=is_subrequest,
         database=database,

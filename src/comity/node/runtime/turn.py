@@ -42,14 +42,30 @@ class Job:
     run: Callable[[], None]
 
 
+Checkpoint = Callable[[int, int], None]
+"""Takes the bytes that a long task holds, and those that it will hold by its next checkpoint. It returns when
+the task may continue.
+"""
+
+
 @dataclass(slots=True, frozen=True)
 class LongTask:
-    """A function in `Turn.tasks` that may take seconds, and so must not delay the others."""
+    """A function in `Turn.tasks` that may take seconds, and so must not delay the others.
 
-    run: Callable[[], None]
+    The I/O driver may suspend it whenever it calls its `Checkpoint`, which it should every few milliseconds.
+    """
+
+    run: Callable[[Checkpoint], object]
+    client: int = 0
+    """The ID of the client whose share of time it uses. With 0, it has a share of its own."""
+    first_bytes: int = 0
+    """The memory that it takes before its first checkpoint."""
+    is_unwanted: Callable[[], bool] = bool
+    """Returns whether it would end at once if it were continued."""
 
     def __call__(self) -> None:
-        self.run()
+        """Run the task without a pause."""
+        self.run(lambda *_: None)
 
 
 @dataclass(slots=True, frozen=True)

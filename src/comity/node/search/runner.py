@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.pacing import SLICE_NS
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.dispatch.admission import unsupported_level_error
@@ -46,7 +47,7 @@ MAX_LOCK_GENERATIONS = 2
 LONG_QUERY_BYTES = 2 << 10
 """Queries over this length are parsed one per run of the timer, so that heartbeats go out in between."""
 MAX_SLICES_PER_TURN = 4
-"""The commands that may compute a `SLICE` between two runs of the timer."""
+"""The commands that may compute a `SLICE` between two runs of the timer, if that takes under `SLICE_NS`."""
 TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
 TIMED_OUT = (
     b"-ERR Timeout limit was reached; returning partial results is not supported, so raise TIMEOUT\r\n"
@@ -207,7 +208,8 @@ class Runner(Commands):
 
     def _may_compute(self, run: Run) -> bool:
         """Return whether a command may compute a slice now. If so, it goes to the end of the line."""
-        if self._slices >= MAX_SLICES_PER_TURN:
+        turn_ns = self.context.timeout_extension.read_clock_ns() - self.context.now_ns
+        if self._slices >= (MAX_SLICES_PER_TURN if turn_ns < SLICE_NS else 1):
             return False
         self._slices += 1
         number = run.request.connection.number
@@ -285,7 +287,13 @@ class Runner(Commands):
         if run.version != self.context.catalogue_version or self._must_wait(group, asked, level):
             return
         shared = Session(level, tokens=client.session.tokens, written=client.session.written)
-        session = new_session(self.context, trace=run.request.trace, session=shared, is_subrequest=True)
+        session = new_session(
+            self.context,
+            trace=run.request.trace,
+            session=shared,
+            is_subrequest=True,
+            client_id=client.client_id,
+        )
         run.sessions[shard.number] = session
         session.divert_output(partial(self._on_output, run, shard, session))
         run.has_written |= asked.writes

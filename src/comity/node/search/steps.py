@@ -43,7 +43,7 @@ Steps = Generator[Round, list[Answer], bytes]
 
 SLICE = Round((), lambda *_: [], decode_page)
 """Asks no shard. Steps yield it before a few milliseconds of work, for which commands take turns."""
-COUNTS_PER_SLICE = 8192
+COUNTS_PER_SLICE, HITS_PER_SLICE = 8192, 1024
 
 
 def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
@@ -58,6 +58,8 @@ def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
         pages = yield from _pages(scope, args, missing, totals)
         if results.missing_windows(query, pages) is not None:
             pages = yield from _pages(scope, args, [None] * len(pages), totals)
+    if min(query.count, sum([len(page.keys) for page in pages])) > HITS_PER_SLICE:
+        yield SLICE
     return results.merge(scope.definition, query, pages, protocol)
 
 

@@ -28,7 +28,7 @@ from comity.store.command import (
 from comity.store.commands import drafts
 from comity.store.compat.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
 from comity.store.compat.cursors import Cursor, bucket_start, parse_cursor
-from comity.store.compat.glob import matcher
+from comity.store.compat.glob import reporting_matcher
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError, LimitError
@@ -143,7 +143,7 @@ def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     ctx.charge_local_visits(ctx.keys)
     found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in without_probe_keys(ctx.walk_unexpired()))
     if args[1] != b"*":
-        found = filter(matcher(args[1]), found)
+        found = filter(reporting_matcher(args[1], ctx.rows.report_progress), found)
     return array(encode_keys_within_limit(found, ctx.limits.answer_bytes))
 
 
@@ -198,7 +198,7 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     options = scan_options(args, ctx.short_cursors)
     type_name, count = options.type_name, options.count
     ctx.charge_local_visits(min(count, ctx.keys))
-    matches = matcher(options.pattern)
+    matches = reporting_matcher(options.pattern, ctx.rows.report_progress)
     found: list[bytes] = []
     following = last_bucket = 0
     left = ctx.limits.answer_bytes

@@ -20,7 +20,13 @@ MAX_COMPARISONS = 1 << 24
 """The limit on the key length times the number of `[...]` sets in one match. Reaching it takes a few tenths
 of a second.
 """
+COMPARISONS_PER_REPORT = 1 << 20
+"""`reporting_matcher` reports once key bytes times pattern bytes reach this, which takes milliseconds."""
+MAX_SHORT_PATTERN_BYTES = 16
+"""Comparing a key with such a pattern costs little more than reading the key."""
 
+_Search = Callable[[re.Pattern[bytes], int, bytes, int, int], re.Match[bytes] | None]
+"""Finds a part of a pattern, given with its length in key bytes, between two positions of a key."""
 _LITERALS = re.compile(rb"(?:[^*?[\\]|\\.)*", re.DOTALL)
 _ESCAPE = re.compile(rb"\\(.)", re.DOTALL)
 
@@ -48,6 +54,35 @@ def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
     return _compiled(pattern)
 
 
+def reporting_matcher(pattern: bytes, report: Callable[[], None]) -> Callable[[bytes], object | None]:
+    """Like `matcher`, but the predicate calls `report` every few milliseconds if the pattern is costly."""
+    plain = matcher(pattern)
+    if len(pattern) <= MAX_SHORT_PATTERN_BYTES:
+        return plain
+    matches, window, compared = _compiled(pattern), max(1, COMPARISONS_PER_REPORT // len(pattern)), 0
+    is_searched = pattern.count(b"*") > 1
+
+    def search(
+        stretch: re.Pattern[bytes], length: int, key: bytes, start: int, end: int
+    ) -> re.Match[bytes] | None:
+        """Search a long key in windows, because nothing interrupts a regular expression."""
+        for at in range(start, end, window):
+            if found := stretch.search(key, at, min(end, at + window + length)):
+                return found
+            report()
+        return stretch.match(key, end, end)
+
+    def counting(key: bytes) -> bool:
+        nonlocal compared
+        compared += len(key) if is_searched else 1
+        if compared >= window:
+            compared = 0
+            report()
+        return matches(key, search if len(key) > window else None)
+
+    return counting
+
+
 def may_match_prefix(pattern: bytes, prefix: bytes) -> bool:
     """Return False if the literal start of `pattern` rules out every key that starts with `prefix`."""
     literal, *rest = re.split(rb"[*?\[\\]", pattern, maxsplit=1)
@@ -55,15 +90,16 @@ def may_match_prefix(pattern: bytes, prefix: bytes) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
+def _compiled(pattern: bytes) -> Callable[..., bool]:
     stretches = _segments(pattern)
     longest = MAX_COMPARISONS // (1 + sum(len(piece) > 2 for pieces in stretches for piece in pieces))
     sizes = [len(pieces) for pieces in stretches]
     begin, *middle = [re.compile(b"".join(pieces), re.DOTALL) for pieces in stretches]
     begins, ends = begin.match, middle.pop().match if middle else None
+    lengths = dict(zip(middle, sizes[1:], strict=False))
     min_length, last = sum(sizes), sizes[-1]
 
-    def matches(key: bytes) -> bool:
+    def matches(key: bytes, search: _Search | None = None) -> bool:
         size = len(key)
         if not size:  # Redis 7.0 matches the empty key only against these.
             return pattern in (b"", b"*")
@@ -78,7 +114,10 @@ def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
         # Between two stars the first match is as good as any later one.
         position = sizes[0]
         for stretch in middle:
-            found = stretch.search(key, position, size - last)
+            if search is None:
+                found = stretch.search(key, position, size - last)
+            else:
+                found = search(stretch, lengths[stretch], key, position, size - last)
             if found is None:
                 return False
             position = found.end()

@@ -10,12 +10,18 @@ from collections.abc import Callable
 
 from comity.store.command_table import INTERNAL, INTERNAL_READS_OF_ANY_KEY, TABLE, keys_of
 from comity.store.execution import FailureHandler, ReadAbandoned, read_all
+from comity.store.limits import HELD_BYTES_PER_ELEMENT
 from comity.store.search.replica import indexes_read_by
 from comity.store.state.context import CommandContext
 from comity.store.state.view import KeysView
+from comity.store.state.write_back_cache import weight_of
 from comity.store.values.rows import ignore_progress
 
 _ANY_KEY_FLAGS = frozenset({"lists_keys", "reads_any_key"})
+COPIES = 2
+"""A read holds what it has loaded this many times: in pieces, and in its reply."""
+MAX_FIRST_BYTES = 8 << 20
+"""About the most that a read holds at its first report of progress."""
 
 
 def can_read_view(args: list[bytes]) -> bool:
@@ -36,16 +42,29 @@ class LongRead:
         )
         view.set_protocol(protocol)
         view.random_counter = draw << 32
+        self._is_search = args[0].upper() in INTERNAL_READS_OF_ANY_KEY
+        self._announced_bytes = 0
+        cells = [(key, source.dirty.get(key) or source.load(key)) for key in self._versions]
+        self._weight = sum([weight_of(key, cell[0]) for key, cell in cells])
+        self.first_bytes = min(self._weight, MAX_FIRST_BYTES)
+        """The estimated memory of the read at its first checkpoint."""
         self.reply: bytes | None = None
         """The result of `run`, or None if it was cancelled or has failed."""
         self.error: Exception | None = None
         """An unexpected exception of `run`."""
         self.is_cancelled = False
 
-    def run(self, is_unwanted: Callable[[], bool]) -> None:
-        """Execute the command, unless it is cancelled or `is_unwanted` returns True in the meantime."""
+    def run(
+        self, is_unwanted: Callable[[], bool], checkpoint: Callable[[int, int], None] = lambda *_: None
+    ) -> None:
+        """Execute the command, unless it is cancelled or `is_unwanted` returns True in the meantime.
+
+        At each report of progress, call `checkpoint` with the estimated bytes held now and by the next.
+        """
 
         def check(upcoming_elements: int) -> None:
+            if not (self.is_cancelled or is_unwanted()):
+                checkpoint(*self._estimate_bytes(upcoming_elements))
             if self.is_cancelled or is_unwanted():
                 raise ReadAbandoned
 
@@ -63,6 +82,16 @@ class LongRead:
         finally:
             self._view.rows.on_progress = ignore_progress
         self.reply = replies[0]
+
+    def _estimate_bytes(self, upcoming_elements: int) -> tuple[int, int]:
+        """A search counts what it keeps. Any other read is taken to keep all that it visits."""
+        view = self._view
+        if self._is_search:
+            return view.held_bytes, view.held_bytes
+        held = max(self._announced_bytes, COPIES * min(view.loaded_bytes, self._weight))
+        elements = max(upcoming_elements, view.scanned_count)
+        self._announced_bytes = max(held, HELD_BYTES_PER_ELEMENT * elements + view.generated_bytes)
+        return held, self._announced_bytes
 
     def is_current(self, source: CommandContext) -> bool:
         """Return whether the command's keys are the same in `source` as in the view."""

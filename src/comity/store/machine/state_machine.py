@@ -34,6 +34,7 @@ from comity.store.execution import (
     POSTPONED,
     FailureHandler,
     ReadAbandoned,
+    SliceEnded,
     execute_batch,
     execute_nested,
     keys_in,
@@ -162,6 +163,8 @@ class StateMachine:
         """The commands and the replies so far of a `read` in progress that may stop at a long command."""
         self._reporting_position = -1
         """The position among those commands of the last one that has reported progress."""
+        self.read_deadline: tuple[Callable[[], int], int] | None = None
+        """A clock, and its time from which a `read` with `stops_at_long` starts no further slow command."""
         self._long_reads: list[LongRead] = []
         self.on_validation: Callable[[int, list[Read], bool], None] | None = None
         """Receives the origin and the reads of each COMITY.EFFECTS, and whether they were current."""
@@ -181,7 +184,7 @@ class StateMachine:
         context.encoding_limits = self.limits.encodings
         context.vector_cache = self._vector_cache
         context.flush_all = self._flush_all
-        context.rows.on_progress = self._report_progress
+        context.rows.on_progress, context.before_slow_read = self._report_progress, self._check_deadline
         context.rows.reader.measure(self._disk_speed, self._on_disk_wait)
         context.blocked_keys = self.blocked_keys
         context.configure_feed = self._configure_feed
@@ -207,6 +210,12 @@ class StateMachine:
             if is_long and can_read_view(commands[len(answers)]):
                 raise ReadAbandoned
         self.on_progress(upcoming_elements)
+
+    def _check_deadline(self) -> None:
+        if self.read_deadline and self._abandonable and self._abandonable[1]:
+            read_clock_ns, deadline_ns = self.read_deadline
+            if read_clock_ns() >= deadline_ns:
+                raise SliceEnded
 
     def _on_disk_wait(self) -> None:
         self._report_progress(0)
@@ -640,6 +649,8 @@ class StateMachine:
             read_all(context, commands, left, self._on_command_failure, answers)
         except (ReadAbandoned, Uncached):
             self.stopped_at_long_read, self.missed_records = True, reader.take_missed()
+        except SliceEnded:
+            pass
         finally:
             self._abandonable, reader.is_attempt = None, False
         if self.access_tracker is not None:

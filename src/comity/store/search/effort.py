@@ -7,7 +7,7 @@ search would be long in a deep tree and short in a shallow one.
 from __future__ import annotations
 
 from comity.store.errors import LimitError
-from comity.store.limits import ELEMENTS_SETTING, REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.limits import ELEMENTS_SETTING, HELD_BYTES_PER_ELEMENT, REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.state.context import CommandContext
 from comity.store.values import rows
 
@@ -55,6 +55,7 @@ class Effort:
 
     def spend_on_bytes(self, size: int) -> None:
         """Count the decoding or encoding of this many bytes."""
+        self._ctx.hold(size)
         self.spend(size // REPLY_BYTES_PER_SCANNED_KEY)
 
     def charge(self) -> None:
@@ -63,6 +64,7 @@ class Effort:
 
     def hold(self, keys: int) -> None:
         """Count keys that are listed in memory."""
+        self._ctx.hold(keys * HELD_BYTES_PER_ELEMENT)
         self._held += keys
         if self._held > self._max_held:
             raise LimitError(TOO_MANY_KEYS % self._max_held)

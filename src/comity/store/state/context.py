@@ -103,6 +103,7 @@ class CommandContext(WriteBackCache):
     """
 
     __slots__ = (
+        "before_slow_read",
         "before_transaction",
         "blocked_keys",
         "catalogue",
@@ -231,6 +232,8 @@ class CommandContext(WriteBackCache):
         """Whether writes to this context update any `search_indexes`."""
         self.inside_transaction = False
         """Whether the commands of an EXEC are being executed."""
+        self.before_slow_read: Callable[[], None] | None = None
+        """Called before each read that is not flagged as fast, unless it is in a log entry or a script."""
         self.before_transaction: Callable[[Sequence[list[bytes] | bytes]], None] | None = None
         """Lets a restore see the commands of a transaction, or a script's writes, before they run."""
         self.validations: list[tuple[list[tuple[bytes, int, int]], bool]] = []
@@ -379,6 +382,9 @@ class CommandContext(WriteBackCache):
         limits = self.limits
         if self.generated_bytes > limits.made_per_entry or self.scanned_count >= limits.visited_per_entry:
             self.on_budget_spent(TOO_MANY_VISITED)
+
+    def hold(self, size: int) -> None:
+        """Note that a search keeps this many more bytes. Only a long one, on a `KeysView`, counts them."""
 
     def charge_local_visits(self, count: int) -> None:
         """Count scanned keys like `charge_visits`, for a command whose reply may differ between replicas.

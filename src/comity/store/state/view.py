@@ -17,7 +17,7 @@ class KeysView(CommandContext):
     that context, and may be used on one other thread in between.
     """
 
-    __slots__ = ("_rows_view", "_scanned", "_stored")
+    __slots__ = ("_rows_view", "_scanned", "_stored", "held_bytes")
 
     def __init__(
         self,
@@ -40,12 +40,22 @@ class KeysView(CommandContext):
             self.search_indexes = source.search_indexes.on_rows(self.rows, indexes)
         else:
             self.flushing = {key: source.dirty.get(key) or source.load(key) for key in keys}
+        self.held_bytes = 0
+        """The sum of what was passed to `hold`."""
         self.keys, self.now_ms, self.index = source.keys, source.now_ms, source.index
         self.frozen_version = source.frozen_version
         self.format, self.has_fixed_format = source.format, source.has_fixed_format
         self.limits, self.encoding_limits = source.limits, dict(source.encoding_limits)
         if keys is None:
             self.vector_cache = source.vector_cache
+
+    @property
+    def loaded_bytes(self) -> int:
+        """The size of the rows that were loaded so far."""
+        return self._rows_view.loaded_bytes
+
+    def hold(self, size: int) -> None:
+        self.held_bytes += size
 
     def load(self, key: bytes) -> Cell:
         cell = self.flushing.get(key)

@@ -14,7 +14,7 @@ from xxhash import xxh3_64_digest
 from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_INSERTION_ORDER, WITH_LARGE_COLLECTIONS
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.cursors import bucket_start, parse_cursor
-from comity.store.compat.glob import matcher
+from comity.store.compat.glob import reporting_matcher
 from comity.store.compat.replies import joined_bulks
 from comity.store.errors import CommandError, LimitError
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
@@ -217,7 +217,7 @@ def scan_elements(
                 raise syntax_error()
     if tree is None:
         return b"0", [], valued
-    matches = matcher(pattern)
+    matches = reporting_matcher(pattern, ctx.rows.report_progress)
     if cursor.is_short and not cursor.position and (whole := small_span(tree)):
         count = max(count, len(tree))
         if ctx.format >= WITH_INSERTION_ORDER:

@@ -301,7 +301,7 @@ class RowsView(Rows):
     a change. The nodes that it adds to the shared caches are unchanged since now, until a flush ends.
     """
 
-    __slots__ = ("_fetched", "_source", "_stored")
+    __slots__ = ("_fetched", "_source", "_stored", "loaded_bytes")
 
     def __init__(self, source: Rows, stored: EngineView) -> None:
         """`stored` is a view of the source's engine. It may include a part of the flush in progress."""
@@ -309,6 +309,7 @@ class RowsView(Rows):
         self._source, self._stored, self.family = source, stored, source.family
         self.set_inline_limit(source.max_inline_entries)
         self._fetched = source.reader.fetched.copy()
+        self.loaded_bytes = 0
         source.view_count += 1
         source.epoch += 1
         if source.dirty:
@@ -334,8 +335,11 @@ class RowsView(Rows):
             record = self._fetched.get(key) or self._stored.get(key)
             keys, values, counts = stored = _decode_row(record, number)
             if counts is None:  # Most leaves are needed only once, and only writes need their size.
+                self.loaded_bytes += len(record or b"")
                 return Node(keys, values, None, SHARED_EPOCH, 0)
             node = self.dirty[number] = unpack_node(stored, number >> ROW_BITS)
+        elif node.counts is None:
+            self.loaded_bytes += node.size
         return node
 
     def close(self) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.store.compat.glob import matcher
+from comity.store.compat import glob
+from comity.store.compat.glob import matcher, reporting_matcher
 
 
 def reference_match(pattern: bytes, text: bytes) -> bool:
@@ -66,6 +68,15 @@ patterns = st.text(alphabet="ab-*?[]^\\\n", max_size=8).map(str.encode)
 @settings(max_examples=1500)
 def test_matcher_agrees_with_reference(pattern: bytes, text: bytes) -> None:
     assert bool(matcher(pattern)(text)) == reference_match(pattern, text)
+
+
+@pytest.mark.slow
+@given(st.text("ab*?", max_size=6), st.text("ab", max_size=12), st.integers(1, 30))
+@settings(max_examples=500)
+def test_search_in_windows_finds_the_same(middle: str, text: str, comparisons: int) -> None:
+    pattern, key = f"*{middle}*".encode(), text.encode()
+    with patch.multiple(glob, COMPARISONS_PER_REPORT=comparisons, MAX_SHORT_PATTERN_BYTES=0):
+        assert reporting_matcher(pattern, lambda: None)(key) == matcher(pattern)(key)
 
 
 @pytest.mark.parametrize("byte", range(256))

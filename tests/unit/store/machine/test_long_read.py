@@ -106,6 +106,16 @@ def test_search_of_many_places_is_long_before_it_reads_them(monkeypatch, options
     assert replica.machine.stopped_at_long_read == ("ANY" not in options)
 
 
+@pytest.mark.parametrize("read", ["KEYS {}", "SCAN 0 MATCH {}", "SSCAN set 0 MATCH {}"])
+@pytest.mark.parametrize(("wildcards", "is_long"), [(1, False), (1000, True)])
+def test_costly_pattern_is_long_even_for_one_key(read, wildcards, is_long):
+    replica, name = Replica(Log()), b"a" * 10_000
+    replica.run([b"SET", name, b""])
+    replica.run([b"SADD", b"set", name])
+    replica.machine.read([words(read.format("*" + "?" * wildcards + "b*"))], 2, stops_at_long=True)
+    assert replica.machine.stopped_at_long_read == is_long
+
+
 def test_many_short_reads_are_not_long(machine):
     assert machine.read([words("LINDEX list 99")] * 50, 2, stops_at_long=True) == [b"$2\r\n99\r\n"] * 50
     assert not machine.stopped_at_long_read

@@ -1,7 +1,7 @@
 """Runs a replica's long reads on other threads, while the event loop serves the other clients.
 
-A read takes effect when its view is taken, so nothing that happens later can make its reply wrong. The
-interpreter divides its time between the threads in slices of under a millisecond.
+A read takes effect when its view is taken, so nothing that happens later can make its reply wrong. The I/O
+driver shares the time among the clients that have long reads; see `LongTask`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from comity.node.clients.command_info import LOCAL
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.local import LogReplicaBase
+from comity.node.runtime.errors import OVERLOADED
 from comity.node.runtime.turn import LongTask
 from comity.store.machine.long_read import LongRead
 
@@ -44,7 +45,12 @@ def start_long_read(
     request.commands, request.count = [args], 1
     if request.is_pinned and not request.is_part:
         context.timeout_extension.begin_wait(request)  # Or else the proxying node would give up.
-    task = LongTask(partial(read.run, lambda: request.is_abandoned))
+    origin = request.origin
+
+    def is_unwanted() -> bool:
+        return read.is_cancelled or request.is_abandoned or origin.closed
+
+    task = LongTask(partial(read.run, is_unwanted), origin.client_id, read.first_bytes, is_unwanted)
     context.offload(task, partial(_finish, replica, clients, request, read))
     context.on_fast_path, context.dirty_groups[replica.key] = False, None
 
@@ -52,6 +58,9 @@ def start_long_read(
 def _finish(replica: LogReplicaBase, clients: ClientManager, request: ClientRequest, read: LongRead) -> None:
     replica.context.timeout_extension.end_wait(request)
     replica.machine.end_long_read(read)
+    if read.reply is None and request.origin.closed and not request.is_abandoned:
+        clients.deliver_error([request], OVERLOADED)  # This ends the command that the read is a part of.
+        return
     if read.reply is None:
         clients.requeue([request])
         return
