@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 import pytest
+from tests.support.waiting import async_until
 
 from comity.node.runtime.turn import Checkpoint, LongTask
 from comity.server import time_slices
@@ -64,11 +65,7 @@ class Bench:
         self.scheduler._schedule()
 
     def run_until(self, condition: Callable[[], object]) -> None:
-        async def wait() -> None:
-            while not condition():
-                await asyncio.sleep(0.0001)
-
-        self.loop.run_until_complete(asyncio.wait_for(wait(), PATIENCE_S))
+        self.loop.run_until_complete(async_until(condition, PATIENCE_S))
 
     def steps_until(self, name: str) -> list[str]:
         """Run until a task has ended, and return the steps from now to its last."""

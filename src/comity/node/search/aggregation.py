@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import cast
 
 from comity.node.search.scope import Scope, Shard
-from comity.node.search.steps import SLICE, Answer, Round, Steps, check_ready, statistics
+from comity.node.search.steps import SLICE, Answer, Round, Steps, check_ready, parsed, statistics
 from comity.store.errors import CommandError
 from comity.store.search import shard_search
 from comity.store.search.aggregation.batches import Batch, decode_batch
@@ -49,7 +50,9 @@ class Aggregation:
         if self.pipeline is None or self.pipeline.plan.definition.number != scope.definition.number:
             if self._has_replied:
                 raise CommandError(NOT_FOUND)
-            self.pipeline, self._reply = Pipeline(Plan(scope.definition, self.request, self._draws)), None
+            parse = partial(Plan, scope.definition, self.request, self._draws)
+            plan = yield from parsed(self.request.search_words[2], parse)
+            self.pipeline, self._reply = Pipeline(plan), None
         if self._reply is None:
             reply = Reply(self.pipeline, protocol, max_bytes)
             self._reply = reply, reply.fill(max_rows)

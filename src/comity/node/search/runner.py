@@ -13,6 +13,7 @@ misses were prepared after it began, but it may show later writes to other keys.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -25,15 +26,17 @@ from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.scatter_gather import MAX_CONCURRENT_PARTS
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.internal_requests import new_session, size_of, submit
 from comity.node.runtime.errors import HELD, INTERNAL_ERROR, OVERLOADED, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
+from comity.node.runtime.turn import Checkpoint, LongTask
 from comity.node.search.scope import Rejected, Scope, Scopes, Shard
 from comity.node.search.steps import SLICE, Answer, Round, Steps
 from comity.node.txn.retries import MISROUTED
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError
+from comity.store.execution import ReadAbandoned
 from comity.store.search.aggregation.batches import Batch
 from comity.store.search.pages import Counts, Page, State
 from comity.store.search.search_syntax import NO_TIMEOUT
@@ -44,10 +47,10 @@ MIN_PAUSE_NS, MAX_PAUSE_NS = MILLISECOND_NS, 32 * MILLISECOND_NS
 """The pause between two attempts doubles within this range."""
 MAX_LOCK_GENERATIONS = 2
 """A read waits this many times for all the transactions that a shard has prepared."""
-LONG_QUERY_BYTES = 2 << 10
-"""Queries over this length are parsed one per run of the timer, so that heartbeats go out in between."""
+PARSED_BYTES_PER_BYTE, MAX_PARSED_BYTES = 64, 16 << 20
+"""The estimated memory for parsing a long query."""
 MAX_SLICES_PER_TURN = 4
-"""The commands that may compute a `SLICE` between two runs of the timer, if that takes under `SLICE_NS`."""
+"""The commands that may compute a `SLICE` between two runs of the timer, within `SLICE_NS`."""
 TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
 TIMED_OUT = (
     b"-ERR Timeout limit was reached; returning partial results is not supported, so raise TIMEOUT\r\n"
@@ -100,7 +103,10 @@ class Runner(Commands):
     _runs: dict[int, Run] = field(default_factory=dict)
     """By connection number."""
     _buffered_bytes: int = 0
-    _has_parsed_long_query: bool = False
+    _parsing_ns: int = 0
+    """The time that new commands have taken since the last run of the timer. From `SLICE_NS` on, they
+    wait.
+    """
     _slices: int = 0
 
     def __post_init__(self) -> None:
@@ -185,26 +191,49 @@ class Runner(Commands):
     def _ask_all(self, run: Run) -> None:
         scope = self.scopes.find(run.request.connection, run.args)
         if scope != run.scope or run.round is None:
-            if not self._may_parse(run):
-                self._schedule(run, self.context.now_ns + MIN_PAUSE_NS)
+            if self._parsing_ns >= SLICE_NS:
+                self._schedule(run, self.context.now_ns)
                 return
             run.scope, run.steps = scope, run.start(scope)
             self._discard_answers(run)
-            run.round = next(run.steps)
+            run.round = self._first_round(run.steps)
         if run.round is SLICE and not self._may_compute(run):
             self._schedule(run, self.context.now_ns)
+            return
+        if run.round.work is not None:
+            self._offload(run, run.round.work)
             return
         run.version = self.context.catalogue_version
         run.unasked = [shard for shard in reversed(run.round.shards) if shard.number not in run.answers]
         self._continue(run)
 
-    def _may_parse(self, run: Run) -> bool:
-        """Return whether a command's steps may start now. If they parse a long query, the next must wait."""
-        args = run.args
-        if len(args) < 3 or len(args[2]) <= LONG_QUERY_BYTES:
-            return True
-        is_first, self._has_parsed_long_query = not self._has_parsed_long_query, True
-        return is_first
+    def _first_round(self, steps: Steps) -> Round:
+        read_clock_ns = self.context.timeout_extension.read_clock_ns
+        started_ns = read_clock_ns()
+        try:
+            return next(steps)
+        finally:
+            self._parsing_ns += read_clock_ns() - started_ns
+
+    def _offload(self, run: Run, work: Callable[[Callable[[], object]], None]) -> None:
+        """Do the work of a round as a long task, and then continue."""
+        client = run.request.connection
+
+        def has_ended() -> bool:
+            return self._runs.get(client.number) is not run
+
+        def report(checkpoint: Checkpoint) -> None:
+            checkpoint(0, 0)
+            if has_ended():
+                raise ReadAbandoned
+
+        def compute(checkpoint: Checkpoint) -> None:
+            with suppress(ReadAbandoned):
+                work(partial(report, checkpoint))
+
+        size = min(PARSED_BYTES_PER_BYTE * size_of([run.args]), MAX_PARSED_BYTES)
+        task = LongTask(compute, client.client_id, size, has_ended)
+        self.context.offload(task, partial(self._guarded, run, self._continue, run))
 
     def _may_compute(self, run: Run) -> bool:
         """Return whether a command may compute a slice now. If so, it goes to the end of the line."""
@@ -251,7 +280,7 @@ class Runner(Commands):
 
     def _on_timer(self) -> None:
         self._timer.set(NEVER)
-        self._has_parsed_long_query, self._slices = False, 0
+        self._parsing_ns = self._slices = 0
         for run in list(self._runs.values()):
             if min(run.wake_ns, run.cancel_ns) <= self.context.now_ns:
                 self._guarded(run, self._attempt, run)

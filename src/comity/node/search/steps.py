@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 from comity.formats import resp
 from comity.node.dispatch.local import printable
@@ -37,6 +37,8 @@ class Round(NamedTuple):
     awaits_indexing: bool = True
     """Whether a shard that is still indexing is asked again. At the deadline, its answer counts as it is."""
     writes: bool = False
+    work: Callable[[Callable[[], object]], None] | None = None
+    """A function to run as a `LongTask` instead of asking shards. It calls its argument now and then."""
 
 
 Steps = Generator[Round, list[Answer], bytes]
@@ -44,11 +46,36 @@ Steps = Generator[Round, list[Answer], bytes]
 SLICE = Round((), lambda *_: [], decode_page)
 """Asks no shard. Steps yield it before a few milliseconds of work, for which commands take turns."""
 COUNTS_PER_SLICE, HITS_PER_SLICE = 8192, 1024
+LONG_QUERY_BYTES = 2 << 10
+"""A longer query is not parsed on the event loop."""
+
+Parsed = TypeVar("Parsed")
+
+
+def parsed(
+    query: bytes, parse: Callable[[Callable[[], object]], Parsed]
+) -> Generator[Round, list[Answer], Parsed]:
+    """Return the result of `parse`, which takes a function to call now and then."""
+    if len(query) <= LONG_QUERY_BYTES:
+        return parse(bool)
+    found: list[Parsed] = []
+    errors: list[Exception] = []
+
+    def work(report: Callable[[], object]) -> None:
+        try:
+            found.append(parse(report))
+        except Exception as error:  # noqa: BLE001 - it is raised again on the event loop
+            errors.append(error)
+
+    yield SLICE._replace(work=work)
+    if errors:
+        raise errors.pop()
+    return found.pop()
 
 
 def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
     """Execute FT.SEARCH. See `comity.store.search.results` for the windows."""
-    query = parse_search(scope.definition, args)
+    query = yield from parsed(args[2], partial(parse_search, scope.definition, args))
     windows: Sequence[range | None] = [results.first_window(query, len(scope.shards))] * len(scope.shards)
     totals = None
     if len(scope.shards) > 1 and query.count and needs_statistics(scope.definition, query):

@@ -44,7 +44,7 @@ class LongRead:
         view.random_counter = draw << 32
         self._is_search = args[0].upper() in INTERNAL_READS_OF_ANY_KEY
         self._announced_bytes = 0
-        cells = [(key, source.dirty.get(key) or source.load(key)) for key in self._versions]
+        cells = [(key, view.flushing.get(key) or source.load(key)) for key in self._versions]
         self._weight = sum([weight_of(key, cell[0]) for key, cell in cells])
         self.first_bytes = min(self._weight, MAX_FIRST_BYTES)
         """The estimated memory of the read at its first checkpoint."""

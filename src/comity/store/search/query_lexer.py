@@ -6,11 +6,15 @@ Dialects 3 and 4 have the syntax of dialect 2.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import NamedTuple
 
 from comity.store.search.limits import MAX_QUERY_BYTES, MAX_QUERY_TOKENS
 from comity.store.search.options import over_limit
 from comity.store.search.query import Part
+
+TOKENS_PER_REPORT = 256
+"""Parsing this many tokens takes a few milliseconds."""
 
 
 class Token(NamedTuple):
@@ -69,14 +73,16 @@ def unescaped(text: bytes) -> bytes:
     return b"".join(_split_at_escapes(text)) if _BACKSLASH in text else text
 
 
-def tokens_of(query: bytes, dialect: int) -> list[Token]:
-    """Return the tokens of a query, of which the last is "end"."""
+def tokens_of(query: bytes, dialect: int, report: Callable[[], object] = bool) -> list[Token]:
+    """Return the tokens of a query, of which the last is "end". Call `report` now and then."""
     if len(query) > MAX_QUERY_BYTES:
         raise over_limit(b"the length of the query in bytes", MAX_QUERY_BYTES)
     tokens: list[Token] = []
     for count, found in enumerate((_DIALECT_1 if dialect == 1 else _DIALECT_2).finditer(query)):
         if count == MAX_QUERY_TOKENS:
             raise over_limit(b"the number of tokens in the query", MAX_QUERY_TOKENS)
+        if not (count + 1) % TOKENS_PER_REPORT:
+            report()
         kind, offset = found.lastgroup, found.start()
         if kind == "operator":
             tokens.append(Token(found[kind].decode(), found[kind], offset))

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from comity.store.errors import CommandError
 from comity.store.search.limits import MAX_QUERY_BYTES
 from comity.store.search.options import over_limit, shown
-from comity.store.search.query_lexer import Token, tokens_of, unescaped
+from comity.store.search.query_lexer import TOKENS_PER_REPORT, Token, tokens_of, unescaped
 from comity.store.search.tokens import number_of
 from comity.store.state.index_definition import Definition, FieldKind
 
@@ -16,13 +16,20 @@ class QueryReader:
     """Parameters are looked up after the query is split into tokens, so their values are never syntax."""
 
     def __init__(
-        self, definition: Definition, query: bytes, dialect: int, parameters: Mapping[bytes, bytes]
+        self,
+        definition: Definition,
+        query: bytes,
+        dialect: int,
+        parameters: Mapping[bytes, bytes],
+        report: Callable[[], object],
     ) -> None:
+        """`report` is called after every `TOKENS_PER_REPORT` tokens."""
         self.definition, self.fields = definition, definition.fields
         self.dialect = dialect
-        self._tokens = tokens_of(query, dialect)
+        self._tokens = tokens_of(query, dialect, report)
         self._tokens += self._tokens[-1:] * 2  # The parser looks a little past the end.
         self._position = 0
+        self._report, self._report_position = report, TOKENS_PER_REPORT
         self._parameters = parameters
         self._remaining_bytes = MAX_QUERY_BYTES - len(query)
         self.positions = {field.name: position for position, field in enumerate(self.fields)}
@@ -39,6 +46,9 @@ class QueryReader:
     def next(self) -> Token:
         """Read any token."""
         self._position += 1
+        if self._position > self._report_position:
+            self._report_position += TOKENS_PER_REPORT
+            self._report()
         return self._tokens[self._position - 1]
 
     def accept(self, kind: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -192,8 +192,10 @@ def timeout_ms_of(args: Sequence[bytes]) -> int:
     return NO_TIMEOUT
 
 
-def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
-    """Parse all words of FT.SEARCH, or raise `CommandError`."""
+def parse_search(
+    definition: Definition, args: Sequence[bytes], report: Callable[[], object] = bool
+) -> Search:
+    """Parse all words of FT.SEARCH, or raise `CommandError`. Call `report` every few milliseconds."""
     request = _read_request(args)
     paths = [source for source, _ in request.returned or () if source.startswith(b"$")]
     if sum(map(len, paths)) > MAX_RETURNED_PATH_BYTES:
@@ -209,7 +211,7 @@ def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
         for position, each in enumerate(definition.fields)
         if each.kind == "TEXT" and each.is_searchable and (not only_fields or position in only_fields)
     ]
-    reader = QueryReader(definition, args[2], request.dialect, request.parameters)
+    reader = QueryReader(definition, args[2], request.dialect, request.parameters, report)
     clause, nearest, distance_names = parse_query(reader, scope, request.text)
     condition = clause.condition
     if filters:

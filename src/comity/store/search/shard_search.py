@@ -115,7 +115,7 @@ def search(ctx: CommandContext, args: list[bytes]) -> bytes:
     effort = Effort(ctx)
     try:
         effort.spend(len(args[4]) + len(args))
-        parsed = parse_search(index.definition, args[2:])
+        parsed = parse_search(index.definition, args[2:], ctx.rows.report_progress)
         visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
         if scope.wants_statistics:
             return encode_reply(Page(State.READY, statistics=Census(visible).statistics(parsed)))

@@ -15,8 +15,9 @@ from tests.support.searching import (
 
 from comity.formats.versions import SUPPORTED, WITH_SEARCH, Formats
 from comity.keyspaces import indexes
+from comity.node.clients.pacing import SLICE_NS
 from comity.node.search import steps
-from comity.node.search.runner import LONG_QUERY_BYTES
+from comity.node.search.steps import LONG_QUERY_BYTES
 from comity.store.search.unsupported import UNSUPPORTED_COMMANDS
 
 
@@ -211,19 +212,42 @@ def test_client_pause_for_writes_holds_changes_of_indexes_but_not_searches():
     assert (found(client), client("CLIENT UNPAUSE"), dropper.receive()) == (["o:0"], OK, [OK])
 
 
-def test_long_queries_of_several_clients_are_parsed_in_separate_turns(monkeypatch):
+@pytest.mark.parametrize(("parse_ns", "most_at_once"), [(0, 4), (SLICE_NS, 1)])
+def test_queries_of_several_clients_are_parsed_for_one_slice_at_a_time(monkeypatch, parse_ns, most_at_once):
     cluster, _ = cluster_with_index(nodes=1, documents=2)
-    times_ns, parse = [], steps.parse_search
+    counts, parse = [0], steps.parse_search
+    host = cluster.hosts[1]
 
-    def timed_parse(*arguments):
-        times_ns.append(cluster.hosts[1].context.now_ns)
+    def counted_parse(*arguments):
+        counts[-1] += 1
         return parse(*arguments)
 
-    monkeypatch.setattr(steps, "parse_search", timed_parse)
+    monkeypatch.setattr(steps, "parse_search", counted_parse)
+    host.context.timeout_extension.read_clock_ns = lambda: cluster.now_ns + parse_ns * sum(counts)
+    cluster.turned = lambda *_: counts.append(0)
     clients = [Client(cluster) for _ in range(4)]
-    for length, turns in (LONG_QUERY_BYTES, 1), (LONG_QUERY_BYTES + 1, len(clients)):
-        times_ns.clear()
-        for client in clients:
-            client.send(["FT.SEARCH", "i", "@t:{t1}".ljust(length), "NOCONTENT"])
-        assert [client.receive() for client in clients] == [[[1, b"o:1"]]] * len(clients)
-        assert (len(times_ns), len(set(times_ns))) == (len(clients), turns)
+    for client in clients:
+        host.client_input.on_data(client.connection, b"FT.SEARCH i @t:{t1} NOCONTENT\r\n")
+    cluster.turn(1)
+    assert [client.receive() for client in clients] == [[[1, b"o:1"]]] * len(clients)
+    assert (sum(counts), max(counts)) == (len(clients), most_at_once)
+
+
+@pytest.mark.parametrize(("name", "reply"), [("FT.SEARCH", [1, b"o:1"]), ("FT.AGGREGATE", [1, []])])
+def test_long_query_is_parsed_by_a_long_task_with_checkpoints(name, reply):
+    cluster, client = cluster_with_index(nodes=1, documents=2)
+    checkpoints = []
+
+    def count_checkpoints(_, turn):
+        for number, task in turn.tasks:
+            checkpoints.append(0)
+            task.run(lambda *_: checkpoints.append(checkpoints.pop() + 1))
+            cluster.hosts[1].on_task_done(number)
+        turn.tasks = ()
+
+    cluster.turned = count_checkpoints
+    query, options = "@t:{t1" + "|x" * (LONG_QUERY_BYTES // 2), ["NOCONTENT"] * (name == "FT.SEARCH")
+    assert client([name, "i", query + "}", *options]) == reply
+    assert len(checkpoints) == 2  # At the coordinator, and in the shard.
+    assert min(checkpoints) >= 8
+    assert client([name, "i", query, *options]).startswith("Syntax error")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from comity.store.errors import CommandError
@@ -34,11 +34,19 @@ _NOT_FOR_REDUCER = b"Property is not present in document or pipeline: `%b`"
 
 
 class Plan:
-    """A checked command. The constructor raises `CommandError`. `draws` are random numbers for samples."""
+    """A checked command. The constructor raises `CommandError`. `draws` are random numbers for samples,
+    and `report` is that of `parse_search`.
+    """
 
-    def __init__(self, definition: Definition, request: Request, draws: Iterator[int]) -> None:
+    def __init__(
+        self,
+        definition: Definition,
+        request: Request,
+        draws: Iterator[int],
+        report: Callable[[], object] = bool,
+    ) -> None:
         self.definition, self.request, self._draws = definition, request, draws
-        self.search = parse_search(definition, request.search_words)
+        self.search = parse_search(definition, request.search_words, report)
         self.properties = Properties(definition, self.search.dialect)
         self.stages: list[Stage] = []
         self.tokens = 0

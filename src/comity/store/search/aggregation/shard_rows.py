@@ -57,7 +57,7 @@ def read_rows(ctx: CommandContext, args: list[bytes]) -> bytes:
     effort = Effort(ctx)
     try:
         effort.spend(len(args[5]) + len(args))
-        search = parse_search(index.definition, args[3:])
+        search = parse_search(index.definition, args[3:], ctx.rows.report_progress)
         visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
         return bulk(_encode(_batch(visible, search, wanted, scope.statistics)))
     finally:
