@@ -9,7 +9,8 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Annotated, Any, Final, cast
 
 import typer
@@ -131,7 +132,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         # During shell completion, the arguments are passed in the environment.
         typed = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS") or ""
-        code = application({*words, *typed.split()})(words, prog_name="comity", standalone_mode=False)
+        with _exempt_from_gc() if arguments is None else nullcontext():
+            command = application({*words, *typed.split()})
+        code = command(words, prog_name="comity", standalone_mode=False)
     except UsageError as error:
         _print_usage_error(words[0], error)
         raise SystemExit(UNUSABLE) from None
@@ -145,6 +148,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
         )
         raise SystemExit(CRASHED) from None
     raise SystemExit(code or 0)
+
+
+@contextmanager
+def _exempt_from_gc() -> Iterator[None]:
+    """Keep the collector away from all that exists by the end of the block, even when the process exits."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def _buffer_stdout() -> None:
