@@ -584,6 +584,9 @@ class Components:
             messages.KIND_NOT_A_MEMBER: decoding_handler(messages.NotAMember, self.peers.on_not_a_member),
             messages.KIND_DISK_STALL: decoding_handler(messages.DiskStall, self.stalls.on_notice),
             messages.KIND_RELAY: decoding_handler(messages.RelayWithContexts, proxy_server.on_relay),
+            messages.KIND_RELAYS_UNWANTED: decoding_handler(
+                messages.RelaysUnwanted, proxy_server.on_unwanted
+            ),
             messages.KIND_REPORT: decoding_handler(messages.NodeReport, keyspaces.controller.on_report),
             messages.KIND_DIRTY_KEYS_REQUEST: decoding_handler(
                 messages.DirtyKeysRequest, keyspaces.dirty_key_feeds.on_request

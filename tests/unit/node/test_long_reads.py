@@ -5,6 +5,7 @@ from itertools import pairwise
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
+from tests.support.waiting import run_until
 
 from comity.formats import resp
 from comity.node.clients.pacing import SLICE_NS
@@ -120,6 +121,26 @@ def test_proxied_read_may_outlast_the_request_deadline(cluster):
     cluster.run(2 * cluster.bounds.request_deadline_ns // 1_000_000)
     cluster.finish_read()
     assert cluster.received(node, connection) == REPLY
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leaver", ["client", "node"])
+def test_proxied_read_ends_when_nobody_waits_for_it(cluster, leaver):
+    node = distant_node(cluster)
+    connection = cluster.connect(node)
+    cluster.send(node, connection, ("LRANGE", "far:big", 0, -1))
+    cluster.run(1500)
+    ((server, _, task),) = cluster.held
+    assert not task.is_unwanted()
+    if leaver == "client":
+        cluster.hosts[node].client_input.on_disconnect(connection)
+    else:
+        cluster.kill(node)
+    run_until(cluster.run, task.is_unwanted, within_ms=10_000)
+    cluster.finish_read()
+    assert not cluster.held
+    cluster.run(10_000)
+    assert not cluster.hosts[server].context.timeout_extension.ns
 
 
 def test_other_clients_write_during_a_long_part_of_an_mget(cluster):

@@ -219,6 +219,8 @@ class Connection(msgspec.Struct, eq=False):
     """The commands that wait for the end of an outage. They precede all outstanding and queued commands."""
     dependents: Callable[[], Iterable[Connection]] | None = None
     """For an internal connection, returns the connections that wait for its replies."""
+    is_unwanted: bool = False
+    """Whether nobody waits for the replies to these proxied commands any longer."""
     is_held_for_client: bool = False
     """Whether this fork waits for the end of an outage itself, because its siblings may have written."""
     asks_for_errors: bool = False
@@ -607,6 +609,10 @@ class Connection(msgspec.Struct, eq=False):
     def act_for(self, dependents: Callable[[], Iterable[Connection]]) -> None:
         """Set `dependents`."""
         self.dependents = dependents
+
+    def mark_unwanted(self) -> None:
+        """Set `is_unwanted`."""
+        self.is_unwanted = True
 
     def ask_for_errors(self) -> None:
         """Exempt the connection from `comity-outage wait`."""

@@ -184,6 +184,12 @@ class ClientRequest(msgspec.Struct, eq=False):
         return origins[0] if len(origins) == 1 and self.finish is None else self.connection
 
     @property
+    def is_unwanted(self) -> bool:
+        """Whether the sender has left, or the client for which it acts."""
+        origin = self.origin
+        return self.connection.closed or origin.closed or origin.is_unwanted
+
+    @property
     def follows_others(self) -> bool:
         """Before `begin`: whether earlier commands of the sender are unanswered."""
         return self.connection.outstanding > 0

@@ -18,7 +18,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from comity.formats.requests import SINGLE_BYTES
-from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS, WITH_TICKETS
+from comity.formats.versions import WITH_PAGED_CRDTS, WITH_RELAY_PROGRESS, WITH_TICKETS, WITH_UNWANTED_RELAYS
 from comity.keyspaces.options import AnyProtocol, is_lattice
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -562,6 +562,22 @@ class GroupProxy(RemoteGroup):
             self._next_check_ns = now_ns + CHECK_INTERVAL_NS
             self._suspect_silent_replicas()
             self._recover_lost_requests()
+            self._report_unwanted_reads()
+
+    def _report_unwanted_reads(self) -> None:
+        """Tell the replicas which reads have lost their client. A read that runs for over a second extends
+        the timeouts, so there is none to end otherwise.
+        """
+        context = self.context
+        if not context.timeout_extension.ns or context.format < WITH_UNWANTED_RELAYS:
+            return
+        unwanted: dict[int, list[int]] = {}
+        for request, inflight in self.requests.items():
+            if inflight.client_request.mode == READ and inflight.client_request.is_unwanted:
+                unwanted.setdefault(inflight.target, []).append(request)
+        for peer, requests in unwanted.items():
+            notice = messages.encode(messages.RelaysUnwanted(context.incarnation, requests))
+            context.send(peer, self.number, messages.KIND_RELAYS_UNWANTED, notice)
 
     def _awaits_outcome(self, inflight: InflightRequest) -> bool:
         """Return whether a request may outlast its deadline, as a blocking pop does."""

@@ -37,6 +37,8 @@ KIND_RELAYED = 5
 """The replies to proxied commands: a `Relayed`."""
 KIND_RELAYS_ADVANCING = 170
 """A `RelaysAdvancing` notice."""
+KIND_RELAYS_UNWANTED = 175
+"""A `RelaysUnwanted` notice."""
 KIND_SNAPSHOT_REPLIES = 180
 """A `SnapshotReplies` message."""
 KIND_KNOWN_SCRIPTS = 181
@@ -359,6 +361,15 @@ class RelaysAdvancing(msgspec.Struct, frozen=True, array_like=True):
     requests: list[int]
     is_cut_off: bool = False
     """Whether the replica has lost touch with its group, so that requests should go to another one."""
+
+
+class RelaysUnwanted(msgspec.Struct, frozen=True, array_like=True):
+    """The IDs of `Relay` requests whose clients have left, and whose long reads may therefore end with an
+    error. Since cluster format 12.
+    """
+
+    incarnation: int
+    requests: list[int]
 
 
 class AccessReport(msgspec.Struct, frozen=True, array_like=True):
@@ -850,7 +861,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(kind)
     for kind in (
         *(Forward, NotLeader, NodeReport, Relay, Relayed, NotAMember, Publication, Script, AuditHead),
-        *(RelaysAdvancing, RelayWithContexts, RelayedWithContexts),
+        *(RelaysAdvancing, RelaysUnwanted, RelayWithContexts, RelayedWithContexts),
         *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
         *(KeyClaims, OutcomeQuery, OutcomeReport),

@@ -45,12 +45,11 @@ def start_long_read(
     request.commands, request.count = [args], 1
     if request.is_pinned and not request.is_part:
         context.timeout_extension.begin_wait(request)  # Or else the proxying node would give up.
-    origin = request.origin
 
     def is_unwanted() -> bool:
-        return read.is_cancelled or request.is_abandoned or origin.closed
+        return read.is_cancelled or request.is_unwanted
 
-    task = LongTask(partial(read.run, is_unwanted), origin.client_id, read.first_bytes, is_unwanted)
+    task = LongTask(partial(read.run, is_unwanted), request.origin.client_id, read.first_bytes, is_unwanted)
     context.offload(task, partial(_finish, replica, clients, request, read))
     context.on_fast_path, context.dirty_groups[replica.key] = False, None
 
@@ -58,7 +57,7 @@ def start_long_read(
 def _finish(replica: LogReplicaBase, clients: ClientManager, request: ClientRequest, read: LongRead) -> None:
     replica.context.timeout_extension.end_wait(request)
     replica.machine.end_long_read(read)
-    if read.reply is None and request.origin.closed and not request.is_abandoned:
+    if read.reply is None and request.is_unwanted and not request.is_abandoned:
         clients.deliver_error([request], OVERLOADED)  # This ends the command that the read is a part of.
         return
     if read.reply is None:
