@@ -28,7 +28,7 @@ from comity.store.compat.glob import literal_prefix
 from comity.store.errors import CommandError
 
 CROSS_SLOT = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
-OWNS_NO_SLOTS = Denial(SLOT, b"", "READONLY You can't write against a read only replica.")
+IS_REPLICA = Denial(SLOT, b"", "READONLY You can't write against a read only replica.")
 
 EMPTY_REPLIES = {
     "dbsize": b":0\r\n",
@@ -65,6 +65,10 @@ class SlotMap:
     """The nodes that serve each slot, indexed by slot, with the owner first."""
     _masters: frozenset[int] = frozenset()
     """The nodes that own slots."""
+    _replicas: frozenset[int] = frozenset()
+    """The nodes that own no slots, and are listed as replicas."""
+    _has_owned_slots: bool = False
+    """Whether this node has been among `_masters`, so that a client may still take it for one."""
     _masters_by_group: dict[int, list[int]] = field(default_factory=dict)
     """For each group ID, those of `_masters` that hold a replica of the group."""
     _last_refresh_stamp: tuple[int, int] = (-1, -1)
@@ -95,6 +99,8 @@ class SlotMap:
         )
         self.ranges = slot_map(self.metadata.catalogue, list(addresses), live_nodes)
         self._masters = frozenset(slot_range.nodes[0] for slot_range in self.ranges)
+        self._replicas = frozenset(node for each in self.ranges for node in each.nodes) - self._masters
+        self._has_owned_slots |= self.context.node in self._masters
         self._masters_by_group = {
             group.number: [node for node in group.nodes if node in self._masters]
             for group in self.metadata.catalogue.keyspaces.values()
@@ -153,7 +159,7 @@ class SlotMap:
         """Return the reply that replaces a command on the Redis Cluster port (a MOVED redirect, a CROSSSLOT
         or READONLY error, or an entry of `EMPTY_REPLIES`), or None if this node should run the command.
 
-        Every owner of slots flushes all keys, because a client with an old slot map may reach only some.
+        Any node but a replica flushes all keys, because a client with an old slot map may reach only some.
         """
         if info.single_key:
             slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}
@@ -164,7 +170,7 @@ class SlotMap:
             slots = _command_slots(info, args)
         if info.is_flush and connection.multi.commands is None:
             self.refresh()
-            return None if self.context.node in self._masters else OWNS_NO_SLOTS
+            return IS_REPLICA if self.context.node in self._replicas else None
         if not slots:
             return self._empty_reply(connection, info, args) if info.name in EMPTY_REPLIES else None
         if len(slots) > 1:
@@ -175,7 +181,10 @@ class SlotMap:
             connection.options.reads_replicas and here in nodes and _is_read_only(connection, info)
         ):
             return None
-        address = self.addresses[nodes[0]]
+        return self._redirection(slot)
+
+    def _redirection(self, slot: int) -> Denial:
+        address = self.addresses[self.owners(slot)[0]]
         # As in Redis, an IPv6 host has no brackets here: clients split at the last colon.
         return Denial(SLOT, b"", f"MOVED {slot} {address.host}:{address.port}")
 
@@ -183,14 +192,17 @@ class SlotMap:
         """Return the empty reply to a read of all keys, or None if this node must run the command.
 
         The owner of `_answering_slot` runs it, as do the nodes that are listed as its replicas.
-        So does any node inside MULTI, or for a SCAN that has already started.
+        So does any node inside MULTI, or for a SCAN that has already started. A node that has left the slot
+        map redirects the command, because its sender has an old map, and may ask no node that runs it.
         """
         started = info.name == "scan" and args[1] != b"0"
         if started or connection.multi.commands is not None:
             return None
-        nodes = self.owners(_answering_slot(info, args))
-        if self.context.node in self.listed(nodes):
+        slot, here = _answering_slot(info, args), self.context.node
+        if here in self.listed(self.owners(slot)):
             return None
+        if self._has_owned_slots and here not in self._masters and here not in self._replicas:
+            return self._redirection(slot)
         return Denial(READY_REPLY, EMPTY_REPLIES[info.name])
 
 

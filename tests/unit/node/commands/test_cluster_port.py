@@ -308,6 +308,22 @@ def test_listed_replica_reads_all_keys_as_its_owner_does() -> None:
 
 
 @pytest.mark.slow
+def test_node_that_has_left_the_slot_map_redirects_reads_of_all_keys_and_still_flushes() -> None:
+    cluster = Cluster(3, clustered=True)
+    cluster.elect()
+    cluster.run(1500)
+    assert owner(cluster, "") == 1
+    change = ("KEYSPACE", "CREATE", "n", "SHARDS", 2, "REPLICAS", 1, "NODES", 2)
+    assert cluster.call(1, change, within_ms=20_000) == cluster.call(1, ("SET", "k", 1)) == OK
+    reads: tuple[Args, ...] = (("DBSIZE",), ("KEYS", "*"), ("SCAN", 0))
+    assert Client(cluster, 1).all(*reads) == ["MOVED 0 host2:7"] * 3
+    # Node 3 has never told a client that it owns slots, and tools count it as an empty primary.
+    assert Client(cluster, 3).all(*reads) == [0, [], [b"0", []]]
+    assert Client(cluster, 1).all(("RANDOMKEY",), ("FLUSHALL",)) == [b"k", b"OK"]
+    assert Client(cluster, 2)("DBSIZE") == 0
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["ALTER default SHARDS 1", "ALTER default SHARDS 4", "CREATE n NODES 2,3"])
 def test_each_notification_comes_from_one_primary(change: str) -> None:
     cluster = Cluster(3, clustered=True)
