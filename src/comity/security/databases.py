@@ -26,7 +26,6 @@ def denied_database(
     if command.name in _ALL_DATABASE_COMMANDS or drops_keyspace:
         return command.name.lower()
     accesses_keys = command.first_key > 0 or "connection" not in command.flags or command.group == "search"
-    accesses_keys |= command.name == b"COMITY.DIGEST"  # It checks again with the database of its keyspace.
     if command.name in (b"SELECT", b"SWAPDB") or "pubsub" in command.flags or not accesses_keys:
         return None
     return None if selected in allowed else command.name.lower()

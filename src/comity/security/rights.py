@@ -33,6 +33,7 @@ _ALL_KEY_COMMANDS = {
 """Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""
 _KEY_LISTING_COMMANDS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 """Commands that list key names, and so must stay within the user's key patterns."""
+_DATABASE_DENIED = "NOPERM No permissions to access database"
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _GLOB_CHARACTERS = b"*?[\\"
 _MAX_COMPARED_BYTES = 1024
@@ -80,7 +81,7 @@ class _CompiledSelector:
         if self.databases is not None and (
             denied := denied_database(self.databases, command, args, database)
         ):
-            return Denial(DATABASE, denied, "NOPERM No permissions to access database")
+            return Denial(DATABASE, denied, _DATABASE_DENIED)
         if name not in self.allowed_commands and "no_auth" not in command.flags:
             argument = args[1].decode("latin-1").lower() if len(args) > 1 else ""
             if f"{name}|{argument}" not in self.allowed_first_arguments:
@@ -240,6 +241,15 @@ class Permissions:
                 worst = denied
         return worst
 
+    def keyspace_denial(self, command: Command, args: list[bytes], database: int) -> Denial | None:
+        """Return why the user may not run a command that names a keyspace of `database`, or None. One
+        selector must allow both.
+        """
+        name = name_of(command, args)
+        if any(not scope.denial(command, name, args, [], database) for scope in self._selectors_of(database)):
+            return None
+        return Denial(DATABASE, b"%d" % database, _DATABASE_DENIED)
+
     def index_denial(
         self, command: Command, args: list[bytes], database: int, prefixes: Sequence[bytes]
     ) -> Denial | None:
@@ -287,6 +297,10 @@ class Permissions:
         return self.unrestricted or any(
             scope.all_keys or scope.allows_key(key, 0) for scope in self._selectors_of(database)
         )
+
+    def allows_database(self, database: int) -> bool:
+        """Return True if a selector of the user includes a database."""
+        return bool(self._selectors_of(database))
 
     def key_prefixes(self, database: int) -> list[tuple[bytes, bool]]:
         """Return the literal start of each of the user's key patterns in a database, and whether wildcards

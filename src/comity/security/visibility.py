@@ -33,6 +33,11 @@ def may_see_key(rights: Permissions | None, key: bytes, database: int) -> bool:
     return rights is not None and rights.allows_key(key, database)
 
 
+def may_count_keys(rights: Permissions | None, database: int) -> bool:
+    """Return whether a user may learn the number of keys in a database, which needs no key pattern."""
+    return rights is not None and rights.allows_database(database)
+
+
 def may_see_channel(rights: Permissions | None, channel: bytes) -> bool:
     """Return whether a user may learn a channel's name, which may contain that of a key."""
     if rights is None or not rights.allows_channel(channel, as_written=False):

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from tests.support.memory_client import OK, Client, started
 
+from comity.placement import slot_of
 from comity.version import TOOL_LIBRARY
 
 
@@ -55,3 +58,31 @@ def test_digest_needs_the_database_that_the_keyspace_stores() -> None:
     assert denied() == [":db1"]
     assert admin("KEYSPACE DROP k DELETE") == admin("SWAPDB 0 1") == OK
     assert denied() == [""]
+
+
+def test_commands_that_name_a_keyspace_need_its_database_and_no_other() -> None:
+    cluster = started(1)
+    assert Client(cluster, database=1)("SET k 1") == Client(cluster, database=2)("SET k 1") == OK
+    assert (
+        Client(cluster).pipeline("SET k 1", "KEYSPACE CREATE k", "CONFIG SET :db2:maxmemory 1gb") == [OK] * 3
+    )
+    (client,) = clients_of(cluster, "db=1", "(db=2 ~* +get)")
+    for command in (
+        *("KEYSPACE ALTER :db2 SHARDS 2", "KEYSPACE ALTER k REPLICATION gossip", "KEYSPACE LEAD :db2 1"),
+        *("KEYSPACE CREATE :db3", "KEYSPACE CREATE j", "CONFIG SET :db2:maxmemory 1", "CONFIG UNDO 1"),
+        *("CONFIG SET default:maxmemory 1", "CONFIG RESET 0 :db2:maxmemory", "COMITY.DIGEST :db2"),
+    ):
+        assert client(command) == "NOPERM No permissions to access database", command
+    for command in ("KEYSPACE ALTER :db1 REPLICAS 1", "CONFIG SET :db1:maxmemory 1gb timeout 0"):
+        assert client(command) == OK
+    assert isinstance(client("COMITY.DIGEST :db1"), list)
+
+
+def test_key_counts_cover_only_the_databases_of_the_user() -> None:
+    cluster = started(1, clustered=True)
+    assert Client(cluster)("SET k 1") == Client(cluster, database=1)("SET k 1") == OK
+    (client,) = clients_of(cluster, "db=1")
+    assert client("INFO keyspace").split() == [b"#", b"Keyspace", b"db1:keys=1,expires=0,avg_ttl=0"]
+    assert [json.loads(client(f"KEYSPACE INFO {name}"))["keys"] for name in ("default", ":db1")] == [None, 1]
+    count = f"CLUSTER COUNTKEYSINSLOT {slot_of(b'k')}"
+    assert Client(cluster, clustered=True).pipeline(count, "AUTH app pw", count) == [1, OK, 0]

@@ -1,4 +1,4 @@
-"""Transactions during which the ACL lease expires, or a permission is revoked."""
+"""Transactions, scripts and logins during which the ACL lease expires, or a permission is revoked."""
 
 from __future__ import annotations
 
@@ -141,3 +141,77 @@ def test_transaction_that_times_out_on_a_retry_never_publishes(monkeypatch) -> N
     replies = client.pipeline(*["MULTI", "INCR app:a", "INCR app:b", "EXEC"] * 3)
     assert replies[3::4] == [[1, 1], [2, 2], [3, 3]]
     assert subscriber.receive(0) == []
+
+
+def send_while_behind(cluster: AclCluster, command, change: str) -> Client:
+    """Send a command that waits for the catalogue at a follower, which then learns of a change of users."""
+    leader = cluster.elect()
+    node = leader % 3 + 1
+    client = logged_in(cluster, node)
+    cluster.run(50)
+    cluster.cut = {(leader, node)}
+    Client(cluster, leader).send(change)
+    cluster.run(20)
+    client.send(command)
+    cluster.cut = set()
+    cluster.run(1500)
+    return client
+
+
+@pytest.mark.slow
+def test_waiting_function_of_a_deleted_user_gains_no_permissions() -> None:
+    cluster = AclCluster()
+    library = "#!lua name=l\nredis.register_function('f', function() return redis.call('SET', 'x', 1) end)"
+    cluster.run_ok(1, "FUNCTION", "LOAD", library)
+    send_while_behind(cluster, "FCALL f 0", "ACL DELUSER app")
+    assert Client(cluster)("EXISTS x") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["ACL DELUSER app", "ACL SETUSER app -acl"])
+def test_waiting_node_command_cannot_undo_a_revocation(change: str) -> None:
+    cluster = AclCluster()
+    cluster.run_ok(1, "ACL", "SETUSER", "app", "+acl")
+    send_while_behind(cluster, "ACL SETUSER app on ~regained +acl", change)
+    assert b"regained" not in b" ".join(Client(cluster)("ACL LIST"))
+
+
+def cut_follower_from_leader(cluster: AclCluster) -> tuple[int, int]:
+    """Return the follower that is cut off, and the node that still reaches both."""
+    leader = cluster.elect()
+    behind, other = sorted({1, 2, 3} - {leader})
+    cluster.cut = {(leader, behind), (behind, leader)}
+    return behind, other
+
+
+@pytest.mark.slow
+def test_replica_without_a_lease_runs_no_script_for_a_restricted_user() -> None:
+    cluster = AclCluster()
+    behind, other = cut_follower_from_leader(cluster)
+    cut, cluster.cut = cluster.cut, set()
+    cluster.run_ok(1, "KEYSPACE", "CREATE", "app", "REPLICAS", 1, "NODES", behind)
+    cluster.run_ok(1, "SET", "app:secret", "value")
+    cluster.cut = cut
+    cluster.run_ok(other, "ACL", "SETUSER", "app", "resetkeys", "~app:own")
+    script = ["EVAL", "return redis.call('GET', 'app:secret')", 1, "app:own"]
+    assert Client(cluster, other)(script) == b"value"
+    client = logged_in(cluster, other)
+    client.send(script)
+    assert client.receive(within_ms=200) == []
+    cluster.cut = set()
+    assert "ACL failure" in client.receive()[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rule", "is_closed"), [("<apppw", True), ("off", True), (">another", False)])
+def test_login_without_a_lease_ends_if_its_password_had_been_revoked(rule: str, is_closed: bool) -> None:
+    cluster = AclCluster()
+    behind, other = cut_follower_from_leader(cluster)
+    earlier = cluster.login(behind)
+    cluster.run_ok(other, "ACL", "SETUSER", "app", rule)
+    later = cluster.login(behind)
+    cluster.cut = set()
+    cluster.run(1500)
+    assert (cluster.is_closed(behind, earlier), cluster.is_closed(behind, later)) == (False, is_closed)
+    cluster.run_ok(other, "ACL", "SETUSER", "app", "resetpass")
+    assert cluster.is_closed(behind, later) == is_closed

@@ -131,8 +131,8 @@ class AccessControl:
             self._refresh_permissions(connection)
 
     def _refresh_permissions(self, connection: Connection) -> None:
-        """Update a connection's permissions. Close it if its user was deleted, or may no longer use one of
-        its subscriptions or its MONITOR stream.
+        """Update a connection's permissions. Close it if its user was deleted, may no longer use one of its
+        subscriptions or its MONITOR stream, or has logged in with credentials that may have been revoked.
         """
         if connection.login.permissions is None:
             return
@@ -147,8 +147,13 @@ class AccessControl:
                 for kind, channel in connection.subscriber.subscriptions
             )
             or (monitor and rights.denial(MONITOR, [MONITOR.name]) is not None)
+            or (
+                connection.login.is_unconfirmed
+                and _revokes_login(connection.login.permissions.user, rights.user)
+            )
         )
-        connection.login.permissions = rights
+        # None would lift all restrictions from a script that is still under way.
+        connection.login.permissions = rights or NO_PERMISSIONS
         self._update_restricted(connection)
         if revoked:
             self.clients.close(connection)
@@ -165,6 +170,7 @@ class AccessControl:
             if not (rights.user.enabled and rights.user.nopass):
                 rights = None
         connection.login.permissions = rights
+        connection.login.is_unconfirmed = self.lease_expired and self._lease_was_held
         if rights is None:
             connection.input.parser.set_limits(
                 UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS, unauthenticated=True
@@ -176,6 +182,7 @@ class AccessControl:
         if connection.login.permissions is None:
             self.context.request_limits.apply_to(connection.input.parser)
         connection.login.permissions = rights
+        connection.login.is_unconfirmed = self.lease_expired and self._lease_was_held
         self._update_restricted(connection)
 
     def _update_restricted(self, connection: Connection) -> None:
@@ -284,6 +291,18 @@ class AccessControl:
         self._log_denial(connection, rights, denied.missing, where, name)
         return replies.error(denial_text(rights.name, denied))
 
+    def keyspace_rejection(self, connection: Connection, args: list[bytes], database: int) -> bytes | None:
+        """Return the error if a client's command names a keyspace of a database that it may not access. The
+        handler must ask, because only the catalogue knows a keyspace's database.
+        """
+        rights, command = connection.login.permissions, TABLE[args[0].upper()]
+        if rights is None or rights.unrestricted:
+            return None
+        if (denied := rights.keyspace_denial(command, args, database)) is None:
+            return None
+        self._log_denial(connection, rights, denied.missing, "toplevel", denied.name)
+        return replies.error(denial_text(rights.name, denied))
+
     def script_rejection(
         self, connection: Connection, command: Command, words: list[bytes], database: int
     ) -> bytes | None:
@@ -358,7 +377,14 @@ class AccessControl:
     def _set_lease_expired(self, *, expired: bool) -> None:
         self.lease_expired = expired
         for connection in self.clients.connections.values():
+            connection.login.is_unconfirmed &= expired
             self._update_restricted(connection)
+
+
+def _revokes_login(before: User, after: User) -> bool:
+    """Return whether a change of a user ends one of its ways to log in."""
+    keeps_passwords = after.nopass or (not before.nopass and set(before.passwords) <= set(after.passwords))
+    return not (after.enabled and keeps_passwords)
 
 
 def denial_text(user: bytes, denied: Denial) -> bytes:

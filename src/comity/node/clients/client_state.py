@@ -52,6 +52,8 @@ class Login(msgspec.Struct, eq=False):
     """The token with which a standby's follower has marked its connection; see `WriteGate`."""
     needs_acl_check: bool = False
     """Whether each command must pass `AccessControl.denial`. If false, that check is skipped."""
+    is_unconfirmed: bool = False
+    """Whether the client has logged in since the ACL lease expired, and so against users that may be old."""
     changed_ns: int = 0
     """When the permissions, the validity of the ACL lease or the write state last changed."""
     has_audited_backup: bool = False

@@ -125,7 +125,8 @@ class ClientRequest(msgspec.Struct, eq=False):
     def credentials(self) -> bytes:
         """The user and the follower token that another node has to check, if any."""
         login = self.connection.login
-        user = login.permissions.name if login.needs_acl_check and login.permissions else b""
+        rights = login.permissions
+        user = rights.name if login.needs_acl_check and rights and not rights.unrestricted else b""
         return b"%b %b" % (user, login.follower.encode()) if login.follower else user
 
     @property

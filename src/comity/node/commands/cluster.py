@@ -15,7 +15,7 @@ from comity.node.clients.connection import Connection
 from comity.node.control.cluster_slots import SlotMap, hex_id
 from comity.node.dispatch.local import PER_SUBCOMMAND, Commands, Handler, NodeCommand, subcommand
 from comity.placement import SLOTS, slot_of
-from comity.security.visibility import may_see_key
+from comity.security.visibility import may_count_keys, may_see_key
 from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import integer
 from comity.store.engines.layout import HASH_BYTES
@@ -192,7 +192,8 @@ class ClusterCommands(Commands):
     # -- the keys of a slot
 
     def _count_keys(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.integer(sum(1 for _ in self._keys_in_slot(_parse_slot(args[2]))))
+        keys = self._keys_in_slot(_parse_slot(args[2]))
+        return resp.integer(sum(1 for _ in keys) if may_count_keys(connection.login.permissions, 0) else 0)
 
     def _list_keys(self, connection: Connection, args: list[bytes]) -> bytes:
         slot, limit = _parse_slot(args[2]), integer(args[3])

@@ -173,16 +173,18 @@ class ConfigCommands(Commands):
             return resp.error("ERR wrong number of arguments for 'config|set' command")
         if len(args) == 4 and args[2].lower() == b"requirepass":
             return self.set_default_password(connection, args[3])
-        return self._change_settings(connection, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
+        return self._change_settings(connection, args, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
 
     def _set_on(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle CONFIG SETON node name value...: override settings on one node."""
         if not len(args) % 2:
             return resp.error("ERR wrong number of arguments for 'config|seton' command")
-        return self._change_settings(connection, integer(args[2]), zip(args[3::2], args[4::2], strict=True))
+        return self._change_settings(
+            connection, args, integer(args[2]), zip(args[3::2], args[4::2], strict=True)
+        )
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        return self._change_settings(connection, integer(args[2]), [(word, None) for word in args[3:]])
+        return self._change_settings(connection, args, integer(args[2]), [(word, None) for word in args[3:]])
 
     def _undo(self, connection: Connection, args: list[bytes]) -> bytes | None:
         catalogue = self.updates.control.catalogue
@@ -198,10 +200,15 @@ class ConfigCommands(Commands):
         pairs = [
             (name.encode(), None if text is None else text.encode()) for name, text in undone.before.items()
         ]
-        return self._change_settings(connection, undone.node, pairs, undone.number)
+        return self._change_settings(connection, args, undone.node, pairs, undone.number)
 
     def _change_settings(
-        self, connection: Connection, node: int, pairs: Iterable[tuple[bytes, bytes | None]], undoes: int = 0
+        self,
+        connection: Connection,
+        args: list[bytes],
+        node: int,
+        pairs: Iterable[tuple[bytes, bytes | None]],
+        undoes: int = 0,
     ) -> bytes | None:
         """Validate the settings and store them in the catalogue: all of them, or none.
 
@@ -243,6 +250,10 @@ class ConfigCommands(Commands):
                 return resp.error(
                     f"ERR CONFIG SET failed (possibly related to argument '{printable(word)}') - {reason}"
                 )
+        for keyspace in filter(None, [name.rpartition(":")[0] for name in wanted]):
+            database = databases.database_of(self.updates.control.catalogue, keyspace)
+            if denial := self.admission.access.keyspace_rejection(connection, args, database):
+                return denial
         if not undoes:
             wanted |= {alias: None for alias, name in SETTING_ALIASES.items() if name in wanted}
         return self._store_settings(connection, node, wanted, undoes)

@@ -83,7 +83,7 @@ class InfoCommand(Commands):
             "latencystats": self.statistics.latencystats,
             "errorstats": self.statistics.errorstats,
             "cluster": lambda: {"cluster_enabled": 0},
-            "keyspace": self._keyspace,
+            "keyspace": dict,  # Its fields depend on the user.
             "search": self.search.info_fields,
             "comity": self._comity,
         }
@@ -99,6 +99,8 @@ class InfoCommand(Commands):
             wanted |= MODULE_SECTIONS
         different = CLUSTER_PORT_FIELDS if connection.on_cluster_port else self.roles.info_fields(connection)
         different = {**different, "memory": self.memory.limit_fields(connection.database)}
+        if "keyspace" in wanted:
+            different["keyspace"] = keyspace_fields(self.router, connection.login.permissions)
         parts = [
             format_section(section, {**fields(), **different.get(section, {})})
             for section, fields in self.sections.items()
@@ -193,9 +195,6 @@ class InfoCommand(Commands):
             "comity_leader_address": member.redis if member is not None else "",
             "comity_leads": int(core.leader == self.context.node),
         }
-
-    def _keyspace(self) -> Fields:
-        return keyspace_fields(self.router)
 
     def _comity(self) -> Fields:
         machine = self.router.default.machine

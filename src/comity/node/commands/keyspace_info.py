@@ -33,7 +33,7 @@ from comity.node.status.cluster import shard_start
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.node.status.redaction import may_list
 from comity.placement import RANGE, Shards
-from comity.security.visibility import HIDDEN, visible_diagnostics, visible_reason
+from comity.security.visibility import HIDDEN, may_count_keys, visible_diagnostics, visible_reason
 
 KEY_COUNT_SAMPLE_SIZE = 500
 """The number of keys that KEYSPACE INFO samples to estimate a keyspace's key count, divided among its shards
@@ -128,6 +128,8 @@ class KeyspaceInfo:
             ]
         each = max(10, KEY_COUNT_SAMPLE_SIZE // len(groups))
         counts = {group: _count_keys(self.router.serving_handle(group), each) for group in groups}
+        if not may_count_keys(rights, fields["database"]):
+            counts = dict.fromkeys(groups, (None, False))
         if shards is not None and (len(shards.groups) > 1 or shards.partition == RANGE):
             fields["partition"], fields["shards"] = shards.partition, self._describe_shards(shards, counts)
             for row, start in zip(fields["shards"], shards.starts, strict=True):

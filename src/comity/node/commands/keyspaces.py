@@ -9,10 +9,10 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
-from comity.formats.keyspace_names import is_database_keyspace
+from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
 from comity.formats.versions import WITH_SHARDS
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import creation, migrations
+from comity.keyspaces import creation, databases, migrations
 from comity.keyspaces.catalogue import ENGINE, Catalogue, DesiredState, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import (
     MAX_SHARDS,
@@ -149,6 +149,10 @@ class KeyspaceCommands(Commands):
                 "`comity charter amend --help`"
             )
         caught_up = connection.take_refreshed(args)
+        if changes and len(args) > 2:
+            database = databases.database_of(self.metadata.catalogue, keyspace_of_group(printable(args[2])))
+            if denial := self.admission.access.keyspace_rejection(connection, args, database):
+                return denial
         try:
             return handler(connection, args)
         except KeyspaceError as error:

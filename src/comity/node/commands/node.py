@@ -90,11 +90,9 @@ class NodeCommands(Commands):
             if len(shards) > 1:
                 return resp.error("ERR the keyspace has several shards: name one that KEYSPACE INFO lists")
             (group,) = shards.values()
-        access, info = self.admission.access, self.admission.command_index.by_name[b"COMITY.DIGEST"]
-        if connection.login.needs_acl_check and (
-            denied := access.denial(connection, info, args, self.router.database_of(group.number))
-        ):
-            return access.reject(connection, info, args, denied, "toplevel")
+        database = self.router.database_of(group.number)
+        if error := self.admission.access.keyspace_rejection(connection, args, database):
+            return error
         # The digest reads every key, so yield to other clients.
         self.clients.read_bytes += READ_BYTES_PER_TURN
         position, digest = group.digest() if isinstance(group, LocalReplica) else (0, b"")

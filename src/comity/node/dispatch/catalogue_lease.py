@@ -202,8 +202,9 @@ class CatalogueLease(Commands):
         info, began_ns = self.admission.command_index.by_name[args[0].upper()], self.context.now_ns
 
         def run() -> bytes | None:
-            if connection.login.has_lost_pin():
-                return HELD  # The dispatcher rejects it.
+            access = self.admission.access
+            if connection.login.needs_acl_check and access.denial(connection, info, args, needs_lease=False):
+                return HELD  # It has lost its pin or its permission meanwhile, so the dispatcher rejects it.
             self._resumed, self.waited_ns = connection, self.context.now_ns - began_ns
             reply, self.waited_ns = self.run_local(connection, info, args), 0
             return reply

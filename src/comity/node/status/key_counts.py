@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.router import KeyRouter
+from comity.security.rights import Permissions
+from comity.security.visibility import may_count_keys
 
 SAMPLED_KEYS = 1000
 """The number of stored values per database beyond which leaderless replicas extrapolate their key count."""
 
 
-def keyspace_fields(router: KeyRouter) -> dict[str, object]:
-    """Return a field such as `db1` for each database that has keys in this node's replicas.
+def keyspace_fields(router: KeyRouter, rights: Permissions | None) -> dict[str, object]:
+    """Return a field such as `db1` for each of a user's databases that has keys in this node's replicas.
 
     Leaderless replicas keep no count of keys with a TTL, so `expires` leaves those out.
     """
@@ -21,6 +23,6 @@ def keyspace_fields(router: KeyRouter) -> dict[str, object]:
         keys = sum(replica.count_keys(max(10, SAMPLED_KEYS // len(replicas)))[0] or 0 for replica in replicas)
         logs = [replica for replica in replicas if isinstance(replica, LogReplicaBase)]
         expires = sum(log.machine.stats()["expires"] for log in logs)
-        if keys:
+        if keys and may_count_keys(rights, database):
             fields[f"db{database}"] = f"keys={keys},expires={expires},avg_ttl=0"
     return fields
