@@ -29,6 +29,7 @@ from comity.keyspaces.options import (
 )
 from comity.keyspaces.progress import is_reconfiguring
 from comity.node.control.acl_lease import LEASE_EXPIRY_WAIT_NS
+from comity.node.control.broken_links import BrokenLinks
 from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.coordinator import MigrationCoordinator
@@ -95,6 +96,7 @@ class Controller:
     detector: PhiDetector | None = None
     """The failure detector; None unless this node is the active controller."""
     gray_failures: GrayFailures = field(default_factory=GrayFailures)
+    broken_links: BrokenLinks = field(default_factory=BrokenLinks)
     degraded_nodes: tuple[int, ...] = ()
     """The nodes with a gray failure (alive but degraded), which should not lead groups or get new
     replicas.
@@ -227,7 +229,7 @@ class Controller:
         self.migrations.reset()
         self.rebalancer.discard_samples()
         self._checked_members = None
-        self.gray_failures = GrayFailures()
+        self.gray_failures, self.broken_links = GrayFailures(), BrokenLinks()
         rng = SeededRng(self.seed, f"{self.context.node}/{self.context.incarnation}/governor")
         self.detector = PhiDetector(self.context.node, (), rng, PHI_OPTIONS)
         self.detector.start(now_ns)
@@ -255,6 +257,9 @@ class Controller:
             self.context.log_event(
                 "member " + status, node=transition.node, incarnation=transition.incarnation
             )
+        # A very large request keeps healthy nodes from sending heartbeats.
+        judged = () if self.context.timeout_extension.ns else filter(self.is_alive, self.reports)
+        self.broken_links.update(now_ns, {node: self.reports[node] for node in judged})
         avoided = tuple(node for node in self.gray_failures.nodes_to_avoid(now_ns) if node in members)
         if avoided != self.degraded_nodes:
             self.degraded_nodes = avoided
@@ -551,8 +556,8 @@ class Controller:
     def _next_managed_log_view(self, keyspace: GroupSpec) -> View | None:
         """Return the next view of a group whose membership the controller manages, such as a chain.
 
-        In order of priority: remove failed nodes, append a node that has caught up, let a missing node join,
-        and remove nodes that have been replaced.
+        In order of priority: remove nodes that have failed or are cut off from the others, append a node that
+        has caught up, let a missing node join, and remove nodes that have been replaced.
         """
         view = keyspace.view
         # Nodes with gray failures are removed only if at least two healthy replicas remain.
@@ -560,7 +565,12 @@ class Controller:
         alive = usable if len(usable) > 1 else [node for node in view.nodes if self.is_alive(node)]
         if not alive:
             return None  # Only members of this view have all writes, so one of them must return.
-        joining = tuple(node for node in view.joining if self.is_healthy(node) and node in keyspace.nodes)
+        alive = self.broken_links.connected(keyspace, alive)
+
+        def may_join(node: int) -> bool:
+            return self.is_healthy(node) and not self.broken_links.affect(keyspace, (*alive, node))
+
+        joining = tuple(node for node in view.joining if may_join(node) and node in keyspace.nodes)
         if len(alive) < len(view.nodes):
             if not any(map(self._reported_recently, alive)):
                 return None  # The survivors may have failed too, and would then hold the only copy.
@@ -585,7 +595,7 @@ class Controller:
         if joining != view.joining:
             return View(view.epoch + 1, view.nodes, joining)
         missing = [node for node in keyspace.nodes if node not in view.nodes and node not in joining]
-        recovered = [node for node in missing if self.is_healthy(node)]
+        recovered = [node for node in missing if may_join(node)]
         if recovered:
             return View(view.epoch + 1, view.nodes, (*joining, recovered[0]))
         staying = [node for node in view.nodes if node in keyspace.nodes]

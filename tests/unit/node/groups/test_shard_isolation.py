@@ -7,6 +7,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import encode
 
 from comity.node import NodeLimits
+from comity.replica.members import TransferLeadership
 
 pytestmark = pytest.mark.slow
 
@@ -159,3 +160,52 @@ def test_blocked_client_and_subscriber_outlast_a_replica_that_is_cut_off():
     assert producer("RPUSH k:jobs job") == 1
     assert worker.receive(within_ms=200) == [[b"k:jobs", b"job"]]
     assert subscriber.receive(within_ms=200) == [[b"message", b"__keyevent@0__:rpush", b"k:jobs"]]
+
+
+def with_cut_links(mode, links):
+    """Return a cluster whose controller, `PROXY`, reaches all nodes. `12` cuts the link from node 1 to 2."""
+    cluster = cluster_with_keyspace(f"REPLICATION {mode} REPLICAS 3 NODES 1,2,3", nodes=4)
+    leader = cluster.hosts[PROXY].default.core.leader
+    cluster.hosts[leader].default.administer(TransferLeadership(PROXY), lambda *_: None)
+    cluster.turn(leader)
+    cluster.run(500)
+    assert (cluster.hosts[PROXY].default.core.leader, active_replicas(cluster)) == (PROXY, "123")
+    cluster.cut = {(int(source), int(target)) for source, target in links.split()}
+    return cluster
+
+
+def active_replicas(cluster):
+    return "".join(map(str, cluster.hosts[PROXY].router.by_name[b"k"].replica_nodes))
+
+
+@pytest.mark.parametrize(
+    ("mode", "links", "active"),
+    [
+        ("chain", "12 21 13 31", "23"),
+        ("chain", "23", "12"),
+        ("primary-backup", "21 31", "23"),
+        ("primary-backup", "12 21", "13"),
+        ("primary-backup", "23 32", "123"),
+        ("primary-backup OPTION mode async", "12 21 13 31", "123"),
+        ("primary-backup OPTION mode async OPTION loss_entries 1", "12 21 13 31", "1"),
+    ],
+)
+def test_replicas_that_hold_up_writes_are_inactive_until_their_links_work(mode, links, active):
+    cluster = with_cut_links(mode, links)
+    client = Client(cluster, PROXY)
+    assert client("INCR k:a", within_ms=4900) == 1
+    assert client("INCR k:a", within_ms=4900) == 2
+    for _ in range(10):
+        cluster.run(200)
+        assert active_replicas(cluster) == active
+    cluster.cut = set()
+    cluster.run(2500)
+    assert (sorted(active_replicas(cluster)), client("INCR k:a")) == (["1", "2", "3"], 3)
+
+
+def test_short_loss_of_a_link_keeps_all_replicas_active():
+    cluster = with_cut_links("chain", "12 21")
+    cluster.run(2500)
+    cluster.cut = set()
+    cluster.run(2000)
+    assert [fields for _, event, fields in cluster.notes if event == "view"] == []
