@@ -40,7 +40,7 @@ def cluster(program: Program, port: int, nodes: int) -> Iterator[Server]:
     """Run comity with the memory budget, and with a keyspace for the bystander."""
     with NamedTemporaryFile("w", suffix=".toml") as config:
         print(f'memory_bytes = "{report.BUDGET_MIB}mb"', file=config, flush=True)
-        with comity(program, port, nodes, "--config", config.name) as server:
+        with comity(program, port, nodes, "--cluster-ports", "--config", config.name) as server:
             server.change("KEYSPACE", "CREATE", bystander.KEYSPACE)
             yield server
 

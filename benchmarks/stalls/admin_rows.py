@@ -17,7 +17,7 @@ from comity.server.key_browser.routes import MAX_CONCURRENT_REQUESTS, REQUIRED_H
 from comity.server.probes import LIVENESS_PATH, READINESS_PATH
 
 SHARDS = 256
-ADMIN_PORT_OFFSET = 200
+ADMIN_PORT_OFFSET, CLUSTER_PORT_OFFSET = 200, 300
 HEADERS = {REQUIRED_HEADER: "benchmark", "Content-Type": "application/json"}
 QUERIES = {"/trace": "?id=" + "ab" * 16, "/key": "?key=wide:0", "/keys": "?match=wide:*"}
 BODIES = {
@@ -59,8 +59,9 @@ def _method(path: str) -> str:
 def _build(server: Server, size: Size) -> None:
     shards = max(2, size.of(SHARDS))
     server.change("KEYSPACE", "CREATE", "wide", "SHARDS", shards)
-    for n in range(8 * shards):  # A shard has a latency histogram once it has answered a command by itself.
-        server.admin("SET", f"wide:{n}", n)
+    with closing(server.connect()) as connection:
+        for n in range(4 * shards):  # A shard has a latency histogram once it has answered a command alone.
+            connection("SET", f"wide:{n}", n)
 
 
 ADMIN = DataSet(
@@ -73,8 +74,12 @@ ADMIN = DataSet(
             read(command, clients=MAX_PENDING_CONNECTIONS)
             for command in (
                 *("INFO everything", "DBSIZE", "COMITY.STATUS", "COMITY.CLUSTER", "COMITY.ROUTES"),
-                *("KEYSPACE LIST", "KEYSPACE INFO wide", "CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES"),
+                *("KEYSPACE LIST", "KEYSPACE INFO wide"),
             )
+        ],
+        *[
+            read(f"CLUSTER {name}", clients=MAX_PENDING_CONNECTIONS, port_offset=CLUSTER_PORT_OFFSET)
+            for name in ("SLOTS", "SHARDS", "NODES")
         ],
     ],
     runs_on_peers=False,

@@ -11,7 +11,7 @@ from typing import Protocol
 
 import hiredis
 
-from benchmarks.cliffs.connection import Command
+from benchmarks.cliffs.connection import Command, Connection
 from benchmarks.cliffs.servers import Server
 
 FULL_SIZE = 200_000
@@ -69,6 +69,7 @@ class Commands:
     make: Callable[[Size], list[Command]] | None = None
     before: Callable[[Server, Size], object] | None = None
     clients: int = 1
+    port_offset: int = 0
     writes: bool = False
 
     def commands(self, size: Size) -> list[Command]:
@@ -80,7 +81,8 @@ class Commands:
         server.admin("DEL", "other")
         if self.before:
             self.before(server, size)
-        return partial(concurrently, self.clients, partial(send, server, self.commands(size)))
+        port = server.ports[0] + self.port_offset
+        return partial(concurrently, self.clients, partial(send, port, self.commands(size)))
 
 
 read = Commands
@@ -94,10 +96,10 @@ def concurrently(clients: int, action: Action) -> list[str]:
     return [error for future in futures for error in future.result()][:1]
 
 
-def send(server: Server, commands: Sequence[Command]) -> list[str]:
+def send(port: int, commands: Sequence[Command]) -> list[str]:
     """Send commands while reading their replies, and return the errors among those."""
     errors: list[str] = []
-    with ThreadPoolExecutor(1) as pool, closing(server.connect()) as connection:
+    with ThreadPoolExecutor(1) as pool, closing(Connection(port)) as connection:
         pool.submit(connection.send, [*commands, ("PING", END)])  # SUBSCRIBE has many replies.
         while True:
             for reply in connection.receive(with_errors=True):
