@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import resource
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from copy import copy
+from functools import cache
 from typing import Any, Protocol
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -20,6 +22,8 @@ from comity.units import SECOND_NS
 
 STALL_MEMORY_NS = 120 * SECOND_NS
 """How long a disk stall stays in the metrics, so that scrapes a minute apart see a brief one."""
+SAMPLES_PER_PART = 256
+"""Formatting this many samples takes a few milliseconds."""
 LEADER_ROLES = frozenset({"leader", "primary", "head"})
 """The role names that protocols give to the replica that accepts writes."""
 # fmt: off
@@ -44,9 +48,19 @@ def render(host: Any, frames_dropped: int = 0, links_refused: int = 0) -> str:
 
     `frames_dropped` and `links_refused` are counted by the I/O driver, not by the host.
     """
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Collector(host, frames_dropped, links_refused))
-    return generate_latest(registry).decode()
+    return b"".join(render_parts(host, frames_dropped, links_refused)).decode()
+
+
+def render_parts(host: Any, frames_dropped: int = 0, links_refused: int = 0) -> Iterator[bytes]:
+    """Yield the text of `render` in parts. The host may change between them."""
+    part, registry = _Part(), CollectorRegistry(auto_describe=False)
+    registry.register(part)
+    for family in _Collector(host, frames_dropped, links_refused).collect():
+        part.family = copy(family)
+        for start in range(0, len(family.samples) or 1, SAMPLES_PER_PART):
+            part.family.samples = family.samples[start : start + SAMPLES_PER_PART]
+            text = generate_latest(registry)
+            yield text.split(b"\n", 2)[2] if start else text  # HELP and TYPE appear once.
 
 
 def describe_metrics(host: Any) -> list[tuple[str, str, tuple[str, ...], str]]:
@@ -55,6 +69,14 @@ def describe_metrics(host: Any) -> list[tuple[str, str, tuple[str, ...], str]]:
         (family.name, family.type, vars(family)["_labelnames"], family.documentation)
         for family in _Collector(host).collect()
     ]
+
+
+class _Part:
+    family: Metric
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the samples to format next."""
+        return [self.family]
 
 
 class _Collector:
@@ -217,7 +239,7 @@ class _Collector:
         )
         for name, group in self._named_replicas():
             if group.uses_views:
-                for what, value in _numeric_fields(statuses[name]):
+                for what, value in _numeric_fields(statuses.get(name, {})):
                     statistics.add_metric([name, group.protocol.name, what], value)
         yield statistics
 
@@ -377,12 +399,17 @@ def _numeric_fields(status: dict[str, Any], prefix: str = "") -> Iterable[tuple[
             yield from _numeric_fields(value, f"{name}_")
 
 
+@cache
+def _bucket_labels(edges_ns: tuple[int, ...]) -> list[str]:
+    return [str(edge / 1e9) for edge in edges_ns]
+
+
 def _buckets(histogram: _Histogram) -> tuple[list[tuple[str, float]], float]:
     """Return a histogram's cumulative (upper bound, count) buckets and its sum, with times in seconds."""
     total = 0
     buckets = []
-    for edge, count in zip(histogram.edges_ns, histogram.buckets, strict=False):
+    for label, count in zip(_bucket_labels(histogram.edges_ns), histogram.buckets, strict=False):
         total += count
-        buckets.append((str(edge / 1e9), float(total)))
+        buckets.append((label, float(total)))
     buckets.append(("+Inf", float(total + histogram.buckets[-1])))
     return buckets, histogram.sum_ns / 1e9

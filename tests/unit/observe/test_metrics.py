@@ -11,7 +11,7 @@ from tests.support.monitoring_files import FOLDER, grafana_queries
 
 from comity.node.runtime.alert_rules import RULES, VERDICT_MAX_AGE_S
 from comity.node.runtime.messages import Verdict
-from comity.observe.metrics import ERROR_CODES, render
+from comity.observe.metrics import ERROR_CODES, render, render_parts
 
 
 def samples(cluster: Cluster, node: int = 1) -> dict[str, float]:
@@ -77,3 +77,15 @@ def test_verdict_of_a_stopped_probe_expires_with_the_built_in_alert() -> None:
         cluster.hosts[1].cluster_status.record_verdict(verdict)
     holds = {series: value for series, value in samples(cluster).items() if "promise_holds" in series}
     assert holds == {'comity_promise_holds{keyspace="new"}': 0}
+
+
+def test_parts_are_short_and_repeat_no_header(monkeypatch) -> None:
+    def series(text: str) -> list[str]:
+        return [line if line[0] == "#" else line.rpartition(" ")[0] for line in text.splitlines()]
+
+    host = started(1).hosts[1]
+    whole = render(host)
+    monkeypatch.setattr("comity.observe.metrics.SAMPLES_PER_PART", 3)
+    parts = list(render_parts(host))
+    assert max(part.count(b"\n") for part in parts) == 2 + 3
+    assert series(b"".join(parts).decode()) == series(whole)
