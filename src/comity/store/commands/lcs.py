@@ -73,6 +73,7 @@ def _charge(ctx: CommandContext, left: String, right: String) -> None:
     if pairs > (OLD_MAX_BYTE_PAIRS if is_old or size > MAX_BYTES else MAX_BYTE_PAIRS):
         raise LimitError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
     ctx.charge_visits(pairs // OLD_PAIRS_PER_VISIT if is_old else pairs // PAIRS_PER_VISIT + size)
+    ctx.rows.expect(pairs // PAIRS_PER_VISIT + size)
 
 
 def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -291,6 +291,7 @@ def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def bitfield_ro(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BITFIELD_RO: get integer fields in a string."""
+    ctx.rows.expect(len(args))
     if any(word.upper() in (b"SET", b"INCRBY", b"OVERFLOW") for word in args[2:]):
         raise CommandError(b"ERR BITFIELD_RO only supports the GET subcommand")
     return bitfield(ctx, args)

@@ -30,6 +30,8 @@ MAX_RANK = 64 - INDEX_BITS + 1
 """The highest value that a register can have."""
 REGISTERS_PER_VISIT = 32
 """Reading this many HyperLogLog registers counts as scanning one key, towards a log entry's work limit."""
+ELEMENTS_PER_MERGE = 128
+"""Merging one HyperLogLog takes about as long as a command takes for this many elements."""
 HEADER_BYTES = 16
 DENSE_BYTES = HEADER_BYTES + REGISTERS * 6 // 8
 DENSE, SPARSE = 0, 1
@@ -42,6 +44,7 @@ MAX_SPARSE_BYTES = 3000
 SEED = 0xADC83B19
 _MULTIPLIER = 0xC6A4A7935BD1E995
 _WORD = (1 << 64) - 1
+_HIGH_BITS = int.from_bytes(b"\x80" * REGISTERS)
 
 NOT_A_HYPERLOGLOG = b"WRONGTYPE Key is not a valid HyperLogLog string value."
 
@@ -234,8 +237,22 @@ def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
 def _merged_registers(ctx: CommandContext, keys: list[bytes]) -> bytearray:
     keys = list(dict.fromkeys(keys))
     ctx.charge_visits(check_count(ctx, len(keys) * REGISTERS // REGISTERS_PER_VISIT))
-    found = [_registers(data) for key in keys if (data := _get_hll(ctx, key)) is not None]
-    return bytearray(map(max, *found)) if len(found) > 1 else found[0] if found else bytearray(REGISTERS)
+    if len(keys) == 1:
+        return bytearray(REGISTERS) if (data := _get_hll(ctx, keys[0])) is None else _registers(data)
+    ctx.rows.expect(len(keys) * ELEMENTS_PER_MERGE)
+    merged = 0
+    for key in keys:
+        if (data := _get_hll(ctx, key)) is not None:
+            merged = _maximum_of_bytes(merged, int.from_bytes(_registers(data)))
+    return bytearray(merged.to_bytes(REGISTERS))
+
+
+def _maximum_of_bytes(left: int, right: int) -> int:
+    """Return the greater of each pair of bytes, all below 128. A high bit survives the subtraction exactly
+    where the left byte is not smaller, and then turns into a mask of the seven bits below it.
+    """
+    is_left = ((left | _HIGH_BITS) - right) & _HIGH_BITS
+    return right ^ (left ^ right) & (is_left - (is_left >> 7))
 
 
 def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
