@@ -532,7 +532,7 @@ class Components:
         )
         handlers = {name: each for module in self.command_modules for name, each in module.handlers.items()}
         self.catalogue_lease.guard(handlers)
-        self.local_commands = LocalCommands(self.clients, handlers)
+        self.local_commands = LocalCommands(self.clients, handlers, self.pubsub.split)
 
     def _build_input(self) -> None:
         """Build the components that receive input from clients and from peers. They come last, because they

@@ -63,6 +63,7 @@ class CommandInfo:
         "rejected",
         "runs_script",
         "single_key",
+        "was_slow",
     )
 
     def __init__(self, command: Command) -> None:
@@ -89,6 +90,8 @@ class CommandInfo:
         self.runs_script = "script" in command.flags
         self.has_nested_replies = command.name == b"EXEC"
         """Whether its reply contains the replies of other commands."""
+        self.was_slow = False
+        """Whether the node took long to answer its last call itself, so that the next waits for its turn."""
         self.calls = 0
         self.rejected = 0
         """The number of calls that were rejected before execution."""

@@ -754,6 +754,10 @@ class ClientManager:
         """Requeue a command that was dispatched but is not yet outstanding, and park its connection."""
         self._requeue(connection, [args], hold=True)
 
+    def requeue_parts(self, connection: Connection, parts: list[list[bytes]]) -> None:
+        """Replace a command that was dispatched but is not yet outstanding. The parts count as that call."""
+        self._requeue(connection, parts)
+
     def requeue_maybe_executed(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
         """Requeue and hold commands of a request that may have taken effect, and are safe to repeat. If they
         are then rejected, the client is told that their outcome is unknown.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 
 from comity.formats import resp
 from comity.formats.versions import WITH_PEER_CLIENT_LISTS
@@ -236,7 +237,12 @@ class ClientCommands(Commands):
 
 
 def _line(fields: ClientFields) -> str:
-    return " ".join(f"{name}={value}" for name, value in fields.items())
+    return _line_format(*fields) % tuple(fields.values())
+
+
+@cache
+def _line_format(*names: str) -> str:
+    return " ".join(f"{name}=%s" for name in names)
 
 
 def _parse(args: list[bytes]) -> ClientFilter:

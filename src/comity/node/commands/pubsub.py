@@ -8,8 +8,10 @@ copy of its peers' counts.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from itertools import islice
 
 from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS
@@ -40,6 +42,7 @@ from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
 from comity.security.visibility import may_see_channel, may_see_key
 from comity.store.compat.glob import matcher
 
@@ -54,6 +57,15 @@ MAX_CHANNEL_BYTES = 4096
 CHANNEL_NAME_TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % MAX_CHANNEL_BYTES
 MAX_SUBSCRIPTIONS = 100_000
 """The maximum number of subscriptions of one connection."""
+NAMES_PER_STEP = {CHANNEL: 2000, SHARD_CHANNEL: 2000, PATTERN: 200}
+"""A command that subscribes to more names, or unsubscribes from them, runs in parts."""
+REMOVALS_PER_STEP = 1000
+"""How many subscriptions of a closed connection end at a time."""
+_KIND_BY_COMMAND = {
+    prefix + name: kind
+    for prefix, kind in ((b"", CHANNEL), (b"P", PATTERN), (b"S", SHARD_CHANNEL))
+    for name in (b"SUBSCRIBE", b"UNSUBSCRIBE")
+}
 
 
 @dataclass(eq=False)
@@ -72,8 +84,11 @@ class PubSub(Commands):
     last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The incarnation and sequence number of the last message from each peer, for deduplication."""
     _pattern_index: PatternIndex = field(default_factory=PatternIndex)
+    _closed: deque[Connection] = field(default_factory=deque)
+    """The closed connections that still have subscriptions."""
 
     def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.CLOSED_SUBSCRIBERS, self._continue_removals)
         self._by_kind = {CHANNEL: self.channels, PATTERN: self.patterns, SHARD_CHANNEL: self.shard_channels}
         self.feed = SubscriptionFeed(self.context, self.clients, self.peers, self._by_kind)
         """Sends this node's subscriber counts to its peers."""
@@ -152,14 +167,29 @@ class PubSub(Commands):
 
     # -- subscriptions
 
+    def split(self, connection: Connection, args: list[bytes]) -> list[list[bytes]]:
+        """The `Splitter` of the commands that confirm each name separately."""
+        if (kind := _KIND_BY_COMMAND.get(args[0].upper())) is None:
+            return []
+        # On the cluster port, shard channels may be named together only if they share a slot.
+        names = (
+            args[1:]
+            if connection.on_cluster_port and kind == SHARD_CHANNEL
+            else _named(connection, kind, args)
+        )
+        step = NAMES_PER_STEP[kind]
+        if len(names) <= step:
+            return []
+        if not args[0].upper().endswith(b"UNSUBSCRIBE") and _subscription_error(connection, names):
+            return []
+        return [[args[0], *names[at : at + step]] for at in range(0, len(names), step)]
+
     def _subscribe_handler(self, kind: str) -> Handler:
         subscribers = self._by_kind[kind]
 
         def subscribe(connection: Connection, args: list[bytes]) -> bytes | None:
-            if len(connection.subscriber.subscriptions) + len(args) - 1 > MAX_SUBSCRIPTIONS:
-                return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
-            if max(map(len, args[1:])) > MAX_CHANNEL_BYTES:
-                return CHANNEL_NAME_TOO_LONG
+            if error := _subscription_error(connection, args[1:]):
+                return error
             connection.call_on_close(self.unsubscribe_all)
             self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
             confirmations = []
@@ -177,9 +207,7 @@ class PubSub(Commands):
         subscribers = self._by_kind[kind]
 
         def unsubscribe(connection: Connection, args: list[bytes]) -> bytes | None:
-            names = args[1:]
-            if not names and connection.subscriber.counts.get(kind):
-                names = [channel for of, channel in connection.subscriber.subscriptions if of == kind]
+            names = _named(connection, kind, args)
             count, confirmations = _subscription_count(connection, kind), []
             changed = [(kind, name) for name in names if (kind, name) in connection.subscriber.subscriptions]
             for channel in names:
@@ -226,11 +254,19 @@ class PubSub(Commands):
         return True
 
     def unsubscribe_all(self, connection: Connection) -> None:
-        """Remove all subscriptions of a connection."""
-        subscriptions = dict(connection.subscriber.subscriptions)
+        """Remove all subscriptions of a connection. If it is closed, most of many end in later turns."""
+        limit = REMOVALS_PER_STEP if connection.closed else None
+        subscriptions = dict(islice(connection.subscriber.subscriptions.items(), limit))
         for (kind, channel), subscribers in subscriptions.items():
             self._unsubscribe(connection, kind, subscribers, channel)
         self.feed.announce(connection, subscriptions)
+        if connection.subscriber.subscriptions:
+            self._closed.append(connection)
+            self._timer.advance(self.context.now_ns + 1)
+
+    def _continue_removals(self) -> None:
+        self.unsubscribe_all(self._closed.popleft())
+        self._timer.set(self.context.now_ns + 1 if self._closed else NEVER)
 
     def _disconnect(self, is_affected: Callable[[str, bytes], bool]) -> None:
         """Close the connections with a subscription whose kind and name satisfy a condition."""
@@ -346,11 +382,26 @@ class PubSub(Commands):
         )
 
     def _numsub(self, connection: Connection, args: list[bytes]) -> bytes:
-        kind, parts = _kind_of(args), []
-        for channel in args[2:]:
-            remote = 0 if connection.options.has_node_scope else self.remote.count(kind, channel)
-            parts += [resp.bulk(channel), resp.integer(len(self._by_kind[kind].get(channel, ())) + remote)]
-        return resp.array(parts)
+        kind, channels = _kind_of(args), args[2:]
+        local = self._by_kind[kind]
+        counts = [len(local.get(channel, ())) for channel in channels]
+        for remote in () if connection.options.has_node_scope else self.remote.counts(kind):
+            counts = [count + remote.get(channel, 0) for channel, count in zip(channels, counts, strict=True)]
+        pairs = zip(map(len, channels), channels, counts, strict=True)
+        return b"*%d\r\n" % (2 * len(channels)) + b"".join([b"$%d\r\n%b\r\n:%d\r\n" % pair for pair in pairs])
+
+
+def _named(connection: Connection, kind: str, args: list[bytes]) -> list[bytes]:
+    """Return the names in a command, or without any, those of all the connection's subscriptions."""
+    if len(args) > 1 or not connection.subscriber.counts.get(kind):
+        return args[1:]
+    return [channel for of, channel in connection.subscriber.subscriptions if of == kind]
+
+
+def _subscription_error(connection: Connection, names: list[bytes]) -> bytes | None:
+    if len(connection.subscriber.subscriptions) + len(names) > MAX_SUBSCRIPTIONS:
+        return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
+    return CHANNEL_NAME_TOO_LONG if max(map(len, names)) > MAX_CHANNEL_BYTES else None
 
 
 def _subscription_count(connection: Connection, kind: str) -> int:

@@ -68,9 +68,9 @@ class RemoteSubscribers:
                 total += sum([by_pattern[pattern] for pattern in counts.patterns.matching(channel)])
         return total
 
-    def count(self, kind: str, name: bytes) -> int:
-        """Return the number of subscribers of a channel or pattern on the other nodes."""
-        return sum([counts.by_kind[kind].get(name, 0) for counts in self._reachable()])
+    def counts(self, kind: str) -> list[dict[bytes, int]]:
+        """Return for each other node the number of subscribers of each channel or pattern."""
+        return [counts.by_kind[kind] for counts in self._reachable()]
 
     def names(self, kind: str) -> list[bytes]:
         """Return the channels or patterns with subscribers on other nodes, once for each such node."""

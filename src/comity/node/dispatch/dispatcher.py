@@ -28,6 +28,7 @@ from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo, without_once
 from comity.node.clients.connection import NO_GROUP, REROUTED, Connection
 from comity.node.clients.own_traffic import note_own_client, note_request_id
+from comity.node.clients.pacing import SLICE_NS
 from comity.node.clients.pipeline_order import batch_limit, is_serial
 from comity.node.clients.request import ClientRequest, Executor
 from comity.node.clients.session import APPLIED
@@ -147,6 +148,8 @@ class Dispatcher:
                 outcome = self._route(connection, info, args)
             elif connection.proxied_group != NO_GROUP and executor is self.executors.local:
                 outcome = MALFORMED_RELAY
+            elif info.was_slow and self._waits_for_loop(connection):
+                return None
             else:
                 return self._dequeue_alone(connection, executor, info)
             if not isinstance(outcome, bytes):
@@ -284,6 +287,15 @@ class Dispatcher:
         if info.may_name_database and names_database(args, connection.database):
             return self.executors.cross_shard
         return None
+
+    def _waits_for_loop(self, connection: Connection) -> bool:
+        """Put a client in line if this turn has no time left for a slow command, and return whether it is."""
+        pacing = self.clients.pacing
+        if pacing.spent_ns < SLICE_NS or connection.number not in self.clients.connections:
+            return False
+        if not connection.pace.is_in_line:
+            pacing.wait_for_loop(connection)
+        return True
 
     def _dequeue_alone(
         self, connection: Connection, executor: Executor, info: CommandInfo

@@ -20,12 +20,18 @@ from comity.store.command import Command
 from comity.store.command_table import arity_fits, find_subcommand, unknown_subcommand, wrong_arity
 from comity.store.compat import replies
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS
 
 Handler = Callable[[Connection, list[bytes]], bytes | None]
 """A command handler, called once all earlier commands are answered. It returns the reply, `HELD` if the
 command must be retried later, or None if it delivers the reply itself.
 """
 
+Splitter = Callable[[Connection, list[bytes]], list[list[bytes]]]
+"""Returns shorter commands that together have the effect and the reply of a command, or none."""
+
+SLOW_NS = MILLISECOND_NS
+"""A command that takes this long counts towards the time of the turn; see `CommandInfo.was_slow`."""
 CLIENT_FLAGS = "noscript loading stale"
 """The flags of most commands that any client may send."""
 ADMIN_FLAGS = f"admin dangerous {CLIENT_FLAGS}"
@@ -88,25 +94,36 @@ class Commands:
 class LocalCommands:
     """The executor that passes each command that the node answers itself to its handler."""
 
-    def __init__(self, clients: ClientManager, handlers: dict[str, Handler]) -> None:
+    def __init__(self, clients: ClientManager, handlers: dict[str, Handler], split: Splitter) -> None:
         self.clients = clients
+        self._split = split
         self.handlers = handlers
         """The handlers by lower-case command name. A subcommand is named like `client|list`."""
 
     def submit(self, request: ClientRequest) -> None:
         """Audit, execute and answer one local command."""
-        reply = None
+        if request.info.command.group == "pubsub" and (
+            parts := self._split(request.connection, request.commands[0])
+        ):
+            self.clients.requeue_parts(request.connection, parts)
+            return
+        read_clock_ns = self.clients.context.timeout_extension.read_clock_ns
+        started_ns, reply = read_clock_ns(), None
         if self.clients.audit.enabled:
             reply = self.clients.audit.record_admin_command(
                 request.connection, request.info, request.commands[0]
             )
         reply = reply or self.reply(request.connection, request.info, request.commands[0])
+        took_ns = read_clock_ns() - started_ns
+        request.info.was_slow = took_ns >= SLOW_NS
+        if request.info.was_slow:
+            self.clients.pacing.spent_ns += took_ns
         if reply is HELD:
             # The command needs a group that is frozen for a migration. Retry it later, like a data command.
             self.clients.hold(request.connection, request.commands[0])
         elif reply is not None:
             self.clients.answer(request.connection, reply, None, request.commands[0])
-            # A local command takes no measurable time, so only a threshold of 0 logs it.
+            # The latency of a local command is not recorded, so only a threshold of 0 logs it.
             if self.clients.monitor.threshold_ns <= 0:
                 self.clients.monitor.record_latency([request], 0)
 

@@ -23,6 +23,7 @@ class TimerId(IntEnum):
     CATALOGUE_LEASE = auto()
     DESTRUCTIVE_EVENTS = auto()
     SENTINEL = auto()
+    CLOSED_SUBSCRIBERS = auto()
     SUBSCRIPTION_FEED = auto()
     REMOTE_SUBSCRIBERS = auto()
     EVENT_RELAY = auto()
