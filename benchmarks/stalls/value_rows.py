@@ -93,7 +93,7 @@ JSON = DataSet(
         read("JSON.GET big"),
         read("JSON.GET big $[0].name"),
         read("JSON.GET big $..id"),
-        read('JSON.GET big $[?(@.name=~"9{{5}}")].id'),
+        read("JSON.GET big $[?(@.id==7)].name"),
         read("JSON.RESP big"),
         write("JSON.NUMINCRBY big $[0].id 1"),
         write("JSON.NUMINCRBY big $[*].id 1"),

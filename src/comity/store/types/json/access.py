@@ -18,6 +18,8 @@ from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.types.elements import check_count, stepwise
 from comity.store.types.json import documents, paths, stored
 from comity.store.types.json.paths import Matches, Path
+from comity.store.types.json.piecewise import decode_in_pieces
+from comity.store.values.rows import RowsView
 from comity.store.values.value import JSON_DOCUMENT, Value
 
 LEGACY_ROOT = b"."
@@ -160,7 +162,9 @@ class Document:
     def __init__(self, work: Work, text: bytes) -> None:
         work.decode(len(text))
         self.work = work
-        self._holder = [stored.decode(text)]
+        rows = work.ctx.rows
+        is_long_read = isinstance(rows, RowsView)  # Nothing else lets the node work in between.
+        self._holder = [decode_in_pieces(text, rows.report_progress) if is_long_read else stored.decode(text)]
 
     @property
     def root(self) -> Any:
