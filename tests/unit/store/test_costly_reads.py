@@ -6,6 +6,7 @@ import pytest
 from tests.support.state_machines import Log, Replica, words
 
 from comity.store.limits import StoreLimits
+from comity.store.machine import long_read
 from comity.store.types.strings import hyperloglogs
 
 
@@ -15,8 +16,10 @@ from comity.store.types.strings import hyperloglogs
         ("LCS few few", "LCS many few"),
         ("BITFIELD_RO few GET u8 0", "BITFIELD_RO few" + " GET u8 0" * 3000),
         ("PFCOUNT a b c", "PFCOUNT " + " ".join(map(str, range(100)))),
+        ("MGET few few", "MGET" + " few" * 9000),
+        ("EXISTS few few", "EXISTS" + " few" * 9000),
     ],
-    ids=["LCS", "BITFIELD_RO", "PFCOUNT"],
+    ids=["LCS", "BITFIELD_RO", "PFCOUNT", "MGET", "EXISTS"],
 )
 def test_only_the_costly_form_becomes_a_long_read(short, long):
     replica = Replica(Log(), limits=StoreLimits())
@@ -24,6 +27,26 @@ def test_only_the_costly_form_becomes_a_long_read(short, long):
     assert replica.machine.read([words(short)], 2, stops_at_long=True)
     assert replica.machine.read([words(long)], 2, stops_at_long=True) == []
     assert replica.machine.stopped_at_long_read
+
+
+def test_read_of_many_keys_loads_none_on_the_loop_and_sees_the_state_at_its_start(monkeypatch):
+    monkeypatch.setattr(long_read, "MAX_LOADED_KEYS", 2)
+    replica, args = Replica(Log()), words("MGET stored changed deleted new absent")
+    machine = replica.machine
+    replica.run(words("MSET stored 1 changed 2 deleted 3"))
+    replica.flush()
+    replica.run(words("MSET changed 4 new 5"), words("DEL deleted"))
+    expected = machine.read([args], 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(machine.context), "load", None)
+        read = machine.begin_long_read(args, 2)
+    assert read.is_current(machine.context)
+    replica.run(words("MSET stored 6 changed 7 deleted 8 absent 9"))
+    replica.flush()
+    read.run(lambda: False)
+    machine.end_long_read(read)
+    assert [read.reply] == expected
+    assert not read.is_current(machine.context)
 
 
 def test_union_of_hyperloglogs_has_the_maximum_of_each_register():

@@ -58,6 +58,7 @@ def exists(ctx: CommandContext, args: list[bytes]) -> bytes:
     """EXISTS and TOUCH: count the keys that exist, including repetitions."""
     if len(args) == 2:
         return ZERO if ctx.cell(args[1]) is None else ONE
+    ctx.rows.expect(len(args))
     ctx.prefetch(args[1:])
     return number(sum(ctx.cell(key) is not None for key in args[1:]))
 

@@ -22,6 +22,8 @@ COPIES = 2
 """A read holds what it has loaded this many times: in pieces, and in its reply."""
 MAX_FIRST_BYTES = 8 << 20
 """About the most that a read holds at its first report of progress."""
+MAX_LOADED_KEYS = 4096
+"""A read of more keys gets a view of all keys, because loading its own would hold the event loop."""
 
 
 def can_read_view(args: list[bytes]) -> bool:
@@ -36,16 +38,18 @@ class LongRead:
     def __init__(self, source: CommandContext, args: list[bytes], protocol: int, draw: int) -> None:
         command = TABLE.get(args[0].upper()) or INTERNAL[args[0].upper()]
         self._args, keys = args, keys_of(command, args)
-        self._versions = {key: source.version(key)[0] for key in keys}
-        self._view = view = KeysView(
-            source, keys if _ANY_KEY_FLAGS.isdisjoint(command.flags) else None, indexes=indexes_read_by(args)
-        )
+        self._is_wide = len(keys) > MAX_LOADED_KEYS
+        self._versions = {} if self._is_wide else {key: source.version(key)[0] for key in keys}
+        reads_any_key = self._is_wide or not _ANY_KEY_FLAGS.isdisjoint(command.flags)
+        self._view = view = KeysView(source, None if reads_any_key else keys, indexes=indexes_read_by(args))
         view.set_protocol(protocol)
         view.random_counter = draw << 32
         self._is_search = args[0].upper() in INTERNAL_READS_OF_ANY_KEY
         self._announced_bytes = 0
         cells = [(key, view.flushing.get(key) or source.load(key)) for key in self._versions]
         self._weight = sum([weight_of(key, cell[0]) for key, cell in cells])
+        if self._is_wide:
+            self._weight = source.limits.answer_bytes
         self.first_bytes = min(self._weight, MAX_FIRST_BYTES)
         """The estimated memory of the read at its first checkpoint."""
         self.reply: bytes | None = None
@@ -94,7 +98,9 @@ class LongRead:
         return held, self._announced_bytes
 
     def is_current(self, source: CommandContext) -> bool:
-        """Return whether the command's keys are the same in `source` as in the view."""
+        """Return whether the command's keys are known to be the same in `source` as in the view."""
+        if self._is_wide:
+            return (source.index, source.now_ms) == (self._view.index, self._view.now_ms)
         return all(source.version(key)[0] == version for key, version in self._versions.items())
 
     def close(self, failed: FailureHandler) -> None:

@@ -41,6 +41,7 @@ def test_slow_commands_take_turns_and_a_quick_one_passes_them(cluster, clients, 
     assert [len(parse_replies(replies[sender])) for sender in senders] == [depth] * clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["", "P", "S"])
 @pytest.mark.parametrize("setup", [[], ["HELLO 3"], ["CLIENT REPLY SKIP"]])
 def test_long_subscription_command_runs_in_parts_with_the_same_replies(prefix, setup, monkeypatch):

@@ -198,6 +198,7 @@ def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """MGET: return the values of several keys."""
+    ctx.rows.expect(len(args))
     ctx.prefetch(args[1:])
     room = ctx.limits.answer_bytes
     parts = [b"*%d\r\n" % (len(args) - 1)]
