@@ -78,7 +78,7 @@ test: setup
 test-all: test test-slow test-simulations
 
 test-slow: setup
-	$(PYTEST) -m "slow and not soak" $(addprefix --ignore ,$(SIMULATIONS))
+	$(PYTEST) -m "slow and not soak" $(addprefix --ignore ,$(SIMULATIONS)) $(ARGS)
 
 test-simulations: setup
 	$(PYTEST) -m "slow and not soak" $(SIMULATIONS)

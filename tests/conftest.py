@@ -14,7 +14,14 @@ ROOT = str(Path(__file__).parent.parent)
 if ROOT not in sys.path:
     sys.path.insert(0, ROOT)  # so that test modules can share code as `tests.support.<module>`
 
-pytest_plugins = ["pytester", "tests.isolation", "tests.shared_clusters", "tests.skip_policy", "tests.stalls"]
+pytest_plugins = [
+    "pytester",
+    "tests.forks",
+    "tests.isolation",
+    "tests.shared_clusters",
+    "tests.skip_policy",
+    "tests.stalls",
+]
 
 # Tests in these folders are marked `processes`, unless they are marked `no_processes`.
 PROCESS_FOLDERS = tuple(
@@ -22,6 +29,8 @@ PROCESS_FOLDERS = tuple(
 )
 # Tests in these folders start processes or simulate whole clusters. They are slow unless marked `smoke`.
 SLOW_FOLDERS = (*PROCESS_FOLDERS, Path(ROOT, "tests", "simulation"))
+# Tests in these folders measure the memory of nodes, which differs in a fork.
+MEASURING_FOLDERS = (Path(ROOT, "tests", "attacks"), Path(ROOT, "tests", "soak"))
 
 settings.register_profile(
     "comity", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
@@ -55,6 +64,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.slow)
     if _is_in(PROCESS_FOLDERS, item.path) and not item.get_closest_marker("no_processes"):
         item.add_marker(pytest.mark.processes)
+    if _is_in(MEASURING_FOLDERS, item.path):
+        item.add_marker(pytest.mark.forks(False))
 
 
 def pytest_sessionstart() -> None:

@@ -21,6 +21,8 @@ from tests.support.webhook_server import webhook_server
 import comity
 from comity.chaos.cluster import Cluster, Node
 
+pytestmark = pytest.mark.forks(False)
+
 HANGING_DISK = """
 import threading, time
 

@@ -23,7 +23,11 @@ from comity.ops.transfer.servers import source_options
 from comity.ops.transfer.target import Target
 
 REDIS = server_program()
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed")]
+pytestmark = [
+    pytest.mark.forks,
+    pytest.mark.slow,
+    pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"),
+]
 
 
 @pytest.fixture(autouse=True)

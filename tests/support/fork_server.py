@@ -1,0 +1,88 @@
+"""Imports what a node needs, then starts commands as forks of itself. `tests/forks.py` is its client.
+
+Standard input is a socket. A request consists of five descriptors: the command's standard streams, a file
+with its other settings, and a pipe for the reply, which is the process ID.
+"""
+
+import gc
+import importlib
+import io
+import os
+import pickle
+import runpy
+import signal
+import socket
+import sys
+import time
+
+MODULES = (
+    *("comity.cli.main", "comity.cli.serve", "comity.observe.log", "comity.ops.gateway"),
+    *("comity.server.node", "comity.server.admin", "comity.store.engines.rocksdb"),
+    *("uvloop", "snowballstemmer", "redis"),
+)
+"""Importing these must start no thread, and keep nothing that differs between processes."""
+
+
+def preload():
+    gc.disable()
+    for name in MODULES:
+        importlib.import_module(name)
+    importlib.import_module("comity.protocols").load()
+    gc.collect()
+    gc.freeze()
+    gc.enable()
+
+
+def fork_for_each_request():
+    """Return the request in each new process. The server itself exits when its client does."""
+    interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    with socket.socket(fileno=os.dup(0)) as client:
+        while request := socket.recv_fds(client, 1, 5)[1]:
+            if (parent := os.fork()) == 0:
+                signal.signal(signal.SIGINT, interrupt)
+                parent = os.getpid()
+                if os.fork():
+                    os._exit(0)  # The client adopts the orphan.
+                while os.getppid() == parent:
+                    time.sleep(0.001)
+                return request
+            os.waitpid(parent, 0)
+            # The reply ends only now, after the adoption.
+            for descriptor in request:
+                os.close(descriptor)
+    os._exit(0)
+
+
+def become(stdin, stdout, stderr, settings, reply):
+    """Give this process the state of a new interpreter, and return the module that it must run."""
+    with open(settings, "rb") as file:
+        command, directory, environment, is_new_session = pickle.load(file)
+    if is_new_session:
+        os.setsid()
+    for number, descriptor in enumerate((stdin, stdout, stderr)):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    os.chdir(directory)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.stdin = sys.__stdin__ = stream(sys.stdin, "rb", is_buffered=True)
+    is_buffered = not environment.get("PYTHONUNBUFFERED")
+    sys.stdout = sys.__stdout__ = stream(sys.stdout, "wb", is_buffered)
+    sys.stderr = sys.__stderr__ = stream(sys.stderr, "wb", is_buffered)
+    sys.orig_argv, sys.argv = command, command[2:]
+    sys.path.insert(0, os.getcwd())
+    os.write(reply, b"%d" % os.getpid())
+    os.close(reply)
+    return command[2]
+
+
+def stream(old, mode, is_buffered):
+    """Open a standard stream again, because the old object remembers the kind and position of its file."""
+    file = open(old.fileno(), mode, -1 if is_buffered else 0, closefd=False)  # noqa: SIM115
+    by_line = is_buffered and (file.isatty() or old is sys.stderr)
+    return io.TextIOWrapper(file, old.encoding, old.errors, "\n", by_line, write_through=not is_buffered)
+
+
+if __name__ == "__main__":
+    preload()
+    runpy.run_module(become(*fork_for_each_request()), run_name="__main__", alter_sys=True)

@@ -1,0 +1,61 @@
+"""A forked command behaves like one in a new interpreter."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from tests.forks import FORKER, SERVER
+from tests.support.real_nodes import running_cluster
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.processes,
+    pytest.mark.forks,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
+]
+COMITY = [sys.executable, "-m", "comity"]
+FRESH = {"PYTHONFAULTHANDLER": "1"}
+"""Any variable that the interpreter reads at its start rules out a fork."""
+
+
+@pytest.fixture(autouse=True)
+def forker(request):
+    """The plugin's forker, or None. An earlier test may have left variables that rule out forks."""
+    forker = request.config.stash.get(FORKER, None)
+    with patch.dict(os.environ, forker.environment if forker else {}, clear=bool(forker)):
+        yield forker
+
+
+def is_fork(pid):
+    return str(SERVER) in Path(f"/proc/{pid}/cmdline").read_text()
+
+
+@pytest.mark.parametrize("words", ["--version", "--help", "nonsense", "check history.json"])
+def test_fork_has_the_same_output_and_exit_code(tmp_path, words):
+    (tmp_path / "history.json").write_text("no history")
+
+    def run(variables):
+        environment = os.environ | {"COLUMNS": "60"} | variables
+        command = [*COMITY, *words.split()]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, check=False)
+        return done.returncode, done.stdout, done.stderr
+
+    assert run({}) == run(FRESH)
+
+
+def test_node_is_a_child_with_its_own_session_and_variables(tmp_path, forker):
+    with running_cluster(tmp_path) as nodes:
+        (node,) = nodes.all
+        for variables, forks in (({}, forker is not None), (FRESH, False)):
+            node.kill()
+            assert node.process.exit_code == -signal.SIGKILL
+            node.environment = {"COMITY_BOUNDS_CONNECTIONS": "77", **variables}
+            pid = node.start().ready().process.pid
+            assert is_fork(pid) == forks
+            assert os.getsid(pid) == pid
+            assert node.call("CONFIG", "GET", "maxclients") == [b"maxclients", b"77"]
+        assert node.stop() == 0
