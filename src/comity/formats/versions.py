@@ -129,6 +129,7 @@ WITH_FULL_TEXT = 11
 
 WITH_TEMPORARY_INDEXES = 12
 WITH_UNWANTED_RELAYS = 12
+WITH_DROPPED_STEMS = 12
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

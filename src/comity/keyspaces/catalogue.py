@@ -341,6 +341,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
         name="index_names", default=msgspec.UNSET
     )
     """By index number. It is not stored until the first alias or FT.ALTER, from format 11 on."""
+    stems_dropped: int | msgspec.UnsetType = msgspec.field(name="stems_dropped", default=msgspec.UNSET)
+    """The version that last dropped an index which stems. Not stored until then, from format 12 on."""
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

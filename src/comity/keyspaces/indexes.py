@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_FULL_TEXT
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_DROPPED_STEMS, WITH_FULL_TEXT
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import (
     DEFAULT,
@@ -128,6 +128,11 @@ def without_indexes(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue
     }
     if kept == before:
         return catalogue
+    if catalogue.format >= WITH_DROPPED_STEMS and any(
+        each.needs_stemmer and names_of(catalogue, each).identity in numbers
+        for _, each in all_indexes(catalogue)
+    ):
+        catalogue = replace(catalogue, stems_dropped=catalogue.version + 1)
     return _with_names(replace(catalogue, indexes={home: own for home, own in kept.items() if own}), {})
 
 

@@ -458,10 +458,12 @@ class Components:
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
         saves = SaveCommands(*common, self.exports)
         self.write_commands = WriteCommands(*common, updates, self.reconciler.write_drain)
+        reconciler = self.reconciler
         searches = Search(
             *common,
-            self.reconciler.indexes,
-            self.reconciler.index_expiry,
+            reconciler.indexes,
+            reconciler.index_expiry,
+            reconciler.stemming,
             self.catalogue_lease,
             self.recorder,
         )

@@ -199,12 +199,12 @@ class Inbound(asyncio.Protocol):
             hello.formats,
             hello.invitation,
         )
+        if refusal == "" and driver.host.context.stemmers is not None:
+            refusal = driver.deliver(driver.host.reconciler.stemming.on_handshake, hello.node, hello.can_stem)
         if refusal is None:
             return  # This node has failed.
         if refusal:
             raise FrameError(refusal)
-        if (stemmers := driver.host.context.stemmers) is not None:
-            stemmers.can_stem_by_peer[hello.node] = hello.can_stem
         self.port.unauthenticated_connections.remove(self.transport)
         self.peer = hello.node
         self.parser = FrameParser(max(MAX_FRAME_BYTES, self.port.auth.frame_bytes + PART_BYTES))

@@ -584,7 +584,6 @@ ERROR_TEXTS = (
     "TRYAGAIN these keys are on their way to another group: nothing was done; try again",
     "TRYAGAIN this batch of commands would create too much data: nothing was done; send this command again after the earlier ones have replied",
     "TRYAGAIN this batch of commands would scan too many keys or elements: nothing was done; send this command again separately",
-    "TRYAGAIN this index stems words, and node … has not reported whether it has the stemmer: nothing was done; start that node, or remove it",
     "TRYAGAIN this key has just moved: nothing was done; try again",
     "TRYAGAIN this keyspace is not what it was: nothing was done; try again",
     "TRYAGAIN this node could not get the current list of keys: nothing was done",

@@ -54,23 +54,11 @@ class IndexActivation(LoggedSettings[GroupIndexes]):
     def _settings_in(self, catalogue: Catalogue) -> dict[int, GroupIndexes] | None:
         if catalogue.indexes is UNSET:
             return None
-        self._require_stemmer(catalogue)
         found = indexes.indexes_by_group(catalogue)
         for definition, reached in indexes.keyspaces_reached(catalogue, self._static_groups):
             for name in filter(self._static_groups.__contains__, reached):
                 found.setdefault(self._static_groups[name], {})[definition.number] = definition
         return {number: GroupIndexes(catalogue.version, definitions) for number, definitions in found.items()}
-
-    def _require_stemmer(self, catalogue: Catalogue) -> None:
-        """Stop a node that has joined or restarted without the stemmer that an index needs, so that it does
-        not serve until some write happens to need a stem.
-        """
-        if (stemmers := self.context.stemmers) is not None and stemmers.problem:
-            for _, definition in indexes.all_indexes(catalogue):
-                if definition.needs_stemmer:
-                    name = definition.name[:128].decode(errors="backslashreplace")
-                    self.context.fail(f"search index {name!r} stems words, but {stemmers.problem}")
-                    return
 
     def _are_alike(self, old: GroupIndexes, new: GroupIndexes) -> bool:
         return old.definitions.keys() == new.definitions.keys()

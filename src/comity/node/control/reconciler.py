@@ -36,6 +36,7 @@ from comity.node.control.migration.worker import MigrationWorkers
 from comity.node.control.rebalancer import LoadMeter
 from comity.node.control.reconfiguration import follow_view
 from comity.node.control.static_keyspaces import StaticKeyspaces
+from comity.node.control.stemming import Stemming
 from comity.node.control.stored_catalogue import StoredCatalogue
 from comity.node.control.write_drain import WriteDrain
 from comity.node.dispatch.admission import Admission
@@ -100,6 +101,8 @@ class CatalogueReconciler:
         self.feeds = feeds = FeedActivation(context, router, metadata)
         self.indexes = IndexActivation(context, router, metadata)
         self.index_expiry = IndexExpiry(context, metadata, self.peers)
+        self.stemming = Stemming(context, metadata, self.peers)
+        self._machine = self.stemming.machine
         self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed, feeds)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.stored = StoredCatalogue(context, router, self.peers, self.factory.jobs)
@@ -391,6 +394,7 @@ class CatalogueReconciler:
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
         self.feeds.on_catalogue_changed(catalogue)
+        self.stemming.on_catalogue_changed(catalogue)
         self.indexes.on_catalogue_changed(catalogue)
         self.index_expiry.on_catalogue_changed(catalogue)
         self.migration_workers.on_catalogue_changed(self.metadata.catalogue)
@@ -526,8 +530,8 @@ class CatalogueReconciler:
     def membership_rejection(self, operation: Operation) -> str:
         """Return why a membership change must be rejected, or an empty string if it is safe.
 
-        A node cannot be added if it lacks a required join token or has lost acknowledged data. A healthy node
-        cannot be removed if a group would be left with too few healthy replicas.
+        A node cannot be added if it lacks a required join token or stemmer, or has lost acknowledged data. A
+        healthy node cannot be removed if a group would be left with too few healthy replicas.
         """
         if isinstance(operation, AddMember):
             node, catalogue = operation.member.node, self.metadata.catalogue
@@ -537,7 +541,7 @@ class CatalogueReconciler:
                     f"node {node} has no join token: create one with `comity member add` or "
                     f"COMITY.TOKEN INVITE {node}"
                 )
-            return self.peers.data_loss_rejections.get(node, "")
+            return self.peers.data_loss_rejections.get(node) or self.stemming.rejection(node)
         if isinstance(operation, RemoveMember):
             leaving: tuple[int, ...] = (operation.node,)
         elif isinstance(operation, ReplaceMembers):
@@ -693,7 +697,7 @@ class CatalogueReconciler:
     def _send_report(self) -> None:
         """Send this node's report to the metadata leader, and schedule the next one."""
         catalogue = self.metadata.catalogue
-        known = catalogue.machines.get(self.context.node, UNLABELLED) == self.config.machine
+        known = catalogue.machines.get(self.context.node, UNLABELLED) == self._machine
         now = self.context.now_ns
         periodic = self.metadata.needs_controller or not known
         self._next_report_ns = next_aligned_ns(now, REPORT_INTERVAL_NS) if periodic else NEVER
@@ -706,7 +710,7 @@ class CatalogueReconciler:
             self.disk.fsync_ns,
             {peer: now - heard_ns for peer, heard_ns in sorted(self.peers.last_contact_ns.items())},
             self.migration_workers.progress(catalogue) if catalogue.migrations else {},
-            self.config.machine,
+            self._machine,
             self.load_meter.sample(),
             self._lagging_groups(),
         )

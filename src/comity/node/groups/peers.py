@@ -29,6 +29,8 @@ REFUSAL_FRESH_NS = 5_000_000_000
 """How long a peer's rejection of this node's handshake is reported."""
 LOST_STATE = "is back with an empty data directory"
 """The text after the node ID in a handshake rejection. The rejected node recognizes these words."""
+LACKS_STEMMER = "lacks the stemmer that"
+"""The same for a node that cannot keep one of the cluster's search indexes."""
 
 MAX_EARLY_MESSAGES, MAX_EARLY_MESSAGE_BYTES = 1000, 4096
 """The maximum number of messages buffered for groups that this node does not know yet, and the size limit of
@@ -197,7 +199,7 @@ class Peers:
         from the new leader but never reply. A node that returns with a different data directory is rejected:
         it has lost its votes and acknowledged writes, so counting it again could undo committed decisions.
         """
-        if (rejection := self.check_join_token(peer, directory, invitation)) and not self._shares_charter(
+        if (rejection := self.check_join_token(peer, directory, invitation)) and not self.shares_charter(
             peer
         ):
             return rejection
@@ -222,7 +224,7 @@ class Peers:
             self.members_changed()
         return self.format_rejection(peer, formats)
 
-    def _shares_charter(self, peer: NodeId) -> bool:
+    def shares_charter(self, peer: NodeId) -> bool:
         """Return whether the peer shares a Byzantine keyspace with this node.
 
         The metadata group is not trusted there, so the catalogue must not be able to disconnect such a peer.
@@ -248,7 +250,7 @@ class Peers:
             node: name
             for node, name in names.items()
             if node != self.context.node and journal.directories.get(node) != name
-            if not self._shares_charter(node)
+            if not self.shares_charter(node)
         }
         if changed:
             journal.record_directories(changed)
@@ -265,7 +267,7 @@ class Peers:
         them.
         """
         core = self.router.default.core
-        if peer == core.leader or peer in core.members.voters or self._shares_charter(peer):
+        if peer == core.leader or peer in core.members.voters or self.shares_charter(peer):
             return ""
         return self.check_join_token(peer, directory, self._join_tokens[peer])
 
@@ -318,6 +320,9 @@ class Peers:
         empty = self.config.directory and not self.router.default.machine.applied
         if empty and reason.startswith(f"node {self.context.node} {LOST_STATE}"):
             self.own_state_loss_report = f"node {peer} rejected this node: {reason}"
+        stemmers = self.context.stemmers
+        if stemmers and stemmers.problem and reason.startswith(f"node {self.context.node} {LACKS_STEMMER}"):
+            self.context.fail(f"node {peer} rejected this node: {reason}")
 
     def on_peer_stopped(self, peer: NodeId) -> None:
         """Treat a connected peer as down, because it runs no replicas until it restarts."""

@@ -14,6 +14,7 @@ from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.database_swaps import held_databases
 from comity.node.clients.connection import Connection
 from comity.node.control.cluster_version import HANDSHAKE_WAIT_NS
+from comity.node.control.stemming import Stemming
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS, DestructiveRecorder, Target
 from comity.node.dispatch.local import Commands, Handler, NodeCommand
 from comity.node.runtime.errors import HELD
@@ -34,10 +35,6 @@ OTHER_STEMMER = (
     b"-ERR this index stems words, and node %d lacks the stemmer: nothing was done; use ANALYSIS plain, or "
     b"%b\r\n"
 )
-UNKNOWN_STEMMER = (
-    b"-TRYAGAIN this index stems words, and node %d has not reported whether it has the stemmer: nothing "
-    b"was done; start that node, or remove it\r\n"
-)
 PARTLY_DELETED = (
     b"-INDETERMINATE some documents may have been deleted, and the index may remain; repeat the command. It "
     b"failed with: %b"
@@ -57,6 +54,7 @@ class SearchCommands(Commands):
     editor: Editor
     runner: Runner
     recorder: DestructiveRecorder
+    stemming: Stemming
 
     def __post_init__(self) -> None:
         self.scopes, self.metadata = self.runner.scopes, self.editor.metadata
@@ -139,15 +137,15 @@ class SearchCommands(Commands):
     def _require_stemmers(self) -> None:
         """Raise `Rejected` unless every member can stem. Any of them may get a replica or a query."""
         context = self.context
-        if (stemmers := context.stemmers) is None:
+        if context.stemmers is None:
             return
-        can_stem = stemmers.can_stem_by_peer | {context.node: not stemmers.problem}
-        for node in sorted({context.node, *self.metadata.members.everyone()}):
-            if node not in can_stem:
-                is_starting = context.now_ns < context.started_ns + HANDSHAKE_WAIT_NS
-                raise Rejected(HELD if is_starting else UNKNOWN_STEMMER % node)
-            if not can_stem[node]:
+        others = set(self.metadata.members.everyone()) - {context.node}
+        for node in sorted({context.node, *others}):
+            if not self.stemming.can_stem(node):
                 raise Rejected(OTHER_STEMMER % (node, STEMMER_REMEDY.encode()))
+        is_starting = context.now_ns < context.started_ns + HANDSHAKE_WAIT_NS
+        if is_starting and not others.issubset(context.stemmers.can_stem_by_peer):
+            raise Rejected(HELD)
 
     def _drop(self, connection: Connection, args: list[bytes]) -> bytes | None:
         # Older versions of redis-py send an empty word in place of DD.

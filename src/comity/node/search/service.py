@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from comity.node.control.index_activation import IndexActivation
 from comity.node.control.index_expiry import IndexExpiry
+from comity.node.control.stemming import Stemming
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.local import Commands
@@ -26,6 +27,7 @@ class Search(Commands):
 
     activation: IndexActivation
     expiry: IndexExpiry
+    stemming: Stemming
     lease: CatalogueLease
     recorder: DestructiveRecorder
 
@@ -36,7 +38,7 @@ class Search(Commands):
         )
         editor = Editor(*common, self.activation.metadata, self.lease)
         self.modules: tuple[Commands, ...] = (
-            SearchCommands(*common, editor, runner, self.recorder),
+            SearchCommands(*common, editor, runner, self.recorder, self.stemming),
             AggregateCommands(*common, runner),
             AliasCommands(*common, runner.scopes, editor),
         )
