@@ -65,6 +65,7 @@ MESSAGES = {
     "gray failure": "Detected a degraded node or connection",
     "host started": "Node started",
     "host stopping": "Node is shutting down",
+    "idle index": "Dropping a temporary search index that is no longer used",
     "insecure: whoever reaches a port of this node may do everything, unless there are users": (
         "Running in insecure mode; without ACL users, anyone who can reach this node has full access"
     ),

@@ -139,7 +139,7 @@ class IndexExpiry:
         found = [each for _, each in indexes.all_indexes(catalogue) if each.number in idle]
         for each in found:
             name = each.name[:128].decode(errors="backslashreplace")
-            self.context.log_event("dropping an idle temporary index", index=name, seconds=each.idle_seconds)
+            self.context.log_event("idle index", index=name, seconds=each.idle_seconds)
         identities = {indexes.names_of(catalogue, each).identity for each in found}
         return indexes.without_indexes(catalogue, identities)
 
