@@ -571,6 +571,7 @@ ERROR_TEXTS = (
     "TRYAGAIN keyspaces in this node's configuration are not created yet: …; see comity status",
     "TRYAGAIN more was asked for at once than is kept in memory: this was not read; ask again, with fewer commands between two writes or in a transaction",
     "TRYAGAIN the command could not be recorded in the cluster's metadata: nothing was done; try again, or see comity status",
+    "TRYAGAIN the function needs data that has not been fetched",
     "TRYAGAIN the keys are migrating to another shard: nothing was done; try again",
     "TRYAGAIN the keyspace has been reconfigured: nothing was done; try again",
     "TRYAGAIN the replies of this pipeline or transaction are too large: this read was not executed; send fewer commands at a time",

@@ -118,6 +118,7 @@ class Retries:
         `CHANGED` for a watched key.
         """
         connection = txn.request.connection
+        txn.discard_run()
         if reason == MOVED and connection.proxied_group != NO_GROUP:
             self.order.return_to_sender(txn)
         elif reason in MISROUTED and txn.is_attempt:
@@ -132,6 +133,7 @@ class Retries:
         Call this before anything that a pipeline must not cause, such as holding up other clients.
         """
         if is_tentative := txn.request.connection.is_tentative:
+            txn.discard_run()
             self.order.send(txn, PIPELINE_DROPPED)
         return is_tentative
 
@@ -141,6 +143,8 @@ class Retries:
             for txn in reversed(txns):
                 self.fail(txn, reason)
         else:
+            for txn in txns:
+                txn.discard_run()
             self.order.send_all(txns, [reason] * len(txns))
 
     def submit(
@@ -170,6 +174,7 @@ class Retries:
             else:
                 self.fail(txn, error)
 
+        txn.discard_run()
         flushes, txn.unrecorded_flushes = txn.unrecorded_flushes, ()
         if not flushes:
             self.lease.catch_up(done)
@@ -185,6 +190,7 @@ class Retries:
         self.fail_all([txn for txn in txns if txn.is_pipelined], HELD)
         late_ns, again = self.context.deadlines.late_ns(), []
         for txn in reversed([txn for txn in txns if not txn.is_pipelined]):
+            txn.discard_run()
             txn.conflicts, txn.footprint = txn.conflicts + 1, frozenset()  # It may access undeclared keys.
             if txn.conflicts >= MIN_ATTEMPTS and txn.request.arrived_ns <= late_ns:
                 self.order.send(txn, SCRIPT_CONTENTION_ERROR)
@@ -196,7 +202,9 @@ class Retries:
         """Return whether to retry a transaction that `vote` has aborted. If not, it has ended."""
         if vote == FORGOTTEN:
             self.order.send(txn, INDETERMINATE)
-        elif vote.startswith(REPLAY):
+            return False
+        txn.discard_run()
+        if vote.startswith(REPLAY):
             self.order.send(txn, vote.removeprefix(REPLAY))
         elif self._holds_outdated(txn):
             return False

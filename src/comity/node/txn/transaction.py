@@ -12,7 +12,8 @@ from comity.node.clients.request import ClientRequest
 from comity.node.runtime.disk_reads import Fetch
 from comity.store.commands.once_receipts import RequestId
 from comity.store.scripts.effects import Read
-from comity.store.scripts.overlay import Overlay
+from comity.store.scripts.overlay import LACKS_DATA, STOPS_BEFORE_SCOUTING, Overlay
+from comity.store.scripts.variables import Undo
 
 QueuedCommands = list[tuple[CommandInfo, list[bytes]]]
 ResolvedCommands = list[list[bytes] | bytes]
@@ -74,8 +75,24 @@ class Transaction(msgspec.Struct, eq=False):
     """Whether the replica has applied every write that was acknowledged before the command arrived."""
     fetch: Fetch | None = None
     """The records that were fetched for the transaction from a slow disk."""
+    stops: int = 0
+    """The number of runs that were stopped for lack of data."""
+    undos: list[Undo] = []
+    """See `Overlay.undos`."""
     on_release: Callable[[], None] | None = None
     """Frees the memory and the keys that the current stage holds for the transaction."""
+
+    def discard_run(self) -> None:
+        """Take back what the latest execution has done to the variables of function libraries."""
+        while self.undos:
+            self.undos.pop()()
+
+    def should_scout(self, overlay: Overlay) -> bool:
+        """Count a run that has lacked data. Return whether another should find out what else is needed."""
+        if overlay.abort_reason != LACKS_DATA:
+            return False
+        self.stops += 1
+        return self.stops > STOPS_BEFORE_SCOUTING
 
     def release(self) -> None:
         """Call `on_release`, at most once. `ReplyOrder` does so however the transaction ends."""

@@ -264,7 +264,12 @@ class FetchedDatabases(dict[int, FetchedKeys]):
     @property
     def is_incomplete(self) -> bool:
         """Whether the last run needed keys or listings that have not been fetched."""
-        return any(fetched.missing_listings or fetched.keys_to_fetch() for fetched in self.values())
+        return any(
+            each.missing_keys
+            or each.missing_listings
+            or (each.partial_rows.missing_rows and each.keys_to_fetch())
+            for each in self.values()
+        )
 
 
 class _RecordingOverlay(Overlay):

@@ -9,7 +9,7 @@ import re
 import time  # noqa: TID251 - it only decides when to read the CPU clock, which limits scripts
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import hiredis
 from lupa import lua51
@@ -20,6 +20,7 @@ from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.script_forms import EMPTY_ARRAY, OK_STATUS, Reply
 from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
+from comity.store.scripts.variables import MAX_SAVED_VALUES, Undo, VariableHistory
 from comity.store.types.elements import format_double
 
 
@@ -80,12 +81,15 @@ ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
 
 Call = Callable[[list[bytes]], Reply]
-"""Executes a command and returns its reply."""
+"""Executes a command and returns its reply. It raises `ScriptError` to abort the script."""
 
 _OUT_OF_MEMORY = replies.error(TOO_LARGE)
 _TOO_LONG = b"-ERR the script ran for too long"
 _MODULES = pkgutil.get_data(__package__, "modules.lua")
 _PRELUDE = pkgutil.get_data(__package__, "prelude.lua")
+_VARIABLES = pkgutil.get_data(__package__, "variables.lua")
+_ABORTS = 1
+"""Follows the text of an error that the script cannot catch."""
 _LINE = re.compile(rb"^(?:\[string \")?user_(?:script|function)(?:\"\])?:(\d+):")
 _NO_COMMAND = b"ERR Please specify at least one argument for this redis.call() call"
 _INTEGER_REPLY = ord(":")
@@ -150,17 +154,28 @@ class Program(NamedTuple):
     flags: tuple[str, ...] = ()
     declares_flags: bool = False
     """Whether it declares its flags, in which case they are checked before it starts."""
+    has_own_variables: bool = False
+    """Whether the function runs in a new copy of its library, which is dropped afterwards."""
+
+
+class View(Protocol):
+    """The state on which a script runs."""
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the run will be discarded, and may have been given made-up replies."""
 
 
 class LoadedLibrary(NamedTuple):
     """A loaded library: its Lua tables of functions and of globals, its approximate memory size
-    in bytes, and its compiled code.
+    in bytes, its compiled code, and the runs that have changed its variables.
     """
 
     functions: Any
     globals_table: Any
     size: int
     chunk: Any
+    history: VariableHistory
 
 
 class Lua:
@@ -198,6 +213,8 @@ class Lua:
         """Returns whether the script's user may run a command, or None if the command is unknown or has the
         wrong arity.
         """
+        self.view: View | None = None
+        """What the running script reads."""
         self._protocol = 2
         self._reply_bytes_left = 0
         self.timeout_ms = DEFAULT_TIMEOUT_MS
@@ -216,6 +233,8 @@ class Lua:
         """The Lua function that loads a function library."""
         self._instantiate: Any = None
         """The Lua function that runs the compiled code of a library."""
+        self._save: Any = None
+        """The Lua function of `variables.lua`."""
 
     def _restart(self) -> None:
         """Start a fresh runtime, discarding all compiled scripts and loaded libraries."""
@@ -245,7 +264,7 @@ class Lua:
             self._command,
             self._guarded_call(),
             _guarded(sha_of),
-            _guarded(lambda level, text: self._log(int(level), text.decode("utf-8", "replace"))),
+            _guarded(self._on_log),
             table(given),
             INSTRUCTIONS_PER_MS,
             self._limits.memory_bytes >> 10,
@@ -254,6 +273,11 @@ class Lua:
             self._limits.slice_seconds,
             time.monotonic,
         )
+        self._save = runtime.execute(_VARIABLES, MAX_SAVED_VALUES)
+
+    def _on_log(self, level: float, text: bytes) -> None:
+        if self._call is _reject_call or self.view is None or not self.view.is_void:
+            self._log(int(level), text.decode("utf-8", "replace"))
 
     @property
     def memory_bytes(self) -> int:
@@ -262,7 +286,7 @@ class Lua:
 
     def reset(self) -> None:
         """Discard the runtime with all its compiled scripts and libraries."""
-        self._runtime = self._compile = self._run = self._library = self._instantiate = None
+        self._runtime = self._compile = self._run = self._library = self._instantiate = self._save = None
         self._scripts.clear()
         self._libraries.clear()
 
@@ -325,31 +349,58 @@ class Lua:
                     b"ERR libraries can use at most %d bytes of memory in total, and %d bytes each"
                     % (LIBRARIES_BYTES, LIBRARY_BYTES)
                 )
-            self._libraries[text] = LoadedLibrary(found, place, size, ran[2])
+            self._libraries[text] = LoadedLibrary(found, place, size, ran[2], VariableHistory())
         described = {}
         for name, held in self._libraries[text].functions.items():
             flags = tuple(held[b"flags"].decode().split())
             described[name.decode()] = Function(held[b"description"], flags)
         return described
 
-    def reset_variables(self, text: bytes) -> None:
-        """Give the variables of a library their initial values. If that fails, its next call loads it."""
-        if (loaded := self._libraries.pop(text, None)) is None:
-            return
+    def _loaded(self, text: bytes) -> LoadedLibrary:
+        if text not in self._libraries:
+            self.load(text, known=True)
+        return self._libraries[text]
+
+    def save_variables(self, program: Program) -> Callable[[], Undo | None]:
+        """Save the variables that a function is about to use. Call the result after the run. It returns what
+        to call if the run is discarded, or None if that has nothing to take back, or cannot.
+        """
         try:
-            functions, place = self._instantiate(loaded.chunk, RELOAD_TIMEOUT_MS)
-        except lua51.LuaError:  # Out of memory.
-            self._restart()
-            return
-        if functions is not None:
-            self._libraries[text] = loaded._replace(functions=functions, globals_table=place)
+            loaded = self._loaded(program.text)
+            callback = loaded.functions[program.name][b"callback"]
+            has_changed, restore = self._save(callback, loaded.globals_table)
+        except (ScriptError, lua51.LuaError):  # The run reports that it cannot start.
+            return lambda: None
+
+        def undo() -> None:
+            try:
+                restore()
+            except lua51.LuaError:  # Out of memory.
+                self._libraries.pop(program.text, None)
+
+        def after_run() -> Undo | None:
+            if has_changed is not None:
+                try:
+                    return loaded.history.record(undo) if has_changed() else None
+                except lua51.LuaError:
+                    return loaded.history.record(undo)
+            loaded.history.record_final()
+            if restore is True and self.aborted:  # A coroutine that was aborted cannot be resumed.
+                self._libraries.pop(program.text, None)
+            return None
+
+        return after_run
 
     def _load_program(self, program: Program) -> tuple[Any, Any]:
         """Return the Lua function to call, and its table of globals if it belongs to a library."""
         if program.is_function:
-            self.load(program.text, known=True)
-            loaded = self._libraries[program.text]
-            return loaded.functions[program.name][b"callback"], loaded.globals_table
+            loaded = self._loaded(program.text)
+            functions, place = loaded.functions, loaded.globals_table
+            if program.has_own_variables:
+                functions, place = self._instantiate(loaded.chunk, RELOAD_TIMEOUT_MS)
+                if functions is None:
+                    raise ScriptError(b"ERR FUNCTION LOAD timeout")
+            return functions[program.name][b"callback"], place
         if program.name not in self._scripts:
             self.ensure_compiled(program.name, program.text)
         return self._scripts[program.name], None
@@ -485,6 +536,8 @@ class Lua:
                 self.exceeded_size_limit = True
                 return self._abort(_REPLY_TOO_LONG % self._limits.reply_bytes)
             return self._convert_reply(reply)
+        except ScriptError as error:
+            return self._abort(error.text)
         except Exception:  # noqa: BLE001
             return self._abort(b"ERR the command called from the script failed")
 
@@ -494,10 +547,10 @@ class Lua:
             return format_double(held) if math.isfinite(held) and self._is_exact() else b"%.17g" % held
         return b"%d" % held if type(held) is int else None
 
-    def _abort(self, text: bytes) -> Reply:
-        """Return an error to the script. Redis would not give it, so the script's writes are discarded."""
+    def _abort(self, text: bytes) -> tuple[bytes, int]:
+        """Abort the script with an error that Redis would not give, so that its writes are discarded."""
         self._interruption = self._interruption or replies.error(text)
-        return text, False
+        return text, _ABORTS
 
     def _convert_reply(self, reply: bytes) -> Any:
         kind = reply[:1]
@@ -522,7 +575,7 @@ class Lua:
             return self._abort(b"ERR this reply has too many elements for a script")
         parsed = self._parse_reply(reply)
         converted = self._to_lua(tuple(parsed) if kind == b"~" else parsed)
-        return (self._interruption[1:-2], False) if self._interruption else converted
+        return (self._interruption[1:-2], _ABORTS) if self._interruption else converted
 
     def _parse_reply(self, reply: bytes) -> Any:
         """Parse the reply to a command, with a parser of its own.

@@ -27,6 +27,7 @@ from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignori
 from comity.store.scripts.hard_limits import HardLimits
 from comity.store.scripts.listing_loops import ListingLoop, Page
 from comity.store.scripts.listings import as_read, digest_of, listing_of
+from comity.store.scripts.variables import Undo
 from comity.store.search.replica import indexing_visits
 from comity.store.state.context import CommandContext
 from comity.store.values.node import Node
@@ -44,6 +45,10 @@ STALE = b"-TRYAGAIN a key that the script had read has changed\r\n"
 """The `Overlay.abort_reason` of a run that has to be repeated."""
 OUTGROWN = b"-TRYAGAIN the script is too long to run without interruption\r\n"
 """The `Overlay.abort_reason` of a run that has to be repeated as a long script."""
+LACKS_DATA = b"-TRYAGAIN the function needs data that has not been fetched\r\n"
+"""The `Overlay.abort_reason` of a run that was stopped before a function could see a placeholder."""
+STOPS_BEFORE_SCOUTING = 2
+"""After this many such runs, a request also makes runs that find many keys; see `Overlay.is_scouting`."""
 
 
 _FORBIDDEN_FLAGS = frozenset({"connection", "noscript", "internal"})
@@ -105,6 +110,7 @@ class Overlay(CommandContext):
         "has_publications",
         "initial_key_count",
         "is_caught_up",
+        "is_scouting",
         "listing_count",
         "listings",
         "needs_memory",
@@ -115,12 +121,19 @@ class Overlay(CommandContext):
         "skips_uncached",
         "touched_keys",
         "underlying",
+        "undos",
         "written_bytes",
     )
 
     def __init__(self, below: CommandContext) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes, below.clients)
         self.rows = _OverlayRows(below.rows)
+        self.is_scouting = False
+        """Whether the run only finds out what to fetch. Like scripts, its functions then go on with
+        placeholders, but in copies of their libraries.
+        """
+        self.undos: list[Undo] = []
+        """Receives what takes back the changes of the current request to the variables of libraries."""
         self._begin_run(below)
 
     def renewed(self, below: CommandContext) -> Overlay:
@@ -342,6 +355,11 @@ class Overlay(CommandContext):
     def has_lacked_data(self) -> bool:
         """Whether a command has used a placeholder for data that must be fetched for the next run."""
         return bool(self.underlying.rows.reader.missed)
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the run will be discarded. Its replies may be made up, so nothing else must show them."""
+        return bool(self.abort_reason) or self.is_scouting or self.has_lacked_data
 
     def begin_command(self) -> None:
         """Prepare for the next command of a transaction. An overlay of one database has nothing to do."""

@@ -30,6 +30,7 @@ local UNTIMED_WORK, UNTIMED_SECONDS = instructions, 0.001
 local spent, began, untimed_until = 0, nil, 0
 local TOO_LONG = "ERR the script ran for too long and was aborted: nothing was done"
 local verdict  -- The error with which `over` aborts the script.
+local is_over  -- Whether it has done so.
 local run
 local hit_limit  -- Whether the script got an error that Redis would not give. If it then fails, it has no effect.
 local function over()
@@ -37,6 +38,7 @@ local function over()
     sethook()
     return
   end
+  is_over = true
   sethook(over, "", 1)
   error({err = verdict}, 0)
 end
@@ -209,12 +211,16 @@ end
 -- No argument is larger than the heap. While the heap is small, a few arguments therefore need no measuring.
 local FEW_ARGUMENTS = 16
 local SMALL_HEAP = math.min(2048, MOST_GIVEN / 1024 / FEW_ARGUMENTS)  -- In kilobytes.
--- `command` returns one of: a value; the text of a status and true; the text of an error and false; or nil, 0 and
--- the elements of an array.
+-- `command` returns one of: a value; the text of a status and true; the text of an error and false; the text of an
+-- error that aborts the script and 1; or nil, 0 and the elements of an array.
 local function caller(raises)
   local function result(found, kind, ...)
     if kind == nil then return found end
     if kind == 0 then return {...} end
+    if kind == 1 then
+      verdict = found
+      over()
+    end
     if kind then return {ok = found} end
     found = failure(found)
     if raises then error(found, 0) end
@@ -299,8 +305,23 @@ local function hooked(held)
 end
 local coroutines = {}
 for name, held in pairs(coroutine) do coroutines[name] = held end
+-- Each coroutine has its own hook, so an abort must be passed on to the one that has resumed it.
+local function resumed(...)
+  if is_over then over() end
+  return ...
+end
+local function yielded(ok, ...)
+  if is_over then over() end
+  if not ok then error((...), 3) end
+  return ...
+end
+local resume = coroutine.resume
 coroutines.create = function(held) return coroutine.create(hooked(held)) end
-coroutines.wrap = function(held) return coroutine.wrap(hooked(held)) end
+coroutines.resume = function(...) return resumed(resume(...)) end
+coroutines.wrap = function(held)
+  local thread = coroutine.create(hooked(held))
+  return function(...) return yielded(resume(thread, ...)) end
+end
 
 -- Lua's own generator is shared by all interpreters of the process. This one is POSIX's lrand48, as in Redis, with
 -- its 48 bits in two halves. Scripts continue one sequence, but a seed that a script sets ends with that script.
@@ -345,7 +366,13 @@ local world = {
     if not below then return pairs(held) end
     return function(_, name) return next(below, name) end, held, nil
   end,
-  assert = assert, error = error, ipairs = ipairs, next = next, pcall = pcall, xpcall = xpcall,
+  assert = assert, error = error, ipairs = ipairs, next = next, pcall = pcall,
+  xpcall = function(held, handler)  -- No hook interrupts the handler of an error that a hook has raised.
+    return xpcall(held, function(problem)
+      if is_over then return problem end
+      return handler(problem)
+    end)
+  end,
   rawequal = rawequal, rawget = rawget, rawset = rawset, select = select, tonumber = tonumber, tostring = tostring,
   type = type,
   unpack = function(held, from, to)
@@ -484,7 +511,7 @@ function run(script, place, milliseconds, named, ...)
   env = place or setmetatable({KEYS = keys, ARGV = arguments}, GLOBALS)
   if not place then setfenv(script, env) end
   defaults()
-  calls, second, work_before_slice, verdict, hit_limit = 0, time(), 0, TOO_LONG, false
+  calls, second, work_before_slice, verdict, hit_limit, is_over = 0, time(), 0, TOO_LONG, false, false
   large, step = collectgarbage("count") + MORE, STEP
   spent, began, seconds, untimed_until = 0, nil, milliseconds / 1000, monotonic() + UNTIMED_SECONDS
   most = instructions * milliseconds

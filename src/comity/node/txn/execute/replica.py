@@ -28,7 +28,7 @@ from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.queue import SpeculationQueue, merge_overlapping
 from comity.node.txn.execute.rotation import Rotations
-from comity.node.txn.lua.cold_keys import UNCACHED, declared_keys, fetch_records
+from comity.node.txn.lua.cold_keys import UNCACHED, declared_keys, fetch_records, scout
 from comity.node.txn.lua.databases import NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA, NEEDS_OTHER_DATABASE
 from comity.node.txn.lua.long_scripts import LongScript
 from comity.node.txn.lua.runner import ScriptCall, ScriptRunner
@@ -197,6 +197,7 @@ class ReplicaExecutor(Stage):
                     or not (readers[txn] or read_only.can_validate_last_request(group, overlay))
                 ):
                     overlay = None
+                    txn.discard_run()
                 else:
                     answered[txn] = txn.reply
         if answered:
@@ -274,6 +275,9 @@ class ReplicaExecutor(Stage):
             else:
                 continue
             if missed := below.rows.reader.attempt(partial(_execute_on_overlay, group, txn, overlay)):
+                txn.discard_run()
+                if txn.should_scout(overlay):
+                    missed += scout(group, txn)
                 overlay.abort_reason = UNCACHED
             if overlay.abort_reason in (OUTGROWN, UNCACHED, *DIVERSIONS):
                 if txn.is_pipelined:
@@ -481,6 +485,7 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
         # This is final, also if the batch has to run again.
         txn.watches, txn.execute = (), lambda _: resp.null_array(txn.request.connection.protocol)
     listing_count, overlay.is_caught_up = overlay.listing_count, txn.is_caught_up
+    overlay.undos = txn.undos
     txn.reply = txn.execute(overlay)
     if overlay.underlying.has_indexes:
         overlay.count_indexing()
@@ -495,3 +500,4 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
         overlay.abort_reason = overlay.abort_reason or NEEDS_CATALOGUE
     if overlay.abort_reason:
         txn.reply, overlay.effects = overlay.abort_reason, []
+        txn.discard_run()

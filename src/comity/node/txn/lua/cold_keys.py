@@ -18,6 +18,7 @@ from comity.node.txn.transaction import Transaction
 from comity.store.machine.footprint import Footprint
 from comity.store.script_forms import Reply
 from comity.store.scripts.lua import Call
+from comity.store.scripts.overlay import Overlay
 
 UNCACHED = b"-TRYAGAIN the script needs data from the disk\r\n"
 """The `Overlay.abort_reason` of a run that lacked a record."""
@@ -28,6 +29,15 @@ MAX_RESTARTS = 100
 def declared_keys(txns: list[Transaction]) -> list[bytes]:
     """Return the keys that the transactions are known to access."""
     return sorted([each for txn in txns for each in txn.footprint if isinstance(each, bytes)])
+
+
+def scout(group: LogReplicaBase, txn: Transaction) -> list[bytes]:
+    """Return the records that a transaction lacks in a run that goes on with placeholders."""
+    state = group.machine.context
+    overlay = Overlay(state)
+    overlay.is_scouting = overlay.skips_uncached = overlay.is_caught_up = True
+    overlay.begin_request()
+    return state.rows.reader.attempt(partial(txn.execute, overlay))
 
 
 def fetch_records(

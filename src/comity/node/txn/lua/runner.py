@@ -61,7 +61,7 @@ from comity.store.errors import CommandError
 from comity.store.script_forms import Reply
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Call, Program, ScriptError
-from comity.store.scripts.overlay import OUTGROWN, Overlay
+from comity.store.scripts.overlay import LACKS_DATA, OUTGROWN, Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 KEY_OUTSIDE_SHARD = (
@@ -310,7 +310,7 @@ class ScriptRunner(Commands):
         overlay.set_protocol(2)
         long_script = self.long_scripts.current
         lua = self.lua if long_script is None or long_script.lua is None else long_script.lua
-        lua.is_permitted = is_permitted
+        lua.is_permitted, lua.view = is_permitted, overlay
         end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
         run_command: Call = call
         if on_one_group:
@@ -324,6 +324,16 @@ class ScriptRunner(Commands):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
         if guarded or connection.subscriber.tracking is not None or self.clients.monitor.monitors:
             run_command = partial(self._call_with_checks, run_command, connection, overlay, database)
+        after_run = None
+        if program.is_function and long_script is None:  # A long one has its own copy of the library.
+            if overlay.is_scouting:
+                program = program._replace(has_own_variables=True)
+            elif overlay.has_lacked_data:  # An earlier command may have written what it made up.
+                overlay.abort_reason = LACKS_DATA
+                return LACKS_DATA
+            else:
+                run_command = partial(_call_or_stop, run_command, overlay)
+                after_run = lua.save_variables(program)
         reply = lua.run(
             program,
             script_call.keys,
@@ -338,9 +348,8 @@ class ScriptRunner(Commands):
             overlay.abort_reason = OUTGROWN
         elif lua.aborted:
             overlay.abort_reason = overlay.abort_reason or reply
-        if program.is_function and long_script is None and (overlay.abort_reason or overlay.has_lacked_data):
-            # The run may have seen placeholders, or stopped halfway. A long one has its own library.
-            lua.reset_variables(program.text)
+        if after_run and (undo := after_run()):
+            overlay.undos.append(undo)
         return reply
 
     def _call_with_checks(
@@ -348,10 +357,13 @@ class ScriptRunner(Commands):
     ) -> Reply:
         """Report a script's command to MONITOR, check its ACLs, track the keys that it reads, and run it."""
         database = overlay.selected_database(database)
-        if self.clients.monitor.monitors:
+        is_void, rights = overlay.is_void, connection.login.permissions
+        if self.clients.monitor.monitors and not is_void:
             self.clients.monitor.broadcast_command(database, "lua", words)
         command = find(words[0])
         if command is not None and arity_fits(command, len(words)):
+            if is_void:  # The command may follow from a placeholder, so its denial is not logged.
+                return LACKS_DATA if rights and rights.denial(command, words, database) else call(words)
             if denial := self.admission.access.script_rejection(connection, command, words, database):
                 return denial
             track_reads(connection, [words])
@@ -408,6 +420,18 @@ class ScriptRunner(Commands):
         except ScriptError as error:
             return replies.error(error.text)
         return overlay.count_reply(self.evaluate(group, connection, script_call, overlay))
+
+
+def _call_or_stop(call: Call, overlay: Overlay, words: list[bytes]) -> Reply:
+    """Run a function's command. Stop the function instead of giving it a reply that may be made up."""
+    try:
+        reply = call(words)
+    finally:
+        if overlay.has_lacked_data:
+            overlay.abort_reason = overlay.abort_reason or LACKS_DATA
+    if overlay.abort_reason:
+        raise ScriptError(overlay.abort_reason[1:-2])
+    return reply
 
 
 def _call_unless_write(call: Call, overlay: Overlay, error: bytes, words: list[bytes]) -> Reply:
