@@ -6,3 +6,5 @@ TOOL_LIBRARY = "comity-tools"
 """The library name that the `comity` command and the key browser report to a node."""
 ASK_FOR_ERRORS = (b"CLIENT", b"SETINFO", b"COMITY-OUTAGE", b"error")
 """The command that exempts a connection from `comity-outage wait`. Older nodes reject it."""
+ALLOW_ANY_ORDER = (b"CLIENT", b"SETINFO", b"COMITY-ORDER", b"any")
+"""The command that lets a connection's commands on different keys run in parallel. Older nodes reject it."""

@@ -16,7 +16,7 @@ from tools.fixtures import workload
 from tools.fixtures.connections import SocketConnection, error_code
 
 from comity.formats.versions import SUPPORTED
-from comity.version import TOOL_LIBRARY
+from comity.version import ALLOW_ANY_ORDER, TOOL_LIBRARY
 
 pytestmark = pytest.mark.processes
 
@@ -77,7 +77,9 @@ class Window:
         assert dict(zip(fields[::2], fields[1::2], strict=True)) == expected
         assert call("PEXPIRETIME", "gossip:hash") == workload.YEAR_2100_MS
         assert set(call("SMEMBERS", "gossip:idle")) == set(map(str, range(500)))
-        call("CLIENT", "SETINFO", "LIB-NAME", TOOL_LIBRARY)  # Its pipelines read their keys in parallel.
+        # Pipelines then read their keys in parallel: released nodes go by the name, and reject the request.
+        call("CLIENT", "SETINFO", "LIB-NAME", TOOL_LIBRARY)
+        connection.call(*map(bytes.decode, ALLOW_ANY_ORDER))
         for keyspace in REGISTERS:
             values = connection.pipeline([("GET", f"{keyspace}:{each}") for each in range(self.steps)])
             assert values == [None] * (self.steps - SIZE) + live

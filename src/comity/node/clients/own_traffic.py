@@ -9,8 +9,8 @@ from comity.node.clients.connection import Connection
 from comity.version import ASK_FOR_ERRORS, TOOL_LIBRARY
 
 TOOL_LIB_NAME = TOOL_LIBRARY.encode()
-"""Any client can claim this name, so it affects only traces, the dashboard, `comity-outage` and the order of
-the client's own pipelines, and never MONITOR, SLOWLOG or the audit log. See also `ClientRequest.may_copy`.
+"""Any client can claim this name, so it affects only traces, the dashboard and `comity-outage`, and never
+MONITOR, SLOWLOG or the audit log. See also `ClientRequest.may_copy`.
 """
 APPLICATION, HANDSHAKE, TOOL = "", "handshake", "comity"
 """The senders of a command."""

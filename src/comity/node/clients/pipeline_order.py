@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import groupby, islice
 
 from comity.node.clients.connection import Connection
-from comity.node.clients.own_traffic import acts_for_tool
 
 MAX_SERIAL_STEPS = 32
 """How many operations of one request may run one after another. A request is answered as a whole, and
@@ -16,9 +15,9 @@ clients give up after a few seconds without a reply.
 def is_unordered(connection: Connection) -> bool:
     """Return whether a connection's linearizable commands on different keys may run in parallel.
 
-    Tools such as `comity import` handle independent keys in bulk, and need not pay a round trip for each.
+    A client asks for that with `ALLOW_ANY_ORDER`, as `comity import` does, to save a round trip for each key.
     """
-    return connection.session.is_unordered or acts_for_tool(connection)
+    return connection.session.is_unordered or any(each.session.is_unordered for each in connection.origins())
 
 
 def batch_limit(connection: Connection, limit: int) -> int:

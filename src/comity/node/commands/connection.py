@@ -17,7 +17,7 @@ from comity.store.command import ALL_SHARDS_TIP, ALL_SUCCEEDED_TIP, NONDETERMINI
 from comity.store.compat.arguments import (
     syntax_error,
 )
-from comity.version import ASK_FOR_ERRORS
+from comity.version import ALLOW_ANY_ORDER, ASK_FOR_ERRORS
 
 REDIS_VERSION = b"7.4.0"
 """The Redis version that this server reports and imitates. Clients use it for feature detection."""
@@ -220,6 +220,9 @@ def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
     attribute = args[2].upper()
     if (attribute, args[3].lower()) == ASK_FOR_ERRORS[2:]:
         connection.ask_for_errors()
+        return resp.OK
+    if (attribute, args[3].lower()) == ALLOW_ANY_ORDER[2:]:
+        connection.session.allow_any_order()
         return resp.OK
     note_own_client(connection, args)
     if attribute not in (b"LIB-NAME", b"LIB-VER"):

@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, suppress
+from itertools import islice
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
@@ -20,6 +21,7 @@ from comity.client.errors import reply_code
 from comity.formats.resp import as_mapping
 from comity.ops.transfer.connection import BulkConnection, Command, is_error
 from comity.parsing.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
+from comity.version import ALLOW_ANY_ORDER
 
 Address = tuple[str, int]
 MAX_REDIRECTS = 16
@@ -176,8 +178,11 @@ class SourceServers:
     def replies(self, address: Address, database: int, commands: Sequence[Command]) -> Iterator[Any]:
         """Pipeline commands and yield their replies, following the redirections of a cluster."""
         connection = self.connection(address, database)
-        connection.send(commands)
-        for command, reply in zip(commands, connection.receive(len(commands)), strict=True):
+        # Each pipeline asks, because the connection may have been opened again.
+        optional: list[Command] = [ALLOW_ANY_ORDER] if self.is_comity and len(commands) > 1 else []
+        connection.send([*optional, *commands])
+        replies = islice(connection.receive(len(optional) + len(commands)), len(optional), None)
+        for command, reply in zip(commands, replies, strict=True):
             yield self._follow_redirects(address, database, command, reply) if is_error(reply) else reply
 
     def call(self, address: Address, database: int, command: Command) -> Any:

@@ -20,6 +20,7 @@ from comity.ops.transfer.connection import BulkConnection, Command, info_fields,
 from comity.ops.transfer.pins import REPLACED, Pins, TargetReplacedError
 from comity.ops.transfer.servers import Address, SourceServers, parse_address
 from comity.ops.transfer.transactions import Transaction, expanded, replies_to
+from comity.version import ALLOW_ANY_ORDER
 
 RETRY_S = 30.0
 """How long an import that does not follow waits before the destination counts as unreachable."""
@@ -320,7 +321,10 @@ class TargetLinks:
             return self._connections[address, database]
         connection = BulkConnection(self.servers.options_for(address, database))
         try:
-            for reply in filter(is_error, connection.pipeline([(b"PING",), *self.greetings])[1:]):
+            optional: list[Command] = (
+                [(b"PING",), ALLOW_ANY_ORDER] if self.servers.is_comity else [(b"PING",)]
+            )
+            for reply in filter(is_error, connection.pipeline([*optional, *self.greetings])[len(optional) :]):
                 is_passing = self.is_transient(reply) and FENCED_FOLLOWER not in str(reply)
                 raise redis.ConnectionError(reply) if is_passing else reply
             if self.servers.is_comity:

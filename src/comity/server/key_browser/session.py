@@ -42,6 +42,7 @@ class Session:
         if connection is not None:
             connection.options.name, connection.options.library[b"LIB-NAME"] = CLIENT_NAME, TOOL_LIB_NAME
             connection.mark_as_own()
+            connection.session.allow_any_order()
             connection.call_on_close(lambda _: self._on_closed())
 
     def _receive(self, data: bytes) -> None:

@@ -11,7 +11,7 @@ from tests.support.settled_cluster import settled_cluster
 from comity.node.control import memory_limits
 from comity.node.groups.keyed import deadline_index, eviction, expiry
 from comity.protocols.paxos import tombstone_gc
-from comity.version import TOOL_LIBRARY
+from comity.version import ALLOW_ANY_ORDER
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +40,7 @@ def cluster_after(*commands):
 def write(cluster, node, commands_for, rounds, keys_per_round):
     """Write new keys in one pipeline after another, and yield after every hop."""
     client, numbers = Client(cluster, node), count()
-    client.send(("CLIENT", "SETINFO", "LIB-NAME", TOOL_LIBRARY))  # As in an import, all keys run in parallel.
+    client.send(ALLOW_ANY_ORDER)  # As in an import, all keys run in parallel.
     assert cluster.received(node, client.connection) == b"+OK\r\n"
     cluster.delays_frames = True
     for _ in range(rounds):

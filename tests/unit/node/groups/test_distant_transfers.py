@@ -9,7 +9,7 @@ from tests.support.memory_client import OK, Client
 from tests.support.narrow_cluster import NarrowCluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.version import TOOL_LIBRARY
+from comity.version import ALLOW_ANY_ORDER
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,7 @@ class NarrowByzantineCluster(NarrowCluster, byzantine_cluster.ByzantineCluster):
 def connect_as_importer(cluster):
     """Return a connection whose pipelines write their keys in parallel."""
     client = Client(cluster, 1)
-    assert client(f"CLIENT SETINFO LIB-NAME {TOOL_LIBRARY}") == OK
+    assert client(ALLOW_ANY_ORDER) == OK
     return client
 
 

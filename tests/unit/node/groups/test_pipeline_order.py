@@ -12,7 +12,7 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.formats import resp
 from comity.formats.versions import SUPPORTED, WITH_RELAY_PROGRESS, Formats
-from comity.version import TOOL_LIBRARY
+from comity.version import ALLOW_ANY_ORDER, TOOL_LIBRARY
 
 OK = b"+OK\r\n"
 ENGINE = "engine URL simulated://engine"
@@ -123,10 +123,14 @@ def test_proxy_that_gets_no_notices_of_progress_does_not_time_out() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 3])
-def test_multi_key_commands_and_tools_do_not_wait_for_each_key(node: int) -> None:
+def test_only_multi_key_commands_and_clients_that_ask_do_not_wait_for_each_key(node: int) -> None:
     client = Client(with_distant_replica("paxos SHARDS 2"), node)
     assert client.pipeline(["EXISTS", *KEYS], within_ms=200) == [0]
     client(f"CLIENT SETINFO LIB-NAME {TOOL_LIBRARY}")
+    early = client.pipeline(*WRITES[:20], within_ms=100)
+    assert len(early) < 20
+    assert early + client.receive(20 - len(early)) == [b"OK"] * 20
+    assert client(ALLOW_ANY_ORDER) == b"OK"
     assert client.pipeline(*WRITES, within_ms=200) == [b"OK"] * len(WRITES)
 
 
