@@ -46,7 +46,9 @@ class Transaction(msgspec.Struct, eq=False):
     reserved_keys: Collection[bytes] = ()
     """The keys that `TxnWaitQueue` has reserved for it. This node's other transactions wait for them."""
     accessed_keys: Collection[bytes] = ()
-    """On fetched keys: the keys of the latest execution, for which a retry queues too."""
+    """On fetched keys: the keys of the latest execution, for which a retry queues too. On a replica: the
+    declared keys of a long script.
+    """
     is_optimistic: bool = False
     """On fetched keys: whether it may share an attempt, and read local replicas, which may lag."""
     timestamp: int = 0

@@ -201,19 +201,23 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     ctx.charge_local_visits(min(count, ctx.keys))
     matches = reporting_matcher(options.pattern, ctx.rows.report_progress)
     found: list[bytes] = []
-    following = last_bucket = 0
+    following, previous = 0, b""
     left = ctx.limits.answer_bytes
     for seen, (place, cell) in enumerate(without_probe_keys(ctx.walk(options.cursor.position))):
-        bucket = bucket_start(int.from_bytes(place[:HASH_BYTES], "big"))
-        if (seen >= count or left <= 0) and bucket != last_bucket:
+        if (seen >= count or left <= 0) and (bucket := _bucket_of(place)) != _bucket_of(previous):
             following = bucket
             break
-        last_bucket = bucket
-        key = place[HASH_BYTES:]
+        previous, key = place, place[HASH_BYTES:]
         left -= len(key)
-        if not 0 < cell[2] <= ctx.now_ms and type_name in (b"", type_of(cell[0])) and matches(key):
+        if 0 < cell[2] <= ctx.now_ms or (type_name and type_name != type_of(cell[0])):
+            continue
+        if matches(key):
             found.append(bulk(key))
     return array([bulk(options.cursor.encode_next(following)), array(found)])
+
+
+def _bucket_of(place: bytes) -> int:
+    return bucket_start(int.from_bytes(place[:HASH_BYTES], "big"))
 
 
 def dbsize(ctx: CommandContext, args: list[bytes]) -> bytes:

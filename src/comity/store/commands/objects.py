@@ -24,7 +24,7 @@ FREQUENCY_NOT_TRACKED = (
 
 def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """OBJECT: inspect a value, such as the encoding that Redis would use. For IDLETIME and FREQ, see
-    `AccessTracker.record_reads`.
+    `AccessTracker.usage_reply`.
     """
     sub = args[1].upper()
     if sub == b"HELP" and len(args) == 2:

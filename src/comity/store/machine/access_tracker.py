@@ -38,14 +38,14 @@ MAX_TIME_MARKS = 512
 _UNTRACKED_REPLIES = {b"IDLETIME": replies.ZERO, b"FREQ": replies.error(FREQUENCY_NOT_TRACKED)}
 """What the handler of OBJECT replies for an existing key."""
 
-_INSPECTING = b"EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME OBJECT MEMORY WATCH".split()
+INSPECTING = frozenset(b"EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME OBJECT MEMORY WATCH".split())
 """The commands that do not count as a use of a key, as in Redis."""
 _REPLACING = b"SET SETEX PSETEX MSET DEL UNLINK".split()
 """The commands whose keys need no tracking. A cache that is being filled would forget its reads otherwise."""
 _COUNTED_COMMANDS = {
     name: command
     for name, command in {**TABLE, FETCH: INTERNAL[FETCH], READ_KEYS: INTERNAL[READ_KEYS]}.items()
-    if command.first_key and name not in (*_INSPECTING, *_REPLACING)
+    if command.first_key and name not in (*INSPECTING, *_REPLACING)
 }
 
 Moment = tuple[int, int]
@@ -64,6 +64,11 @@ def used_keys(commands: Iterable[list[bytes]]) -> Iterator[bytes]:
             command = _COUNTED_COMMANDS.get(each[0].upper()) if each else None
             if command is not None and arity_fits(command, len(each)):
                 yield from keys_of(command, each)
+
+
+def asks_for_usage(args: list[bytes]) -> bool:
+    """Return whether a command is OBJECT IDLETIME or OBJECT FREQ."""
+    return len(args) == 3 and args[0].upper() == b"OBJECT" and args[1].upper() in _UNTRACKED_REPLIES
 
 
 def _unwrapped(args: list[bytes]) -> list[list[bytes]]:
@@ -172,16 +177,19 @@ class AccessTracker:
         """
         start = 0
         for at, (args, answer) in enumerate(zip(commands, answers, strict=False)):
-            if len(args) != 3 or args[0].upper() != b"OBJECT":
-                continue
-            if answer == _UNTRACKED_REPLIES.get(subcommand := args[1].upper()):
+            if len(args) == 3 and asks_for_usage(args):
                 self.record_local(used_keys(commands[start:at]))
-                start = at
-                if subcommand == b"IDLETIME" and (found := cell(args[2])) is not None:
-                    answers[at] = integer(self.idle_seconds(args[2], found[1] & INDEX_MASK))
-                elif self.is_lfu and subcommand == b"FREQ":
-                    answers[at] = integer(self.frequency(args[2]))
+                start, answers[at] = at, self.usage_reply(args, answer, cell)
         self.record_local(used_keys(commands[start:]))
+
+    def usage_reply(self, args: list[bytes], answer: bytes, cell: Callable[[bytes], Cell | None]) -> bytes:
+        """Return the reply to a command that `asks_for_usage`, given its handler's `answer`."""
+        if answer == _UNTRACKED_REPLIES[subcommand := args[1].upper()]:
+            if subcommand == b"IDLETIME" and (found := cell(args[2])) is not None:
+                return integer(self.idle_seconds(args[2], found[1] & INDEX_MASK))
+            if self.is_lfu and subcommand == b"FREQ":
+                return integer(self.frequency(args[2]))
+        return answer
 
     def generation_bytes(self) -> tuple[int, int]:
         """Return the memory of the current period, and of the one before it."""

@@ -8,6 +8,7 @@ set, this costs other writes nothing, and only a change to the result is a confl
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 
 import msgspec
 from xxhash import xxh3_64
@@ -93,13 +94,19 @@ def selector(listing: Listing) -> Callable[[bytes, Cell], bool]:
     return selects
 
 
+def candidates(pattern: bytes, places: list[bytes]) -> list[bytes]:
+    """Return the places that a `selector` with this pattern may accept or fail on, judged by their names."""
+    matches = matcher(pattern)
+    try:
+        return [place for place in places if matches(place[HASH_BYTES:])]
+    except CommandError:
+        return places
+
+
 def _places(ctx: CommandContext, listing: Listing) -> Iterator[bytes]:
-    selects, end = selector(listing), listing.end.to_bytes(HASH_BYTES, "big")
-    for place, cell in ctx.walk(listing.start):
-        if listing.end and place >= end:
-            return
-        if selects(place, cell):
-            yield place
+    selects = selector(listing)
+    walk = ctx.walk_selected(listing.start, listing.end, partial(candidates, listing.pattern or b""))
+    return (place for place, cell in walk if selects(place, cell))
 
 
 def _digest(places: Iterable[bytes]) -> int:

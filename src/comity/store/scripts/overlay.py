@@ -6,7 +6,7 @@ The overlay records the version of each key read, and the write commands execute
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from operator import itemgetter
 from typing import NamedTuple, cast
@@ -50,6 +50,9 @@ LACKS_DATA = b"-TRYAGAIN the function needs data that has not been fetched\r\n"
 STOPS_BEFORE_SCOUTING = 2
 """After this many such runs, a request also makes runs that find many keys; see `Overlay.is_scouting`."""
 
+
+MAX_READS_CHECKED_BY_LISTING = 1000
+"""A listing needs none of the earlier reads. If they are more than this, only the commit checks them."""
 
 _FORBIDDEN_FLAGS = frozenset({"connection", "noscript", "internal"})
 """The flags of commands that scripts may not call."""
@@ -106,9 +109,11 @@ class Overlay(CommandContext):
         "all_keys_deleted",
         "drafts",
         "effects",
+        "end_slice",
         "hard_limits",
         "has_publications",
         "initial_key_count",
+        "inspected_keys",
         "is_caught_up",
         "is_scouting",
         "listing_count",
@@ -128,6 +133,10 @@ class Overlay(CommandContext):
     def __init__(self, below: CommandContext) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes, below.clients)
         self.rows = _OverlayRows(below.rows)
+        self.end_slice: Callable[[], bytes] = lambda: OUTGROWN
+        """Suspends a long run until its next slice. It returns the error that aborts the run, or b""."""
+        self.inspected_keys: set[bytes] = set()
+        """The keys that are left out of `touched_keys` until the request ends; see `txn.lua.usage`."""
         self.is_scouting = False
         """Whether the run only finds out what to fetch. Like scripts, its functions then go on with
         placeholders, but in copies of their libraries.
@@ -336,8 +345,8 @@ class Overlay(CommandContext):
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
         """Yield the overlay's keys merged with the underlying ones."""
-        below = () if self.all_keys_deleted else self.underlying.walk(position)
-        return self._listing_loop().walk(self.dirty, below, position)
+        below = None if self.all_keys_deleted else self.underlying
+        return self._listing_loop().walk(self.dirty, below, position, self.end_slice)
 
     def _listing_loop(self) -> ListingLoop:
         if self._loop is None:
@@ -399,7 +408,12 @@ class Overlay(CommandContext):
         keys = () if "reads_any_key" in command.flags else keys_of(command, args)
         if self.revalidates and (
             self.abort_reason
-            or not (self._can_list() if is_listing else self.are_reads_current(keys or self.reads))
+            or not (
+                self.are_reads_current(keys)
+                if keys
+                else (is_listing and len(self.reads) > MAX_READS_CHECKED_BY_LISTING)
+                or self._are_all_current()
+            )
         ):
             self.abort_reason = self.abort_reason or STALE
             return self.abort_reason
@@ -411,13 +425,13 @@ class Overlay(CommandContext):
             return self._execute_listing(args)
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
-        self.touched_keys.update(keys or (*self.reads, *self.dirty))
+        self.touched_keys.update(keys or self._listing_loop().new_keys(self.reads, self.dirty))
         if writes and reply[:1] != b"-":
             rewrite = command.script.rewrite
             self.effects += rewrite(args, reply) if rewrite else [args]
         return reply
 
-    def _can_list(self) -> bool:
+    def _are_all_current(self) -> bool:
         """Return whether all reads are current. They are checked once for each underlying state."""
         loop, state = self._listing_loop(), (self.underlying.index, self.underlying.now_ms)
         if loop.checked_at != state and self.are_reads_current(self.reads):
@@ -426,9 +440,10 @@ class Overlay(CommandContext):
 
     def _execute_listing(self, args: list[bytes]) -> bytes:
         loop, page = self._listing_loop(), None
-        if self.listings is not None and args[0].upper() == b"SCAN":
+        if self.listings is not None and args[0].upper() in (b"SCAN", b"KEYS"):
             with suppress(CommandError):  # The command reports that.
                 page = Page(args, self.short_cursors, self.now_ms)
+                args = loop.with_larger_count(args, page)
         loop.page = page
         reply = execute_guarded(self, args)
         loop.page = None

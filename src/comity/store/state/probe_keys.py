@@ -18,6 +18,7 @@ from comity.store.engines.layout import HASH_BYTES, Cell
 SUFFIX = b".comity-probe-5d1c9a7e40b3f862"
 FIRST_POSITION = 0xFFFF << 48
 """The start of the last 1/65,536 of the hash order."""
+_FIRST_PLACE = FIRST_POSITION.to_bytes(HASH_BYTES, "big")
 
 
 def is_probe_key(key: bytes) -> bool:
@@ -40,4 +41,4 @@ def count_probe_keys(walk: Callable[[int], Iterable[tuple[bytes, Cell]]]) -> int
 
 def without_probe_keys(walk: Iterable[tuple[bytes, Cell]]) -> Iterator[tuple[bytes, Cell]]:
     """Filter the (key hash + key, record) pairs that `WriteBackCache.walk` yields."""
-    return (each for each in walk if not (each[0].endswith(SUFFIX) and is_probe_key(each[0][HASH_BYTES:])))
+    return (each for each in walk if each[0] < _FIRST_PLACE or not is_probe_key(each[0][HASH_BYTES:]))

@@ -72,6 +72,9 @@ class KeysView(CommandContext):
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self._scanned.scan(start, end)
 
+    def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
+        return ([record] for record in self._scanned.scan(start, end))
+
     def close(self) -> None:
         """Release what the view pins in the source and its engine."""
         self._rows_view.close()

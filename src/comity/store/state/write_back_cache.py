@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import chain, filterfalse, groupby, islice
+from itertools import chain, filterfalse, groupby, islice, takewhile
 from operator import add, itemgetter, lt
 from typing import Any
 
@@ -26,7 +26,7 @@ from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.state.change_feed import UNWATCHED
 from comity.store.state.key_filter import KeyFilter
 from comity.store.values.records import decode_cell, encode_cell
-from comity.store.values.rows import Rows
+from comity.store.values.rows import STEPS_PER_REPORT, Rows
 
 LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
 """A record from the engine has an int object of its own for its log index. Written records share one."""
@@ -407,6 +407,40 @@ class WriteBackCache:
                 self.created_keys.discard(place)
             place = next(above, None)
 
+    def walk_selected(
+        self, start: int, end: int, select: Callable[[list[bytes]], list[bytes]]
+    ) -> Iterator[tuple[bytes, Cell]]:
+        """Like `walk`, up to the hash `end` unless that is 0, for the keys that `select` keeps of each list
+        of (key hash + key). It is several times faster, because it decodes no other records.
+        """
+        family, first = self.family, start.to_bytes(layout.HASH_BYTES, "big")
+        last, skip = end.to_bytes(layout.HASH_BYTES, "big"), len(family)
+
+        def kept(places: list[bytes]) -> list[bytes]:
+            self.rows.step_many(len(places))
+            return select(places)
+
+        def stored() -> Iterator[tuple[bytes, bytes]]:
+            limit = family + last if end else layout.prefix_end(family)
+            for found in self.scan_engine_slices(family + first, limit):
+                if places := kept([engine_key[skip:] for engine_key, _ in found]):
+                    records = dict(found)
+                    yield from [(place, records[family + place]) for place in places]
+
+        def created() -> Iterator[tuple[bytes, bytes]]:
+            places = self._unflushed_hashed_keys(first)
+            places = takewhile(last.__gt__, places) if end else places
+            while part := list(islice(places, STEPS_PER_REPORT)):
+                yield from [(place, b"") for place in kept(part)]
+
+        previous = b""
+        for place, record in merge(stored(), created(), key=itemgetter(0)):  # `stored` wins a tie.
+            if place != previous:
+                previous, cell = place, self._unflushed_cell(place[layout.HASH_BYTES :])
+                cell = cell or (decode_cell(record, self.rows) if record else ABSENT)
+                if cell[0] is not None:
+                    yield place, cell
+
     def walk_records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush.
         `start` is a hash, which a key may follow.
@@ -437,6 +471,10 @@ class WriteBackCache:
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the flushed records in a range of engine keys."""
         return self.rows.reader.scan(self.engine, start, end)
+
+    def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
+        """Like `scan_engine`, for a long range."""
+        return self.rows.reader.scan_slices(self.engine, start, end)
 
     def _unflushed_cell(self, key: bytes) -> Cell | None:
         return self.dirty.get(key) or self.flushing.get(key)

@@ -141,6 +141,11 @@ class Rows:
         if self.steps_left <= 0:
             self.report_progress()
 
+    def step_many(self, count: int) -> None:
+        """Count several steps at once."""
+        self.steps_left -= count - 1
+        self.step()
+
     def set_inline_limit(self, entries: int) -> None:
         """Set how many entries a collection holds inline before it is split into rows; 0 means never split.
 

@@ -146,3 +146,21 @@ def test_object_reports_the_idle_time_and_frequency_that_eviction_tracks():
     assert client("CONFIG SET c:maxmemory-policy allkeys-lfu") == b"OK"
     cache.run(100)
     assert [client(f"OBJECT FREQ {key}") for key in (read, written, unused)] == [10, 6, 0]
+
+
+@pytest.mark.slow
+def test_object_reports_usage_in_scripts_and_transactions_without_counting_as_a_use():
+    cache = Cache()
+    client, (key, read, written) = Client(cache, cache.follower()), HOT[:3]
+    cache.run(4000)
+    text = "redis.call('TTL', KEYS[1]) redis.call('SET', 'c:idle', redis.call('OBJECT', 'IDLETIME', KEYS[1]))"
+    for _ in range(2):
+        assert client(("EVAL", text, 1, key)) is None
+        assert {Client(cache, node)("GET c:idle") for node in (1, 2, 3)} in ({b"4"}, {b"5"})
+    asked = [f"OBJECT IDLETIME {each}" for each in (key, read, written)]
+    replies = client.pipeline("MULTI", f"STRLEN {read}", f"SET {written} 1", *asked, "EXEC")[-1]
+    assert replies in ([1000, b"OK", seconds, 0, 0] for seconds in (4, 5))
+    assert client("CONFIG SET c:maxmemory-policy allkeys-lfu") == b"OK"
+    cache.run(100)
+    assert client.pipeline("MULTI", f"OBJECT FREQ {key}", f"OBJECT FREQ {read}", "EXEC")[-1] == [0, 6]
+    assert client(("EVAL", "return redis.call('OBJECT', 'FREQ', KEYS[1])", 1, read)) == 6

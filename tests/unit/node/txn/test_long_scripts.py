@@ -62,6 +62,21 @@ def test_long_script_commits_once_while_its_node_serves_other_clients(cluster):
     assert {cluster.call(node, ("LLEN", "l")) for node in (1, 2, 3)} == {b":4000\r\n"}
 
 
+@pytest.mark.slow
+def test_long_script_delays_only_the_scripts_on_its_keys_and_those_behind_them(cluster):
+    increment = "return redis.call('INCR', KEYS[1] or 'other')"
+    client = start(cluster, 1, ("EVAL", SLOW_INCREMENT, 1, "n"), ("EVAL", increment, 1, "own"))
+    cluster.run(5)
+    waiting = start(cluster, 1, ("EVAL", increment, 1, "n"), ("EVAL", increment, 1, "behind"))
+    second = start(cluster, 1, ("EVAL", SLOW_INCREMENT, 1, "m"))
+    assert cluster.call(1, ("EVAL", increment, 1, "other")) == b":1\r\n"
+    assert cluster.call(1, ("EVAL", increment, 0)) == b":2\r\n"
+    assert cluster.call(1, ("EXISTS", "n", "m", "own", "behind")) == b":0\r\n"
+    cluster.run(400)
+    replies = [cluster.received(1, each) for each in (client, waiting, second)]
+    assert replies == [b":1\r\n:1\r\n", b":1000001\r\n:1\r\n", b":1\r\n"]
+
+
 def test_long_script_in_a_transaction_commits_with_the_other_commands(cluster):
     client = start(cluster, 2, ("MULTI",), ("INCR", "n"), ("EVAL", SLOW_INCREMENT, 1, "n"), ("INCR", "n"))
     cluster.received(2, client)
@@ -99,7 +114,7 @@ def test_busy_script_rejects_its_shard_only_and_is_killed_without_effect(cluster
     assert cluster.call(1, ("CONFIG", "GET", "lua-time-limit")).endswith(b"$2\r\n20\r\n")
     assert cluster.call(1, ("SCRIPT", "KILL")).startswith(b"-NOTBUSY")
     client = start(cluster, 1, ("EVAL", FOREVER, 1, "k"))
-    waiting = start(cluster, 1, ("EVAL", "return 1", 0))
+    waiting = start(cluster, 1, ("EVAL", "return 1", 1, "k"))
     assert cluster.call(1, ("PING",)) == b"+PONG\r\n"
     cluster.run(30)
     assert cluster.received(1, waiting).startswith(b"-BUSY")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from cProfile import Profile
+from functools import partial
+from itertools import product
 from random import Random
 
 import pytest
@@ -14,7 +16,9 @@ from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, Formats
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts.effects import are_current
-from comity.store.scripts.overlay import STALE, Overlay
+from comity.store.scripts.listings import candidates
+from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
+from comity.store.state.view import KeysView
 
 SCAN_ALL = """(function()
   local cursor, count = '0', 0
@@ -189,6 +193,59 @@ def test_scan_loop_that_deletes_costs_in_proportion_to_the_keys():
         return sum(entry.callcount for entry in profile.getstats())
 
     assert calls(800) < 5 * calls(200)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_selective_walk_finds_what_a_whole_walk_does(seed):
+    random, machine = Random(seed), StateMachine(1, MemoryEngine())
+    state = machine.context
+    for stage in range(3):  # The stages are stored, being flushed, and unflushed.
+        for number in random.sample(range(900), 400):
+            state.put(b"%d" % number, b"%d" % stage) if random.random() < 0.7 else state.delete(
+                b"%d" % number
+            )
+        machine.applied += 1
+        if stage < 2:
+            job = machine.begin_flush()
+        if stage == 0:
+            job.run()
+            machine.end_flush(job)
+    start, end = sorted([random.getrandbits(64), random.getrandbits(64)])
+    for source, limit in product((state, KeysView(state, None)), (end, 0)):
+        expected = [
+            (place, cell)
+            for place, cell in source.walk(start)
+            if place[8:9] == b"1" and not 0 < limit <= int.from_bytes(place[:8], "big")
+        ]
+        assert [*source.walk_selected(start, limit, partial(candidates, b"1*"))] == expected
+
+
+@pytest.mark.parametrize("command", [[b"KEYS", b"1*"], [b"SCAN", b"0", b"MATCH", b"1*", b"COUNT", b"9999"]])
+def test_large_listing_runs_in_slices_and_is_validated_as_it_was_seen(command):
+    names = [b"%d" % number for number in range(5000)]
+    short, long, slices = overlay_above(names), overlay_above(names), []
+    assert short.call(command) == short.abort_reason == OUTGROWN
+    long.end_slice = lambda: slices.append(1) or b""
+    assert long.call(command).count(b"\r\n1") == 1111
+    assert len(slices) == 2
+    assert are_current(long.underlying, long.listings, 1000)
+    long.underlying.delete(b"1")
+    assert not are_current(long.underlying, long.listings, 1000)
+
+
+def test_scan_loop_sees_what_changes_between_its_pages():
+    overlay = overlay_above(names := [b"%d" % number for number in range(100)])
+    pages = scan_pages(overlay, b"COUNT", b"3")
+    seen = next(pages)
+    overlay.underlying.index += 1
+    for key in set(names) - set(seen):
+        overlay.underlying.delete(key)
+    assert [*pages] == [[]]
+
+
+def test_scan_loop_without_a_count_takes_few_pages():
+    pages = [*scan_pages(overlay_above(b"%d" % number for number in range(1000)))]
+    assert (len(pages), sum(map(len, pages))) == (8, 1000)
 
 
 def test_scan_loop_stops_once_a_key_that_it_has_read_changes():

@@ -13,6 +13,7 @@ import msgspec
 from comity.node.txn.commit.one_group import ConflictSet
 from comity.node.txn.retries import is_starving
 from comity.node.txn.transaction import Transaction
+from comity.store.scripts.overlay import Overlay
 
 MAX_BATCH_REQUESTS = 256
 
@@ -59,7 +60,9 @@ class SpeculationQueue(msgspec.Struct, eq=False):
     blocked: bool = False
     """True while a deferred request may access any key, so that no later request may overtake it."""
     long_request: Transaction | None = None
-    """The long script that is running. All other requests wait for it."""
+    """The long script that is running."""
+    long_overlay: Overlay | None = None
+    """Its overlay, from the first slice on."""
     conflicted: list[ConflictSet] = []
     """The sets that have failed validation since the last `ReplicaExecutor.tick`."""
     has_yielded: bool = False
@@ -81,6 +84,27 @@ class SpeculationQueue(msgspec.Struct, eq=False):
             txn = self.incoming.popleft()
             if not (self.in_flight and self.defers(txn)):
                 found.append(txn)
+        return found
+
+    def pop_beside_long_request(self) -> list[Transaction]:
+        """Like `pop_runnable`, for the short requests that declare no key of the long script. The others stay
+        queued, with those that follow them on their connections.
+        """
+        assert self.long_request is not None
+        connections, declared = {self.long_request.request.connection.number}, self.long_request.accessed_keys
+        touched = set() if self.long_overlay is None else self.long_overlay.touched_keys
+        txns, held = self.incoming, []
+        self.incoming = deque()
+        for txn in txns:
+            number, keys = txn.request.connection.number, txn.footprint
+            is_apart = keys.isdisjoint(touched) and keys.isdisjoint(declared)
+            if is_apart and not txn.is_long and number not in connections:
+                self.incoming.append(txn)
+            else:
+                held.append(txn)
+                connections.add(number)
+        found = self.pop_runnable()
+        self.incoming += held
         return found
 
     def defers(self, txn: Transaction) -> bool:

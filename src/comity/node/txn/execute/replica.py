@@ -130,7 +130,9 @@ class ReplicaExecutor(Stage):
                 conflicted, queue.conflicted = queue.conflicted, []
                 if rejection is None and isinstance(group, LogReplicaBase):
                     self._answer_readers(group, queue, conflicted)
-            waits = rejection is None and (queue.long_request is not None or self._statuses.must_wait(number))
+            waits, pop = rejection is None and self._statuses.must_wait(number), queue.pop_runnable
+            if queue.long_request is not None and rejection is None:
+                waits, pop = waits or is_starving(queue.long_request), queue.pop_beside_long_request
             if self.committer.replying_epoch == self.context.admission_epoch and queue.incoming and not waits:
                 self._schedule(number)
                 continue
@@ -139,7 +141,7 @@ class ReplicaExecutor(Stage):
             if queue.incoming and rejection is None and not self._statuses.holds_writes(number):
                 assert isinstance(group, LogReplicaBase)
                 self._rotations.hold_back(group, queue)
-            while not waits and (txns := queue.pop_runnable()):
+            while not waits and (txns := pop()):
                 if rejection is not None:
                     self.retries.fail_all(txns, rejection)
                     continue
@@ -287,6 +289,7 @@ class ReplicaExecutor(Stage):
                 elif overlay.abort_reason != OUTGROWN:
                     self._divert(group, txn, overlay.abort_reason)
                 elif not self.retries.drops_pipeline(txn):
+                    txn.accessed_keys = declared_keys([txn]) or txn.accessed_keys
                     txn.is_long, txn.footprint = True, frozenset()
                     waiting.appendleft(txn)
                 break
@@ -400,7 +403,9 @@ class ReplicaExecutor(Stage):
                 return HELD
             if group.swap_epoch != swap_epoch:
                 return HELD
-            overlay = overlay or self._new_overlay(group)
+            if overlay is None:
+                overlay = queue.long_overlay = self._new_overlay(group)
+                overlay.end_slice = script.end_slice
             if overlay.underlying is not below or group.installing_snapshot:
                 return STALE
             self.committer.expect_commit(overlay, len(overlay.effects), overlay.written_bytes)
@@ -415,7 +420,7 @@ class ReplicaExecutor(Stage):
 
         def on_finished(interruption: bytes) -> None:
             """Propose the script's writes, or else requeue, retry, reject or hand over the request."""
-            queue.long_request = None
+            queue.long_request = queue.long_overlay = None
             self._schedule(number)
             if interruption not in (b"", STALE):
                 self.retries.fail(txn, interruption)
@@ -491,6 +496,9 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
         overlay.count_indexing()
     if group.access_tracker is not None:
         group.access_tracker.record_local(sorted(overlay.touched_keys))
+    if overlay.inspected_keys:
+        overlay.touched_keys |= overlay.inspected_keys
+        overlay.inspected_keys.clear()
     if overlay.listing_count > listing_count and overlay.listings is None and not txn.is_replica_current:
         overlay.abort_reason = overlay.abort_reason or NEEDS_CURRENT_REPLICA
     may_flush = overlay.script_flushes or txn.request.connection.recording

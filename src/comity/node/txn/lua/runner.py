@@ -44,6 +44,7 @@ from comity.node.txn.lua.databases import (
 from comity.node.txn.lua.functions import FunctionLibraries
 from comity.node.txn.lua.long_scripts import LongScripts, new_interpreter
 from comity.node.txn.lua.memory import OomCheck, declares_growth
+from comity.node.txn.lua.usage import call_with_usage
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.transaction import ResolvedCommands
 from comity.store.command import READ_ACCESS, READ_UPDATE_ACCESS
@@ -317,8 +318,11 @@ class ScriptRunner(Commands):
             owns_key = None if only is not None else lambda key: table.route_key(key) is group
             max_bytes = 0 if read_only or oom_check else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
-            if long_script is not None and isinstance(group, LogReplicaBase):
-                run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
+            if isinstance(group, LogReplicaBase):
+                if group.access_tracker is not None:
+                    run_command = partial(call_with_usage, run_command, group.access_tracker, overlay)
+                if long_script is not None:
+                    run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
         gate = self.admission.access.gate
         if (gate.state.since or connection.login.follower) and (reason := gate.reason(connection)):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
@@ -403,6 +407,8 @@ class ScriptRunner(Commands):
             overlay.needs_memory |= adds_data(given)
             overlay.set_protocol(connection.protocol)
             track_reads(connection, [given])
+            if isinstance(group, LogReplicaBase) and group.access_tracker is not None:
+                return call_with_usage(overlay.execute_in_transaction, group.access_tracker, overlay, given)
             return overlay.execute_in_transaction(given)
         if not overlay.is_caught_up and self.awaits_lease(given):
             overlay.abort_reason = NEEDS_CATALOGUE

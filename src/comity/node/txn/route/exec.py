@@ -26,7 +26,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle, RemoteGroup
-from comity.node.groups.local import LocalReplica
+from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.txn.commit.one_group import GroupCommitter
@@ -41,6 +41,7 @@ from comity.node.txn.validate.read_sets import has_swapped_watches
 from comity.store.command_table import keys_of
 from comity.store.commands.once_receipts import RequestId
 from comity.store.commands.two_phase import CHANGED
+from comity.store.machine.access_tracker import asks_for_usage
 from comity.store.scripts.database_overlay import DatabaseOverlay
 from comity.store.scripts.lua import sha_of
 from comity.store.scripts.overlay import Overlay
@@ -213,7 +214,7 @@ class ExecRouter(Stage):
             return self._route_across_groups(
                 txn, commands, databases, resolved, groups if len(placed) == len(commands) else []
             )
-        if not has_scripts:
+        if not (has_scripts or _needs_tracker(group, commands)):
             self.committer.commit_exec(txn, group, resolved)
             return None
         if not isinstance(group, LocalReplica):
@@ -350,6 +351,15 @@ class ExecRouter(Stage):
         if connection.reply_filter is not None:
             _inline_loaded_scripts(commands, resolved)
         return resolved
+
+
+def _needs_tracker(group: GroupHandle, commands: QueuedCommands) -> bool:
+    """Return whether a transaction asks what only this replica knows, and so must run here like a script."""
+    return (
+        isinstance(group, LogReplicaBase)
+        and group.access_tracker is not None
+        and any(asks_for_usage(args) for _, args in commands)
+    )
 
 
 def _inline_loaded_scripts(commands: QueuedCommands, resolved: ResolvedCommands) -> None:
