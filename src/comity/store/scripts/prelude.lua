@@ -367,7 +367,9 @@ local world = {
     return function(_, name) return next(below, name) end, held, nil
   end,
   assert = assert, error = error, ipairs = ipairs, next = next, pcall = pcall,
-  xpcall = function(held, handler)  -- No hook interrupts the handler of an error that a hook has raised.
+  xpcall = function(held, ...)  -- No hook interrupts the handler of an error that a hook has raised.
+    local handler = ...
+    if type(handler) ~= "function" then return xpcall(held, ...) end
     return xpcall(held, function(problem)
       if is_over then return problem end
       return handler(problem)

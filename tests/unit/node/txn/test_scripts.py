@@ -146,6 +146,7 @@ def test_script_replies_match_redis(cluster: Cluster, text: str, reply: bytes | 
         "while true do end",
         "while true do pcall(function() while true do end end) end",
         "local f = coroutine.wrap(function() while true do end end) f()",
+        "local function spin() while true do end end xpcall(spin, spin)",
         "return string.rep('x', 1e9)",
         "local t = {} while true do t[#t + 1] = string.rep('x', 1000) .. #t end",
         "return string.find(string.rep('a', 1e5), '.-.-.-.-b')",
