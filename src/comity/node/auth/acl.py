@@ -27,6 +27,7 @@ from comity.security.users import DEFAULT_USER, RuleError, User, read
 from comity.store.command import Command
 from comity.store.command_table import TABLE, find_subcommand
 from comity.store.compat import replies
+from comity.store.scripts.overlay import Overlay
 from comity.units import SECOND_NS
 
 DEFAULT_USER_NAME = b"default"
@@ -304,7 +305,7 @@ class AccessControl:
         return replies.error(denial_text(rights.name, denied))
 
     def script_rejection(
-        self, connection: Connection, command: Command, words: list[bytes], database: int
+        self, connection: Connection, command: Command, words: list[bytes], database: int, overlay: Overlay
     ) -> bytes | None:
         """Return the error if a client's script may not run a command in a database, or None if it may."""
         rights = connection.login.permissions
@@ -314,7 +315,8 @@ class AccessControl:
         if denied is None:
             return None
         name = denied.name if denied.missing != COMMAND else name_of(command, words).encode()
-        self._log_denial(connection, rights, denied.missing, "lua", name)
+        if not overlay.is_void:
+            self._log_denial(connection, rights, denied.missing, "lua", name)
         # The code is not NOPERM, which tells a client that nothing was executed.
         return b"-ERR ACL failure in script: %b\r\n" % denial_text(rights.name, denied).removeprefix(
             b"NOPERM "

@@ -9,7 +9,7 @@ import re
 import time  # noqa: TID251 - it only decides when to read the CPU clock, which limits scripts
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import hiredis
 from lupa import lua51
@@ -20,6 +20,7 @@ from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.script_forms import EMPTY_ARRAY, OK_STATUS, Reply
 from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
+from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.variables import MAX_SAVED_VALUES, Undo, VariableHistory
 from comity.store.types.elements import format_double
 
@@ -158,14 +159,6 @@ class Program(NamedTuple):
     """Whether the function runs in a new copy of its library, which is dropped afterwards."""
 
 
-class View(Protocol):
-    """The state on which a script runs."""
-
-    @property
-    def is_void(self) -> bool:
-        """Whether the run will be discarded, and may have been given made-up replies."""
-
-
 class LoadedLibrary(NamedTuple):
     """A loaded library: its Lua tables of functions and of globals, its approximate memory size
     in bytes, its compiled code, and the runs that have changed its variables.
@@ -213,7 +206,7 @@ class Lua:
         """Returns whether the script's user may run a command, or None if the command is unknown or has the
         wrong arity.
         """
-        self.view: View | None = None
+        self.overlay: Overlay | None = None
         """What the running script reads."""
         self._protocol = 2
         self._reply_bytes_left = 0
@@ -276,7 +269,7 @@ class Lua:
         self._save = runtime.execute(_VARIABLES, MAX_SAVED_VALUES)
 
     def _on_log(self, level: float, text: bytes) -> None:
-        if self._call is _reject_call or self.view is None or not self.view.is_void:
+        if self._call is _reject_call or self.overlay is None or not self.overlay.is_void:
             self._log(int(level), text.decode("utf-8", "replace"))
 
     @property

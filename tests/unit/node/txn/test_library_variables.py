@@ -121,6 +121,16 @@ def test_function_forgets_a_run_that_has_conflicted(cluster, keys):
 
 
 @pytest.mark.slow
+def test_denial_that_follows_from_a_placeholder_is_not_logged(cluster):
+    admin = Client(cluster)
+    assert admin("ACL SETUSER app on nopass ~a ~v ~far:* +@all") == OK
+    for node in (1, 2):
+        client, text = Client(cluster, node), "return redis.call('EXISTS', redis.call('GET', 'far:k') or 'b')"
+        cluster.run(200)
+        assert client.pipeline("AUTH app x", ("EVAL", text, 2, "a", "far:b"), "ACL LOG") == [OK, 0, []]
+
+
+@pytest.mark.slow
 def test_script_logs_and_shows_nothing_that_follows_from_a_placeholder(cluster, monkeypatch):
     text = "local v = tostring(redis.pcall('GET', 'far:k')) redis.log(3, v) return redis.call('EXISTS', v)"
     for node in (1, 2):

@@ -311,7 +311,7 @@ class ScriptRunner(Commands):
         overlay.set_protocol(2)
         long_script = self.long_scripts.current
         lua = self.lua if long_script is None or long_script.lua is None else long_script.lua
-        lua.is_permitted, lua.view = is_permitted, overlay
+        lua.is_permitted, lua.overlay = is_permitted, overlay
         end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
         run_command: Call = call
         if on_one_group:
@@ -361,14 +361,13 @@ class ScriptRunner(Commands):
     ) -> Reply:
         """Report a script's command to MONITOR, check its ACLs, track the keys that it reads, and run it."""
         database = overlay.selected_database(database)
-        is_void, rights = overlay.is_void, connection.login.permissions
-        if self.clients.monitor.monitors and not is_void:
+        if self.clients.monitor.monitors and not overlay.is_void:
             self.clients.monitor.broadcast_command(database, "lua", words)
         command = find(words[0])
         if command is not None and arity_fits(command, len(words)):
-            if is_void:  # The command may follow from a placeholder, so its denial is not logged.
-                return LACKS_DATA if rights and rights.denial(command, words, database) else call(words)
-            if denial := self.admission.access.script_rejection(connection, command, words, database):
+            if denial := self.admission.access.script_rejection(
+                connection, command, words, database, overlay
+            ):
                 return denial
             track_reads(connection, [words])
         return call(words)
