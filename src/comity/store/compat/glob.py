@@ -98,7 +98,7 @@ def _compiled(pattern: bytes) -> Callable[..., bool]:
     begins, ends = begin.match, middle.pop().match if middle else None
     lengths = dict(zip(middle, sizes[1:], strict=False))
     min_length, last = sum(sizes), sizes[-1]
-    if len(sizes) == 2 and min_length and not last:  # The usual pattern needs no call into Python.
+    if len(sizes) == 2 and not last:  # The usual patterns need no call into Python.
         return begins
 
     def matches(key: bytes, search: _Search | None = None) -> bool:
