@@ -168,6 +168,13 @@ class RequestParser:
         return len(self._buffer)
 
     @property
+    def expected_bytes(self) -> int:
+        """An estimate of the size of the incomplete command, if its other arguments resemble those so far."""
+        known = max(len(self._buffer), self._needed_bytes)
+        missing = max(0, self._missing_arguments - 1)
+        return known + len(self._buffer) * missing // max(1, self.declared_arguments - missing)
+
+    @property
     def accepts_single(self) -> bool:
         """Whether `parse_single` may replace `feed`: no input is buffered, there was no error, and the limits
         allow every command that it returns.

@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from comity.node.runtime.request_memory import Use
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
 from comity.system.calls import unacknowledged_bytes
@@ -38,10 +39,10 @@ MIN_CHUNK_BYTES = 16 << 10
 CHECK_INTERVAL_S = 0.5
 CHECK_INTERVAL_BYTES = 16 << 20
 """The limits are checked after this time, or after this many further bytes of replies."""
+RECHECK_S = 0.005
+"""While the buffers are full, the limits are checked this soon after a client has read its replies."""
 STALLED_AFTER_S = 1.0
 """A client that has read nothing for this long is the first to be dropped when buffers are full."""
-MAX_WAIT_FACTOR = 3
-"""Large reads wait for slow readers to free any room for at most this many times `output_patience_ns`."""
 
 
 @dataclass
@@ -78,6 +79,8 @@ class Backlog:
         """Set once the node has ended the connection."""
         self._replies: deque[bytes | memoryview] = deque()
         self._queued_bytes = 0
+        self.buffered_bytes = 0
+        """What the transport had when it asked for a pause. It frees no part of a write before the rest."""
         self._written_bytes = 0
         self._taken_bytes = -self._unread_bytes()
         """A count that grows as the client reads. Only its changes matter."""
@@ -87,6 +90,13 @@ class Backlog:
     def reply_bytes(self) -> int:
         """The size of the unsent replies, here and in the transport."""
         return self._queued_bytes + self.transport.get_write_buffer_size()
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of the unsent replies, which includes the sent part of a large one."""
+        first = self._replies[0] if self._replies else b""
+        sent = memoryview(first.obj).nbytes - len(first) if isinstance(first, memoryview) else 0
+        return self._queued_bytes + sent + max(self.buffered_bytes, self.transport.get_write_buffer_size())
 
     @property
     def has_queued_replies(self) -> bool:
@@ -164,9 +174,11 @@ class Backlogs:
         self._added_reply_bytes = 0
         """The replies that were added since then."""
         self._is_check_due = False
-        self._unblocked_s = 0.0
-        """The last time at which no read was waiting behind full buffers."""
         self._check_timer: asyncio.TimerHandle | None = None
+        self._memory = driver.host.context.memory
+        self._memory.track(Use.READ_AHEAD, lambda: self._request_bytes)
+        self._input_bytes = self.bounds.input_bytes
+        """The limit on the requests of all clients, as of the last check."""
 
     def open(self, number: int, transport: asyncio.Transport) -> Backlog:
         """Return a connection's backlog, which is created if it has none."""
@@ -174,9 +186,13 @@ class Backlogs:
             loop = self.driver.loop
             self.by_number[number] = Backlog(number, transport, loop.time())
             self._on_change(number)
-            if self._check_timer is None:
-                self._check_timer = loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
+            self._keep_checking()
         return self.by_number[number]
+
+    def _keep_checking(self) -> None:
+        """Check the limits at intervals, until no client has a backlog and no read waits."""
+        if self._check_timer is None:
+            self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
 
     def remove(self, number: int) -> None:
         """Discard a connection's backlog, if it has one."""
@@ -184,9 +200,13 @@ class Backlogs:
             self._request_bytes -= backlog.request_bytes
             backlog.discard()
             self._on_change(number)
-            if self.driver.host.clients.output_room.is_full and not self._is_check_due:
-                self._is_check_due = True  # There may be room now.
-                self.driver.loop.call_soon(self._enforce_output_limits)
+            self._check_soon()
+
+    def _check_soon(self) -> None:
+        """Measure again if reads may be waiting, because a client has freed its replies."""
+        if self.driver.host.clients.output_room.is_full and not self._is_check_due:
+            self._is_check_due = True
+            self.driver.loop.call_later(RECHECK_S, self._enforce_output_limits)
 
     def flush(self, number: int) -> None:
         """Pass all replies to the transport of a connection that is about to close, and drop its requests."""
@@ -241,7 +261,7 @@ class Backlogs:
 
     def on_buffer_full(self, backlog: Backlog) -> None:
         """Handle a transport's request to stop writing."""
-        backlog.is_buffer_full = True
+        backlog.is_buffer_full, backlog.buffered_bytes = True, backlog.transport.get_write_buffer_size()
         backlog.restart_clock(self.driver.loop.time())
         self._update(backlog)
         if not backlog.has_queued_replies:  # Otherwise `write` has counted them.
@@ -249,8 +269,10 @@ class Backlogs:
 
     def on_buffer_drained(self, backlog: Backlog) -> None:
         """Handle a transport's request for more data."""
-        backlog.is_buffer_full = False
+        backlog.is_buffer_full, backlog.buffered_bytes = False, 0
         self._update(backlog)
+        if not backlog.has_queued_replies:
+            self._check_soon()
 
     def on_end_of_input(self, backlog: Backlog) -> None:
         """Keep a half-closed connection until the node has answered its requests."""
@@ -312,10 +334,10 @@ class Backlogs:
             return False
         if not backlog.is_buffer_full:
             # A waiting client is never dropped, so it must not take the room of the others.
-            return backlog.is_waiting and self._request_bytes < bounds.input_bytes // 2
+            return backlog.is_waiting and self._request_bytes < self._input_bytes // 2
         # One chunk always fits. It shows whether the client has more to send.
         return not backlog.requests or (
-            self._request_bytes < bounds.input_bytes and self._is_authenticated(backlog)
+            self._request_bytes < self._input_bytes and self._is_authenticated(backlog)
         )
 
     def _may_add_replies(self, backlog: Backlog) -> bool:
@@ -338,47 +360,50 @@ class Backlogs:
 
     def _on_check_timer(self) -> None:
         self._check_timer = None
+        self._input_bytes = min(self.bounds.input_bytes, self._memory.share(Use.READ_AHEAD))
         self._enforce_output_limits()
         self._resolve_stalls()
         room = self.driver.host.clients.output_room
-        if (self.by_number or room.is_full or room.waiting) and self._check_timer is None:
-            self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
+        if self.by_number or room.needs_measuring:
+            self._keep_checking()
 
     def _has_lost_patience(self, backlog: Backlog) -> bool:
         return backlog.stalled_s(self.driver.loop.time()) * SECOND_NS >= self.bounds.output_patience_ns
 
     def _enforce_output_limits(self) -> None:
         """Disconnect clients that have stopped reading and exceed a limit on unsent replies, alone or
-        together, and tell the node how much room is left.
+        together, and tell the node what the others hold.
 
-        Clients that read are dropped only as a last resort: if replies that cannot wait for room have reached
-        twice the limit, or if large reads have waited for too long.
+        Reads wait for room, and so exceed the limit only by their reserve and the last reply. Beyond that are
+        the pushes and the replies to writes, which cannot wait. For those, clients are dropped at once if
+        they have paused or receive pushes, and otherwise as a last resort before the budget is exceeded.
         """
         now_s, host, self._is_check_due = self.driver.loop.time(), self.driver.host, False
         ranks: dict[Backlog, tuple[bool, bool, int]] = {}
+        largest = 0
         for backlog in list(self.by_number.values()):
-            size, has_stopped = backlog.reply_bytes, self._has_lost_patience(backlog)
-            if size > self.bounds.connection_output_bytes and has_stopped:
+            size, has_stopped = backlog.held_bytes, self._has_lost_patience(backlog)
+            if has_stopped and backlog.reply_bytes > self.bounds.connection_output_bytes:
                 self._drop(backlog, "its replies exceed bounds.connection_output_bytes, and it reads none")
             elif size:
-                ranks[backlog] = (has_stopped, backlog.stalled_s(now_s) > STALLED_AFTER_S, size)
-        total = sum(size for _, _, size in ranks.values())
+                has_pushes = host.client_input.receives_pushes(backlog.number)
+                ranks[backlog] = has_stopped, has_pushes or backlog.stalled_s(now_s) > STALLED_AFTER_S, size
+                largest = largest if has_pushes else max(largest, size)
+        total, room = sum(size for _, _, size in ranks.values()), host.clients.output_room
         limit = self.bounds.output_bytes + host.context.request_limits.extra_bytes
-        room = host.clients.output_room
-        if not (room.is_full and room.waiting):
-            self._unblocked_s = now_s
-        is_overdue = (
-            now_s - self._unblocked_s
-        ) * SECOND_NS > MAX_WAIT_FACTOR * self.bounds.output_patience_ns
+        ceiling = limit + self.bounds.output_bytes + largest
+        last_resort = max(ceiling, self._memory.limit_bytes + largest)
+        limit = room.limit_bytes if room.waiting else limit
         for worst in sorted(ranks, key=ranks.__getitem__, reverse=True) if total > limit else ():
-            has_stopped, _, size = ranks[worst]
-            if total <= (limit if has_stopped or is_overdue else limit + self.bounds.output_bytes):
+            has_stopped, is_behind, size = ranks[worst]
+            if total <= (limit if has_stopped else ceiling if is_behind else last_resort):
                 break
             self._drop(worst, f"the replies of all clients ({total} bytes) exceed bounds.output_bytes")
             total -= size
+            del ranks[worst]
         self._checked_reply_bytes, self._added_reply_bytes = total, 0
-        if total > limit or room.is_full or room.waiting:
-            self.driver.deliver(room.on_measured, limit - total)
+        if total or room.needs_measuring:
+            self.driver.deliver(room.on_measured, {each.number: size for each, (_, _, size) in ranks.items()})
 
     def _resolve_stalls(self) -> None:
         """Let clients use room that has become free, and drop those that can neither send nor be served.

@@ -17,6 +17,7 @@ from typing import cast
 
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.connection import MASTER
+from comity.node.runtime.request_memory import SMALL_BYTES
 from comity.parsing.addresses import join_address
 from comity.server.backlogs import PIECE_BYTES, Backlogs, Closing
 from comity.server.host_loop import HostLoop
@@ -24,8 +25,9 @@ from comity.server.listener import Listener, bind
 from comity.server.tls import Tls
 from comity.system.calls import tune_connection
 
-HIGH_WATER_BYTES = 1 << 20
-LOW_WATER_BYTES = 256 << 10
+HIGH_WATER_BYTES = SMALL_BYTES
+"""A client with more unsent replies gets a backlog, and only then do they count towards the limits."""
+LOW_WATER_BYTES = HIGH_WATER_BYTES // 4
 MAX_OVER_LIMIT_CLIENTS = 16
 """Connections accepted beyond the client limit, so that they can be sent an error."""
 SLICE_BYTES = 144 << 10

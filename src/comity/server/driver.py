@@ -8,6 +8,7 @@ from functools import partial
 from comity.node import Host, Job, Turn, WalWrite
 from comity.node.control.disk_stalls import DiskWork
 from comity.node.fast_path import StepOutput
+from comity.node.runtime.request_memory import Use
 from comity.node.runtime.turn import LongTask, ReadTask
 from comity.server.audit import AuditLog
 from comity.server.clients import ClientPort
@@ -67,6 +68,7 @@ class AsyncioDriver(HostLoop):
         self._wal_worker = Worker(self.loop, "comity-journal")
         self._task_worker = Worker(self.loop, "comity-checks")
         self._long_tasks = TimeSlices(self.loop, host.config.bounds.output_bytes // 2, self._may_pause)
+        host.context.memory.track(Use.LONG_TASKS, self._long_tasks.reserved_bytes)
         self._audit_worker = Worker(self.loop, "comity-audit")
         self.watchdog = DiskWatchdog(
             self,

@@ -221,6 +221,10 @@ class HttpServer:
             tls is not None and tls.optional,
         )
 
+    def unsent_bytes(self) -> int:
+        """Return the size of the responses that clients have not read."""
+        return sum(each.transport.get_write_buffer_size() for each in self.exchanges if each.transport)
+
     def _free_slots(self) -> int:
         return MAX_CONNECTIONS - len(self.exchanges)
 

@@ -32,6 +32,7 @@ DIVISOR_BY_BOUND = {
     "retained_log_bytes": 16,
     "forwarded_bytes": 8,
     "backup_bytes": 8,
+    "request_memory_bytes": 2,
     "input_bytes": 4,
     "output_bytes": 6,
     "script_cache_bytes": 64,

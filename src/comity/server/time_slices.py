@@ -114,6 +114,10 @@ class TimeSlices:
         self._timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
+    def reserved_bytes(self) -> int:
+        """Return the memory that all tasks have reserved."""
+        return sum([entry.reserved_bytes for entry in self._entries])
+
     def submit(self, task: LongTask, done: Done) -> None:
         """Run a task, and then call `done` on the loop."""
         share = self._shares.get(task.client) or _Share(last_slice=self._slices)

@@ -14,6 +14,7 @@ import pytest
 from tests.support.memory_client import started
 
 from comity.node.auth.acl import DEFAULT_USER_NAME
+from comity.node.runtime.request_memory import RequestMemory
 from comity.replica import Done, TransferLeadership
 from comity.security.rights import Permissions
 from comity.security.users import DEFAULT_USER
@@ -33,6 +34,7 @@ class Admin:
         self.operations: list[Any] = []
         host = SimpleNamespace(
             access=SimpleNamespace(users={DEFAULT_USER_NAME: Permissions(DEFAULT_USER_NAME, DEFAULT_USER)}),
+            context=SimpleNamespace(memory=RequestMemory(1 << 30)),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
             router=SimpleNamespace(by_name={b"default": None}),

@@ -9,14 +9,18 @@ from unittest.mock import Mock
 
 import pytest
 
-from comity.node import NodeLimits
+from comity.node import HostConfig, NodeLimits
 from comity.node.clients.output_room import OutputRoom
-from comity.node.runtime.dynamic_config import DynamicConfig
+from comity.node.runtime.context import NodeContext
 from comity.server import clients
 from comity.server.clients import Client, ClientPort
 from comity.server.host_loop import HostLoop
 
 MEGABYTE = 1 << 20
+
+
+def node_context(bounds: NodeLimits) -> NodeContext:
+    return NodeContext(HostConfig(node=1, joining=True, bounds=bounds), 1, 1, print)
 
 
 class Socket:
@@ -61,15 +65,18 @@ class Port:
         self.writable_events: list[tuple[Any, ...]] = []
         self.reasons: list[str] = []
         self.resumed: list[Any] = []
-        self.room = OutputRoom(self.resumed.append)
+        self.subscribers: set[int] = set()
+        context = node_context(NodeLimits(**bounds))
+        self.room = OutputRoom(context, self.resumed.append)
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
             clients=SimpleNamespace(connections={n: Mock() for n in range(10)}, output_room=self.room),
-            context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0), settings=DynamicConfig()),
+            context=context,
             client_drain=SimpleNamespace(may_be_sending=lambda _: False),
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
                 is_waiting=lambda _: False,
+                receives_pushes=self.subscribers.__contains__,
                 on_writable=lambda number, ok: self.writable_events.append((number, ok)),
             ),
         )
@@ -150,29 +157,36 @@ def test_total_output_limit_closes_the_largest_clients_that_do_not_read(
     assert not port.room.is_full
 
 
-def test_twice_the_total_output_limit_closes_the_largest_client_at_once(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(
+    ("memory_bytes", "is_subscriber", "closed"),
+    [(1000 * MEGABYTE, False, []), (1000 * MEGABYTE, True, [1]), (80 * MEGABYTE, False, [1])],
+)
+def test_replies_that_cannot_wait_close_a_subscriber_early_and_other_readers_only_at_the_budget(
+    monkeypatch: pytest.MonkeyPatch, memory_bytes: int, is_subscriber: bool, closed: list[int]
 ) -> None:
-    port = Port(monkeypatch, output_bytes=40 * MEGABYTE)
-    made = [port.client() for _ in range(3)]
-    for (client, _), size in zip(made, (20, 41, 20), strict=True):
+    port = Port(monkeypatch, output_bytes=40 * MEGABYTE, request_memory_bytes=memory_bytes)
+    made = [port.client() for _ in range(4)]
+    port.subscribers.update([made[1][0].number] * is_subscriber)
+    for (client, _), size in zip(made, (30, 41, 30, 30), strict=True):
         port.answer(client, size * MEGABYTE)
-    assert [transport.is_closing() for _, transport in made] == [False, True, False]
+    assert [at for at, (_, transport) in enumerate(made) if transport.is_closing()] == closed
 
 
-@pytest.mark.parametrize(("step_bytes", "is_dropped"), [(MEGABYTE, False), (1, True)])
-def test_large_read_waits_for_a_slow_reader_but_not_forever(
-    monkeypatch: pytest.MonkeyPatch, step_bytes: int, is_dropped: bool
+def test_large_read_waits_until_a_slow_reader_has_freed_its_whole_reply(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port = Port(monkeypatch, output_bytes=40 * MEGABYTE)
     client, transport = port.client()
     port.answer(client, 60 * MEGABYTE)
+    assert [port.room.admits(8, size * MEGABYTE) for size in (1, 10)] == [True, False]
     port.room.wait(Mock(number=9), 10 * MEGABYTE)
-    while not port.resumed:
-        assert port.now_s < 40
-        transport.waiting -= step_bytes
+    while transport.waiting:
+        transport.waiting -= MEGABYTE // 2
         port.advance(1)
-    assert (port.now_s, transport.is_closing()) == (31 if is_dropped else 20, is_dropped)
+    assert (port.resumed, transport.is_closing()) == ([], False)
+    client.resume_writing()
+    port.advance(0.01)
+    assert len(port.resumed) == 1
 
 
 @pytest.mark.parametrize("limit", ["connection_input_bytes", "input_bytes"])
@@ -241,8 +255,8 @@ class Input:
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits()),
             client_input=client_input,
-            context=SimpleNamespace(settings=DynamicConfig()),
-            clients=SimpleNamespace(has_work=True, output_room=OutputRoom(print)),
+            context=node_context(NodeLimits()),
+            clients=SimpleNamespace(has_work=True, output_room=Mock(is_full=False)),
             fast_path=SimpleNamespace(after_client_input=lambda: None),
         )
         driver = SimpleNamespace(

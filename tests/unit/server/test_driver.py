@@ -16,6 +16,7 @@ from comity.node import Host, Job, NodeLimits, Turn, WalWrite
 from comity.node.fast_path import StepOutput
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.metrics import Metrics
+from comity.node.runtime.request_memory import RequestMemory
 from comity.server import driver as driver_module
 from comity.server.clients import Client
 from comity.server.driver import AsyncioDriver
@@ -47,6 +48,7 @@ class FakeHost:
             now_ns=0,
             on_fast_path=False,
             stemmers=None,
+            memory=RequestMemory(1 << 30),
             allow_long_turns=lambda *_: None,
             note_corruption=lambda _: None,
         )
@@ -57,7 +59,9 @@ class FakeHost:
         self.busy = True
         self.turns: list[Turn] = []
         self.calls: list[tuple[Any, ...]] = []
-        self.clients = SimpleNamespace(connections={})
+        self.clients = SimpleNamespace(
+            connections={}, output_room=SimpleNamespace(is_full=False, needs_measuring=False, waiting={})
+        )
         self.jobs = SimpleNamespace(disk_full=False)
         self.client_input = self
         self.disk = SimpleNamespace(

@@ -18,9 +18,10 @@ from comity.node.clients.connection import IDLE, NO_GROUP, Connection, answer_at
 from comity.node.clients.failures import FailureLog
 from comity.node.clients.held_output import MAX_HELD_BYTES, HeldOutput
 from comity.node.clients.idle import IdleReaper
+from comity.node.clients.input_room import InputRoom
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.outage import Outage
-from comity.node.clients.output_room import LARGE_REPLY_BYTES, OutputRoom
+from comity.node.clients.output_room import OutputRoom
 from comity.node.clients.pacing import Pacing
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
@@ -42,6 +43,7 @@ from comity.node.runtime.errors import (
     TIMEOUT_PREFIXES,
 )
 from comity.node.runtime.metrics import Histogram
+from comity.node.runtime.request_memory import SMALL_BYTES
 from comity.node.runtime.turn import Turn
 
 READ_BYTES_PER_TURN = 8 << 20
@@ -49,8 +51,8 @@ READ_BYTES_PER_TURN = 8 << 20
 turn, which bounds the output buffered for a client that does not read it.
 """
 
-UNCOUNTED_INPUT_BYTES = 64 << 10
-"""Undispatched input up to this size per client does not count toward `NodeLimits.waiting_bytes`."""
+UNCOUNTED_INPUT_BYTES = SMALL_BYTES
+"""Undispatched input up to this size per client is not counted, and never waits for room."""
 
 _NO_HISTOGRAM = Histogram()
 _is_plain = attrgetter("connection.is_plain")
@@ -101,8 +103,6 @@ class ClientManager:
         """The size of the replies produced synchronously in this turn. An expensive command adds
         `READ_BYTES_PER_TURN` to it, to yield to other clients.
         """
-        self._large_buffers: dict[int, Connection] = {}
-        """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
         self._connections_to_flush: list[Connection] = []
         self.plain_replies: list[tuple[int, bytes]] = []
         """The (connection number, reply) pairs that bypass `Connection.output`, see `Connection.is_plain`.
@@ -112,7 +112,8 @@ class ClientManager:
         """The clients whose next command waits for migrating or locked keys."""
         self.outage = Outage(context, command_index, self._mark_resumable, self.close, has_recovered)
         self.pacing = Pacing(context, self._mark_resumable)
-        self.output_room = OutputRoom(self._mark_resumable)
+        self.input_room = InputRoom(context, self._mark_resumable)
+        self.output_room = OutputRoom(context, self._mark_resumable)
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
         """Whether the previous turn deferred a connection, usually because it reached
@@ -175,8 +176,8 @@ class ClientManager:
             self.sampler.on_disconnect(connection)
             self.resumable.pop(number, None)
             self._deferred.pop(number, None)
-            self._large_buffers.pop(number, None)
-            self.output_room.waiting.pop(number, None)
+            self.input_room.remove(connection)
+            self.output_room.remove(number)
             self.pacing.with_unparsed_input.discard(number)
             if connection.pace.is_in_line:
                 self.pacing.wake_heads()
@@ -240,14 +241,7 @@ class ClientManager:
         """Record that `connection` has buffered more input. Return whether the undispatched input of all
         connections that buffer more than `UNCOUNTED_INPUT_BYTES` now exceeds the node's limit.
         """
-        self._large_buffers[connection.number] = connection
-        self._large_buffers = {
-            number: each
-            for number, each in self._large_buffers.items()
-            if each.buffered_bytes > UNCOUNTED_INPUT_BYTES
-        }
-        limit = self.bounds.waiting_bytes + self.context.request_limits.extra_bytes
-        return sum(each.buffered_bytes for each in self._large_buffers.values()) > limit
+        return self.input_room.is_exceeded(connection, UNCOUNTED_INPUT_BYTES)
 
     def defer(self, connection: Connection) -> None:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
@@ -413,6 +407,8 @@ class ClientManager:
             connection.outstanding
             or connection.held_commands
             or connection.pace.is_in_line
+            or connection in self.input_room.waiting
+            or connection.number in self.output_room.waiting
             or connection.subscriber.subscriptions
             or connection.number in self.monitor.monitors
         )
@@ -560,12 +556,8 @@ class ClientManager:
         for request in requests:
             own = replies[position : position + request.count] if len(requests) > 1 else replies
             position += request.count
-            is_read = request.mode == request.info.kind == READ and request.finish is None
-            if (
-                is_read
-                and not request.done
-                and request.connection.outstanding == request.count
-                and self._wait_for_room(request.connection, request.commands[: request.count], own)
+            if self.may_wait_for_room(request) and self._wait_for_room(
+                request.connection, request.commands[: request.count], own
             ):
                 request.done = True
             else:
@@ -573,19 +565,35 @@ class ClientManager:
                 kept_replies += own
         return kept_requests, kept_replies
 
+    def may_wait_for_room(self, request: ClientRequest) -> bool:
+        """Return whether a request has a client's only unanswered commands, and these can run again."""
+        connection = request.connection
+        return (
+            request.mode == request.info.kind == READ
+            and request.finish is None
+            and not request.done
+            and request.is_alone
+            and connection.number in self.connections
+            and not connection.closing
+        )
+
     def _wait_for_room(
         self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]
     ) -> bool:
-        """Requeue a client's only unanswered reads and return True, if their replies are large."""
-        size = sum(map(len, replies))
-        if size <= LARGE_REPLY_BYTES or connection.number not in self.connections or connection.closing:
+        """Requeue a client's only unanswered reads and return True, if their replies have no room."""
+        size, number = sum(map(len, replies)), connection.number
+        if number not in self.connections or connection.closing or self.output_room.admits(number, size):
             return False
+        self.read_bytes += size
+        self.repeat_with_room(connection, commands, size)
+        return True
+
+    def repeat_with_room(self, connection: Connection, commands: list[list[bytes]], reply_bytes: int) -> None:
+        """Requeue a client's only unanswered reads, until there is room for replies of this size."""
         connection.finish(connection.outstanding)
         self._requeue(connection, commands)
-        self.read_bytes += size
         self._deferred.pop(connection.number, None)
-        self.output_room.wait(connection, size)
-        return True
+        self.output_room.wait(connection, reply_bytes)
 
     def _count_replies(self, request: ClientRequest, replies: list[bytes], failed: bool) -> None:
         """Count the errors, hits and misses in a request's replies. With `failed`, there may be errors."""

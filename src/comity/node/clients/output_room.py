@@ -1,39 +1,116 @@
 """Makes large reads wait while a node's output buffers are full, so that their clients need not be dropped.
 
 The size of a reply is known only once it exists. A read has no effect, so its reply is discarded and the read
-runs again when there is room. Small replies are never held up.
+runs again when its turn comes. Small replies are never held up. Medium ones pass the line while a reserve
+lasts, and only a part of what remains of it goes to each, so a smaller one still fits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from comity.node.clients.connection import Connection
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, Use
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+from comity.units import MILLISECOND_NS, SECOND_NS
 
-LARGE_REPLY_BYTES = 2 << 20
-"""Reads whose replies together exceed this size wait for room."""
+RESERVE_DIVISOR = 2
+"""The reserve is the limit divided by this."""
+RESERVE_PARTS = 4
+"""One client may take what remains of the reserve, divided by this."""
+POLL_NS = 10 * MILLISECOND_NS
+"""While clients wait, the interval at which the room is examined."""
+TURN_NS = 2 * SECOND_NS
+"""Room is kept this long for a read whose turn has come. Its shard may have stopped meanwhile."""
 
 
 class OutputRoom:
     """The connections whose reads wait for other clients to take their replies."""
 
-    def __init__(self, resume: Callable[[Connection], None]) -> None:
-        self._resume = resume
+    def __init__(self, context: NodeContext, resume: Callable[[Connection], None]) -> None:
+        self._context, self._resume = context, resume
         self.is_full = False
-        """Whether the unsent replies of all clients exceed their limit."""
+        """Whether the replies to reads must pass `admits`."""
         self.waiting: dict[int, tuple[Connection, int]] = {}
         """Each waiting connection and the size of its replies, by connection number, oldest first."""
+        self._called: dict[int, tuple[int, int]] = {}
+        """The connections whose turn has come, each with the size of its replies and the end of its turn."""
+        self._unsent: dict[int, int] = {}
+        self._unsent_bytes = 0
+        self._unmeasured_bytes = 0
+        """The replies to called connections that may not have reached the I/O driver yet."""
+        self._in_reserve: set[int] = set()
+        """The connections whose replies have passed the line. They take no room from it."""
+        self._free_bytes = self._reserve_bytes = 0
+        self._timer = context.timers.register(TimerId.OUTPUT_ROOM, self._call_next)
+        context.memory.track(Use.REPLIES, lambda: self._unsent_bytes)
+
+    @property
+    def limit_bytes(self) -> int:
+        """The size of all unsent replies above which large reads wait."""
+        context = self._context
+        limit = min(context.bounds.output_bytes, context.memory.share(Use.REPLIES))
+        return limit + context.request_limits.extra_bytes
+
+    def is_called(self, number: int) -> bool:
+        """Return whether a connection has waited, and room is kept for its replies."""
+        return number in self._called
+
+    def admits(self, number: int, reply_bytes: int) -> bool:
+        """Return whether a connection may be given replies of this size now."""
+        if self._called.pop(number, None):
+            self._unmeasured_bytes += reply_bytes
+        elif reply_bytes <= SMALL_BYTES:
+            return True
+        elif self.waiting or self._free_bytes < 0:
+            if reply_bytes > min(MEDIUM_BYTES, self._reserve_bytes // RESERVE_PARTS):
+                return False
+            self._in_reserve.add(number)
+            return True
+        self._in_reserve.discard(number)
+        return True
 
     def wait(self, connection: Connection, reply_bytes: int) -> None:
         """Suspend a connection until there is room."""
         connection.suspend()
         self.waiting[connection.number] = connection, reply_bytes
+        self.is_full = True
+        self._timer.advance(self._context.now_ns + POLL_NS)
 
-    def on_measured(self, free_bytes: int) -> None:
-        """Record the room that the I/O driver has left, and resume connections until they would use it up."""
-        self.is_full = free_bytes < 0
-        while self.waiting and free_bytes >= 0:
+    def remove(self, number: int) -> None:
+        """Forget a closed connection."""
+        self.waiting.pop(number, None)
+        self._called.pop(number, None)
+
+    def on_measured(self, unsent: Mapping[int, int]) -> None:
+        """Record the memory that the I/O driver holds for the replies of each connection, by number."""
+        self._unsent = dict(unsent)
+        self._in_reserve.intersection_update(unsent)
+        self._call_next()
+
+    def _call_next(self) -> None:
+        """Resume connections until they would use up the room."""
+        now_ns, limit = self._context.now_ns, self.limit_bytes
+        self._called = {number: turn for number, turn in self._called.items() if turn[1] > now_ns}
+        self._unsent_bytes = sum(self._unsent.values())
+        reserved = sum([self._unsent.get(number, 0) for number in self._in_reserve])
+        self._reserve_bytes = limit // RESERVE_DIVISOR - reserved
+        promised = self._unmeasured_bytes + sum([size for size, _ in self._called.values()])
+        self._free_bytes, self._unmeasured_bytes = limit - (self._unsent_bytes - reserved) - promised, 0
+        while self.waiting and self._free_bytes >= 0:
             connection, reply_bytes = self.waiting.pop(next(iter(self.waiting)))
+            self._called[connection.number] = reply_bytes, now_ns + TURN_NS
+            self._free_bytes -= reply_bytes
             connection.resume()
-            free_bytes -= reply_bytes
             self._resume(connection)
+        self.is_full = bool(self.waiting or self._called) or self._unsent_bytes > limit
+        if not self.is_full:
+            self._in_reserve.clear()
+        self._timer.set(now_ns + POLL_NS if self.waiting or self._called else NEVER)
+
+    @property
+    def needs_measuring(self) -> bool:
+        """Whether the I/O driver must call `on_measured` even if it holds no replies."""
+        return self.is_full or bool(self._unsent)

@@ -18,6 +18,7 @@ from comity.node.clients.admission_window import AdmissionWindow
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.request_memory import Use
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
@@ -69,6 +70,7 @@ class Pacing:
         self._max_queued_bytes = min(context.bounds.waiting_bytes, context.bounds.input_bytes) // 16
         self._unit_bytes = max(1, context.bounds.batch_bytes // context.bounds.batch_commands)
         self._timer = context.timers.register(TimerId.PACING, self._sweep)
+        context.memory.track(Use.COMMANDS, lambda: self._admitted_bytes)
 
     @staticmethod
     def is_light(connection: Connection) -> bool:

@@ -40,6 +40,7 @@ from comity.node.groups.keyed.requests import error_of
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
+from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, Use
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of
 from comity.store.compat.cursors import parse_cursor, position_argument
@@ -74,6 +75,8 @@ class FanOut(msgspec.Struct, eq=False):
     """The total size of the buffered replies."""
     shared_bytes: int = 0
     """How much of that counts in `ScatterGather.buffered_bytes`."""
+    is_discarded: bool = False
+    """Whether this read keeps no replies, for lack of room. It runs again once their size is known."""
 
 
 class ScatterGather(GroupHandle):
@@ -104,6 +107,7 @@ class ScatterGather(GroupHandle):
         """The sum of the `ReplyEstimate`s of the running pipelines."""
         self._local_readers: dict[tuple[int, int], Connection] = {}
         """The connections that local reads share, by group number and RESP version."""
+        context.memory.track(Use.TRANSIT, lambda: self.buffered_bytes)
 
     def check_command(self, request: ClientRequest, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Accept only a request's first command, so that the dispatcher never batches multi-group
@@ -363,12 +367,15 @@ class ScatterGather(GroupHandle):
     def _gather(self, fan_out: FanOut, part: SubRequest, output: list[bytes]) -> bool:
         """Buffer a sub-request's replies within the size limits. Return whether it now has all of them."""
         bounds, limits = self.context.bounds, self.context.request_limits
-        # Pipelined reads can be retried, so they leave half of the buffer to replies that cannot.
         retry = fan_out.merge is None and fan_out.request.mode == READ
-        shared = bounds.waiting_bytes // 2 if retry else bounds.waiting_bytes + limits.extra_bytes
+        shared = self._repeatable_bytes() if retry else bounds.waiting_bytes + limits.extra_bytes
         reply_room = limits.pipeline_reply_room if fan_out.merge is None else limits.reply_room
         for reply in output:
             used = fan_out.reply_bytes
+            if used + len(reply) > SMALL_BYTES and fan_out.merge and self._discards(fan_out, len(reply)):
+                fan_out.reply_bytes += len(reply)
+                part.replies.append(RETRY_LATER)
+                continue
             own = READ_BYTES_PER_TURN - used if retry else reply_room(used)
             is_reserved = fan_out.request.output_bytes and not retry and self._is_remote_read(fan_out, part)
             room = own if is_reserved else min(own, shared - self.buffered_bytes)
@@ -386,6 +393,25 @@ class ScatterGather(GroupHandle):
                 self.buffered_bytes += len(kept)
             part.replies.append(kept)
         return len(part.replies) >= part.count
+
+    def _discards(self, fan_out: FanOut, reply_bytes: int) -> bool:
+        """Return whether a large read has to wait, because other requests fill the buffer."""
+        if fan_out.is_discarded:
+            return True
+        request, others = fan_out.request, self.buffered_bytes - fan_out.shared_bytes
+        if not others or self.clients.output_room.is_called(request.sender):
+            return False
+        room = self._repeatable_bytes() // (1 if fan_out.reply_bytes + reply_bytes <= MEDIUM_BYTES else 2)
+        if self.buffered_bytes + reply_bytes <= room or not self.clients.may_wait_for_room(request):
+            return False
+        self.buffered_bytes, fan_out.shared_bytes, fan_out.is_discarded = others, 0, True
+        for part in fan_out.parts:
+            part.replies[:] = [RETRY_LATER] * len(part.replies)
+        return True
+
+    def _repeatable_bytes(self) -> int:
+        """Return the room of the reads that can run again. They leave the rest to replies that cannot."""
+        return min(self.context.bounds.waiting_bytes, self.context.memory.share(Use.TRANSIT) // 2) // 2
 
     def _is_remote_read(self, fan_out: FanOut, part: SubRequest) -> bool:
         """Return whether the next reply of a pipeline's part is that of a read at another node. Among writes
@@ -436,6 +462,12 @@ class ScatterGather(GroupHandle):
         request = fan_out.request
         if fan_out.merge is None:
             self._finish_pipeline(fan_out)
+            return
+        if fan_out.is_discarded:
+            if self.clients.may_wait_for_room(request):
+                self.clients.repeat_with_room(request.connection, request.commands, fan_out.reply_bytes)
+            else:  # The client is leaving.
+                self.clients.deliver([request], [OVERLOADED])
             return
         replies = [reply for part in fan_out.parts for reply in part.replies]
         writes = request.info.kind != READ

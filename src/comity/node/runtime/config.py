@@ -91,6 +91,8 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     # Requests that are read ahead while a client's commands cannot run: of one client, and of all.
     connection_input_bytes: int = 256 << 20
     input_bytes: int = 512 << 20
+    request_memory_bytes: int = 1 << 30
+    """What all requests may hold together, see `comity.node.runtime.request_memory`."""
     # CONFIG SET overrides the size of a request and of a transaction, see `RequestLimits`.
     request_bytes: int = 128 << 20
     request_arguments: int = 2_100_000

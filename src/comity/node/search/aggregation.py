@@ -3,32 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
+from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, RequestMemory, Use
 from comity.node.search.scope import Scope, Shard
-from comity.node.search.steps import SLICE, Answer, Round, Steps, check_ready, parsed, statistics
+from comity.node.search.steps import PAUSE, SLICE, Answer, Round, Steps, check_ready, parsed, statistics
 from comity.store.errors import CommandError
 from comity.store.search import shard_search
 from comity.store.search.aggregation.batches import Batch, decode_batch
-from comity.store.search.aggregation.budget import MAX_HELD_BYTES, Wait
+from comity.store.search.aggregation.budget import Wait
 from comity.store.search.aggregation.pipeline import Pipeline, Reply
 from comity.store.search.aggregation.plan import Plan
 from comity.store.search.aggregation.shard_rows import rows_command
 from comity.store.search.aggregation.syntax import Request
 from comity.store.search.ranking.clauses import needs_statistics
 
-MAX_NODE_BYTES = 2 * MAX_HELD_BYTES
 NO_MEMORY = b"ERR the aggregations and cursors of this node hold more than %d bytes; try again later"
 NOT_FOUND = b"Cursor not found"
 
 
-@dataclass(eq=False)
+class _MustYieldError(Exception):
+    """An aggregation has to free its memory for the others, and to start over in its turn."""
+
+
 class Memory:
     """What all aggregations of a node hold, as of their last slices."""
 
-    held_bytes: int = 0
+    def __init__(self, account: RequestMemory) -> None:
+        self._account = account
+        self.held_bytes = 0
+        self.starting: dict[Aggregation, None] = {}
+        """Those that have returned no rows yet, oldest first. All but the first can be made to start over."""
+        account.track(Use.AGGREGATIONS, lambda: self.held_bytes)
+
+    def exceeded_limit(self, own_bytes: int) -> int:
+        """Return the limit if an aggregation of this size has no room, or else 0."""
+        limit = self._account.share(Use.AGGREGATIONS)
+        reserve = self._account.floor_bytes if own_bytes <= MEDIUM_BYTES else 0
+        return limit if self.held_bytes > limit + reserve else 0
 
 
 class Aggregation:
@@ -41,12 +54,26 @@ class Aggregation:
         self.request, self._draws, self._memory = request, draws, memory
         self.pipeline: Pipeline | None = None
         self._reply: tuple[Reply, Iterator[Wait]] | None = None
-        self._held_bytes = 0
+        self.held_bytes = 0
+        self._granted_bytes = 0
+        """The size for which it last found room. A cursor may keep that, and add a small page."""
         self._has_replied = self._has_ended = False
 
     def steps(self, protocol: int, max_rows: int | None, max_bytes: int, scope: Scope) -> Steps:
         """Produce the next rows."""
+        if not self._has_replied:
+            self._memory.starting[self] = None
         yield SLICE
+        while True:
+            try:
+                return (yield from self._fill(protocol, max_rows, max_bytes, scope))
+            except _MustYieldError:
+                self.pipeline = self._reply = None
+                self._account(0)
+            while not self._is_first:
+                yield PAUSE
+
+    def _fill(self, protocol: int, max_rows: int | None, max_bytes: int, scope: Scope) -> Steps:
         if self.pipeline is None or self.pipeline.plan.definition.number != scope.definition.number:
             if self._has_replied:
                 raise CommandError(NOT_FOUND)
@@ -58,11 +85,12 @@ class Aggregation:
             self._reply = reply, reply.fill(max_rows)
         reply, waits = self._reply
         while (wait := self._run_slice(waits)) is not None:
-            self._account(self.pipeline.budget.held_bytes)
+            yield from self._make_room(self.pipeline.budget.held_bytes)
             if wait is Wait.ROWS:
                 yield from self._fetch(self.pipeline, scope)
-                self._account(self.pipeline.budget.held_bytes)
+                yield from self._make_room(self.pipeline.budget.held_bytes)
             yield SLICE
+        yield from self._make_room(self.pipeline.budget.held_bytes)
         encoded = reply.finish()
         self._account(self.pipeline.budget.held_bytes)
         self._reply, self._has_replied, self._has_ended = None, True, reply.is_last
@@ -72,6 +100,7 @@ class Aggregation:
         """Return whether another read may follow. It may not if a failure has lost rows."""
         has_lost_rows = self._reply is not None and self._reply[0].count > 0
         self._reply = None
+        self._memory.starting.pop(self, None)
         return self._has_replied and not self._has_ended and not has_lost_rows
 
     def close(self) -> None:
@@ -87,11 +116,29 @@ class Aggregation:
             raise
 
     def _account(self, held_bytes: int) -> None:
-        growth, self._held_bytes = held_bytes - self._held_bytes, held_bytes
-        self._memory.held_bytes += growth
-        if growth > 0 and self._memory.held_bytes > MAX_NODE_BYTES:
-            self._has_ended = True
-            raise CommandError(NO_MEMORY % MAX_NODE_BYTES)
+        self._memory.held_bytes += held_bytes - self.held_bytes
+        self.held_bytes = held_bytes
+
+    @property
+    def _is_first(self) -> bool:
+        return next(iter(self._memory.starting), None) is self
+
+    def _make_room(self, held_bytes: int) -> Generator[Round, list[Answer], None]:
+        """Count memory. If there is no room, yield to older aggregations or wait for younger ones to yield.
+        Refuse only if cursors and other requests leave too little.
+        """
+        memory = self._memory
+        self._account(held_bytes)
+        allowed_bytes = self._granted_bytes + SMALL_BYTES if self._has_replied else 0
+        while held_bytes > allowed_bytes and (limit := memory.exceeded_limit(held_bytes)):
+            if not (self._has_replied or self._is_first):
+                raise _MustYieldError
+            if not any(each.held_bytes > MEDIUM_BYTES for each in list(memory.starting)[1:]):
+                self._has_ended = True
+                raise CommandError(NO_MEMORY % limit)
+            yield PAUSE
+        if held_bytes > allowed_bytes:
+            self._granted_bytes = held_bytes
 
     def _fetch(self, pipeline: Pipeline, scope: Scope) -> Generator[Round, list[Answer], None]:
         is_scored = self.request.adds_scores and needs_statistics(scope.definition, pipeline.plan.search)

@@ -28,10 +28,11 @@ from comity.node.dispatch.scatter_gather import MAX_CONCURRENT_PARTS
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, size_of, submit
 from comity.node.runtime.errors import HELD, INTERNAL_ERROR, OVERLOADED, PARK_TIMEOUT
+from comity.node.runtime.request_memory import Use
 from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Checkpoint, LongTask
 from comity.node.search.scope import Rejected, Scope, Scopes, Shard
-from comity.node.search.steps import SLICE, Answer, Round, Steps
+from comity.node.search.steps import PAUSE, SLICE, Answer, Round, Steps
 from comity.node.txn.retries import MISROUTED
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
 from comity.store.compat import replies
@@ -111,6 +112,7 @@ class Runner(Commands):
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.SEARCHES, self._on_timer)
+        self.context.memory.track(Use.TRANSIT, lambda: self._buffered_bytes)
 
     @property
     def search_count(self) -> int:
@@ -265,7 +267,7 @@ class Runner(Commands):
             return
         run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
         run.pause_ns = MIN_PAUSE_NS
-        self._schedule(run, self.context.now_ns)
+        self._schedule(run, self.context.now_ns + (MAX_PAUSE_NS if run.round is PAUSE else 0))
 
     def _retry(self, run: Run) -> None:
         if self.context.now_ns >= run.give_up_ns:

@@ -45,6 +45,8 @@ Steps = Generator[Round, list[Answer], bytes]
 
 SLICE = Round((), lambda *_: [], decode_page)
 """Asks no shard. Steps yield it before a few milliseconds of work, for which commands take turns."""
+PAUSE = Round((), lambda *_: [], decode_page)
+"""Asks no shard. Steps yield it to wait a little for other commands."""
 COUNTS_PER_SLICE, HITS_PER_SLICE = 8192, 1024
 LONG_QUERY_BYTES = 2 << 10
 """A longer query is not parsed on the event loop."""

@@ -8,7 +8,7 @@ from tests.support.replies import parse_replies
 
 from comity.formats.versions import SUPPORTED, WITH_PARTIAL_RELAYS, Formats
 from comity.node import NodeLimits
-from comity.node.clients import manager
+from comity.node.clients import manager, output_room
 from comity.node.dispatch import client_input, proxy_server
 from comity.node.groups.log import reads
 from comity.store.limits import ReplicatedLimits, StoreLimits
@@ -32,7 +32,8 @@ PIPELINES = {
 @pytest.fixture(autouse=True)
 def small_thresholds(monkeypatch):
     monkeypatch.setattr(proxy_server, "PARTIAL_AFTER_BYTES", 2000)
-    monkeypatch.setattr(manager, "LARGE_REPLY_BYTES", 500)
+    for name in ("SMALL_BYTES", "MEDIUM_BYTES"):
+        monkeypatch.setattr(output_room, name, 500)
     for module in (client_input, manager, reads):
         monkeypatch.setattr(module, "READ_BYTES_PER_TURN", 4000)
 
@@ -89,7 +90,7 @@ def test_proxied_pipeline_is_not_cut_short_before_the_upgrade_is_finalized():
 def test_large_reads_wait_for_room_in_order_while_small_ones_are_answered(definition, level):
     cluster, node = filled(definition)
     room = cluster.hosts[node].clients.output_room
-    room.on_measured(-1)
+    room.on_measured({0: room.limit_bytes + 1})
     pipelines = [
         ([GETS[0]], [VALUES[0]]),
         ([*GETS, ("PING",), INCR], [*VALUES, b"PONG", 1]),
@@ -107,9 +108,12 @@ def test_large_reads_wait_for_room_in_order_while_small_ones_are_answered(defini
         None,
     ]
     assert not cluster.hosts[node].clients.has_work, "a waiting read is not repeated"
+    assert not cluster.replies.keys() & {(node, each) for each in connections}
+    assert list(room.waiting) == connections
+    room.on_measured({0: room.limit_bytes})
+    assert list(room.waiting) == connections[1:]
+    room.on_measured({})
+    cluster.turn(node)
+    cluster.run(300)
     for connection, (_, expected) in zip(connections, pipelines, strict=True):
-        assert not cluster.replies.keys() & {(node, each) for each in connections}
-        room.on_measured(1)
-        cluster.turn(node)
-        cluster.run(100)
         assert parse_replies(cluster.received(node, connection)) == expected

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_client import OK, Client, started
-from tests.support.memory_cluster import encode
+from tests.support.uploads import Uploader, feed
 
 from comity.node import NodeLimits
 from comity.replica.members import TransferLeadership
@@ -58,31 +58,6 @@ def test_pipeline_locks_no_shard_that_only_one_of_its_scripts_turns_out_to_use()
     Client(cluster).send(f"EVAL {both} 2 j:own k:own", wider, wider)
     cluster.run(200)
     assert Client(cluster, 2)("INCR k:own", within_ms=200) == 2
-
-
-class Uploader(Client):
-    """A client whose socket yields 64 KiB at a time, and nothing while the node has paused reading."""
-
-    unread = b""
-
-    def upload(self, *command):
-        self.unread += encode(command)
-        return self
-
-    def feed(self):
-        host = self.cluster.hosts[self.node]
-        while self.unread and not host.clients.connections[self.connection].input.paused:
-            data, self.unread = self.unread[: 64 << 10], self.unread[64 << 10 :]
-            host.set_time(self.cluster.now_ns, self.cluster.wall_ms)
-            host.client_input.on_data(self.connection, data)
-            self.cluster.turn(self.node)
-
-
-def feed(cluster, uploaders, milliseconds):
-    for _ in range(milliseconds // 20):
-        for uploader in uploaders:
-            uploader.feed()
-        cluster.run(20)
 
 
 @pytest.mark.parametrize("is_once", [False, True])

@@ -8,6 +8,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.searching import CREATE, cluster_with_index, keys
 
 from comity.formats.versions import SUPPORTED, WITH_FULL_TEXT, Formats
+from comity.node.runtime.request_memory import Use
 from comity.node.search import aggregation, cursors, runner
 from comity.store.search import selection
 from comity.store.search.aggregation import budget, feed
@@ -173,14 +174,35 @@ def test_concurrent_aggregations_take_turns_in_slices(monkeypatch):
     assert sum(slices) > 100
 
 
-@pytest.mark.parametrize(("module", "limit"), [(budget, "MAX_HELD_BYTES"), (aggregation, "MAX_NODE_BYTES")])
-def test_memory_limits_the_groups_but_not_the_documents(module, limit, monkeypatch):
-    _, client = cluster_with_index(nodes=1, documents=60)
-    monkeypatch.setattr(module, limit, 5000)
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_memory_limits_the_groups_but_not_the_documents(is_shared, monkeypatch):
+    cluster, client = cluster_with_index(nodes=1, documents=60)
+    if is_shared:
+        cluster.hosts[1].context.memory.limit_bytes = 5000
+    else:
+        monkeypatch.setattr(budget, "MAX_HELD_BYTES", 5000)
     for words in ("GROUPBY 1 @n", "SORTBY 1 @n MAX 60", "GROUPBY 0 REDUCE TOLIST 1 n"):
         assert "more than 5000 bytes" in client(f"FT.AGGREGATE i * {words}")
     assert text_of(client("FT.AGGREGATE i * GROUPBY 1 @t")) == "(2 (t t0) (t t1))"
     assert text_of(client("FT.AGGREGATE i * SORTBY 2 @n DESC MAX 1")) == "(60 (n 59))"
+
+
+@pytest.mark.slow
+def test_aggregations_take_turns_in_memory_and_only_cursors_get_one_refused(monkeypatch):
+    monkeypatch.setattr(aggregation, "MEDIUM_BYTES", 3000)
+    cluster, client = cluster_with_index(nodes=1, documents=200)
+    memory, large = cluster.hosts[1].context.memory, "FT.AGGREGATE i * GROUPBY 1 @n"
+    expected = client(large, 1000)
+    cursor = client(f"{large} WITHCURSOR COUNT 1", 1000)[1]
+    memory.limit_bytes = memory.limit_bytes - memory.share(Use.REPLIES) + 8000
+    assert "try again later" in client(large, 1000)
+    assert client("FT.AGGREGATE i * GROUPBY 0 REDUCE COUNT 0 AS c", 1000) == [1, [b"c", b"200"]]
+    assert client(f"FT.CURSOR READ i {cursor} COUNT 200")[0][1:] == expected[2:]
+    clients = [Client(cluster) for _ in range(3)]
+    for each in clients:
+        each.send(large)
+    assert [each.receive(within_ms=3000) for each in clients] == [[expected]] * 3
+    assert memory.share(Use.REPLIES) == memory.limit_bytes
 
 
 def test_batch_of_costly_rows_ends_before_the_limit_on_a_search(monkeypatch):

@@ -24,6 +24,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, NOT_CAUGHT_UP, OVERLOADED
+from comity.node.runtime.request_memory import Use
 from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.queue import SpeculationQueue, merge_overlapping
@@ -74,6 +75,7 @@ class ReplicaExecutor(Stage):
         self._statuses = self.runner.long_scripts.statuses
         self._statuses.watch(self._schedule)
         self._rotations = Rotations(self.context, self._schedule)
+        self.context.memory.track(Use.COMMANDS, lambda: self._backlog.size_bytes)
 
     def begin(self, txn: Transaction, group: GroupHandle) -> bytes | None:
         """Queue a transaction for execution, or return an error if too many bytes are pending."""

@@ -18,6 +18,7 @@ from comity.node.dispatch.waiters import NULL_REPLIES
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import CROSSSLOT_ERROR
 from comity.node.runtime.errors import OVERLOADED
+from comity.node.runtime.request_memory import Use
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Part, Parts
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
@@ -59,6 +60,9 @@ class CrossShardRouter(Stage):
     lock_free: LockFreeReads
     coordinator: TxnCoordinator
     _backlog: Backlog = field(default_factory=Backlog)
+
+    def __post_init__(self) -> None:
+        self.context.memory.track(Use.COMMANDS, lambda: self._backlog.size_bytes)
 
     def submit(self, request: ClientRequest) -> None:
         """Execute a single command whose keys are in several groups or databases."""

@@ -1,0 +1,55 @@
+"""The one account for the memory that requests hold on a node; see decision 45.
+
+Each component keeps its own count, and the account asks for it. So a small request, which never consults the
+account, pays nothing for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+SMALL_BYTES = 64 << 10
+"""A request or reply up to this size never waits for memory."""
+MEDIUM_BYTES = 2 << 20
+"""One up to this size has a reserve, so that it need not wait behind larger ones."""
+FLOOR_DIVISOR = 16
+"""Whatever the other uses hold, each may have the limit divided by this. So none waits for another."""
+
+
+class Use(Enum):
+    """What requests hold memory for."""
+
+    COMMANDS = auto()
+    """Requests that are arriving, queued or being replicated, and open transactions."""
+    READ_AHEAD = auto()
+    """The unparsed requests of clients that do not read their replies yet."""
+    LONG_TASKS = auto()
+    """Large reads and searches in progress; see decision 44."""
+    AGGREGATIONS = auto()
+    TRANSIT = auto()
+    """Data that waits for other shards, for the link to a peer, or for a client of the admin port."""
+    REPLIES = auto()
+    """Replies and pushes that clients have not read."""
+
+
+class RequestMemory:
+    """The sum of what all requests hold."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self._counts: list[tuple[Use, Callable[[], int]]] = []
+
+    def track(self, use: Use, held_bytes: Callable[[], int]) -> None:
+        """Include a component's count, for the life of the node."""
+        self._counts.append((use, held_bytes))
+
+    @property
+    def floor_bytes(self) -> int:
+        """The least `share` of any use."""
+        return self.limit_bytes // FLOOR_DIVISOR
+
+    def share(self, use: Use) -> int:
+        """Return how many bytes a use may hold now: what the others leave."""
+        others = sum([held_bytes() for each, held_bytes in self._counts if each is not use])
+        return max(self.floor_bytes, self.limit_bytes - others)
