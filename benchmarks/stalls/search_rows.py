@@ -55,7 +55,10 @@ SEARCH = DataSet(
         read("FT.AGGREGATE of 450,000 groups", lambda _: [(*f"{GROUPS} REDUCE COUNT 0 LIMIT 0 10".split(),)]),
         write(
             "HSET of 1 MiB of words to stem",
-            lambda size: [("HSET", "log:1", "body", " ".join(_words(size.of(STEMMED_WORDS))))],
+            lambda size: [
+                ("HSET", "log:1", "body", " ".join(_words(size.of(STEMMED_WORDS)))),
+                ("FT.SEARCH", "logs", "*", "LIMIT", 0, 0),  # It waits for the indexing.
+            ],
         ),
         write("FT.CREATE totals PREFIX 1 order: SCHEMA total NUMERIC"),
         write("FT.DROPINDEX orders DD"),

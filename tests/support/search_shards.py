@@ -33,6 +33,8 @@ class Shards:
             replica.log.now_ms = now_ms or replica.log.now_ms
             own = [args for args in commands if zlib.crc32(args[1]) % len(self.replicas) == number]
             assert [reply.startswith(b"-") for reply in replica.run(*own)] == [False] * len(own)
+            while replica.machine.indexes_lag:
+                replica.run()
 
     def _pages(self, args, skipped, windows, **options):
         pages = []

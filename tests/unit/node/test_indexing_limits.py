@@ -1,4 +1,4 @@
-"""The indexing of a transaction's writes counts toward its hard limit."""
+"""Only in format 11 does the indexing of a transaction's writes count toward its hard limit."""
 
 from unittest import mock
 
@@ -40,7 +40,7 @@ def found(client):
 @pytest.mark.parametrize("on", WRITES)
 @pytest.mark.parametrize("elsewhere", [[], ["SET other:k 1"]])
 def test_too_much_indexing_rejects_the_whole_transaction(run, on, elsewhere):
-    client, writes = indexed(on), [WRITES[on] % number for number in range(60)]
+    client, writes = indexed(on, formats=Formats(1, 11)), [WRITES[on] % number for number in range(60)]
     assert "nothing was done" in str(run(client, elsewhere + writes))
     assert client("DBSIZE") == found(client) == 0
     run(client, elsewhere + writes[:30])
@@ -49,6 +49,18 @@ def test_too_much_indexing_rejects_the_whole_transaction(run, on, elsewhere):
     for removal in ("DEL doc:%d", "SET doc:%d 1"):
         assert "nothing was done" in str(run(client, elsewhere + [removal % n for n in range(60)]))
     assert found(client) == 60
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("run", [multi, script])
+@pytest.mark.parametrize("on", WRITES)
+@pytest.mark.parametrize("elsewhere", [[], ["SET other:k 1"]])
+def test_any_amount_of_indexing_is_accepted_and_seen_by_the_next_search(run, on, elsewhere):
+    client = indexed(on)
+    run(client, elsewhere + [WRITES[on] % number for number in range(60)])
+    assert found(client) == 60
+    run(client, elsewhere + [f"DEL doc:{number}" for number in range(60)])
+    assert found(client) == 0
 
 
 @pytest.mark.parametrize("run", [multi, script])

@@ -119,7 +119,7 @@ class AclLease:
         """Extend the lease once this node has applied the metadata log up to the renewal's read index. Call
         after applying entries, while `awaits_apply` is true.
         """
-        while self._unapplied and self._unapplied[0][0] <= self.metadata.router.default.machine.applied:
+        while self._unapplied and self.metadata.router.default.has_catalogue_of(self._unapplied[0][0]):
             _, requested_ns = self._unapplied.popleft()
             if self.context.now_ns < requested_ns + LEASE_NS:
                 self.access.renew_lease(requested_ns + LEASE_NS)

@@ -129,7 +129,7 @@ class CatalogueLease(Commands):
             self._read_ns = max(self._read_ns, now_ns)
             done(None)
 
-        submit_empty_read(metadata, finish)
+        submit_empty_read(metadata, finish, for_catalogue=True)
 
     def _delay(self, until_ns: int, then: Callable[[], None]) -> None:
         self._delayed.append((until_ns, then))

@@ -39,7 +39,7 @@ class Leader(StableReplica):
             or any(peer.eager_commit_until_ns > now_ns for peer in peers)
         )
         return (
-            not (replica.committed_entries or replica.traced_entries)
+            not (replica.committed_entries or replica.traced_entries or replica.machine.indexes_lag)
             and not (writes.proposer.forwarded or writes.proposer.large_entry_pending)
             and core.options.heartbeat_ns <= min(replica.bounds.request_deadline_ns, ROUND_TIMEOUT_NS)
             and self.context.events.is_announced_to(core.followers.progress)

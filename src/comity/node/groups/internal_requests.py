@@ -23,6 +23,8 @@ from comity.replica import LINEARIZABLE
 from comity.store.command_table import INTERNAL, TABLE
 
 COMMAND_INFO_BY_NAME = {name: CommandInfo(command) for name, command in {**TABLE, **INTERNAL}.items()}
+CATALOGUE_READ = [b"WATCH", b""]
+"""The read path recognizes this object by its identity."""
 
 OnReplies = Callable[[list[bytes]], None]
 
@@ -76,9 +78,12 @@ def new_session(
     )
 
 
-def submit_empty_read(replica: GroupHandle, finish: OnReplies) -> None:
-    """Call `finish` once a local log replica has applied everything committed so far, or with an error."""
-    context, info, commands = replica.context, COMMAND_INFO_BY_NAME[b"WATCH"], [[b"WATCH", b""]]
+def submit_empty_read(replica: GroupHandle, finish: OnReplies, for_catalogue: bool = False) -> None:
+    """Call `finish` once a local log replica has applied everything committed so far, or with an error. A
+    read `for_catalogue` need not wait for the changes of keys.
+    """
+    context, info = replica.context, COMMAND_INFO_BY_NAME[b"WATCH"]
+    commands = [CATALOGUE_READ if for_catalogue else [b"WATCH", b""]]
     session, now_ns = new_session(context), context.now_ns
     replica.submit(ClientRequest(session, replica, info, READ, LINEARIZABLE, commands, now_ns, finish=finish))
 

@@ -60,7 +60,7 @@ class TimeoutExtension:
         self._check_ns = NEVER
         """The time at which `_check` is due. Its lateness measures how long the node stalled."""
         self._waits: dict[object, int] = {}
-        """The start time of each task for which a peer waits, oldest first."""
+        """The start time of each task for which a peer waits."""
         self._now_ns = now_ns
         self._announce = announce
         """Sends an extension to all peers: at once if the second argument is true, or else after the turn."""
@@ -78,9 +78,11 @@ class TimeoutExtension:
         """
         return self._expect(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE)
 
-    def begin_wait(self, task: object) -> None:
-        """Keep the timeouts of all nodes ahead of the duration of a task, until `end_wait`."""
-        self._waits[task] = self._now_ns()
+    def begin_wait(self, task: object, began_ns: int = NEVER) -> None:
+        """Keep the timeouts of all nodes ahead of the duration of a task, until `end_wait`. It may continue
+        work that began earlier.
+        """
+        self._waits[task] = min(began_ns, self._now_ns())
         if self._check_ns == NEVER:
             self._schedule_check(self._now_ns())
 
@@ -146,7 +148,7 @@ class TimeoutExtension:
         elif self.ns and now_ns >= self._until_ns:
             self._lower(0)
         if self._waits:
-            self._expect(now_ns - next(iter(self._waits.values())))
+            self._expect(now_ns - min(self._waits.values()))
         self._schedule_check(now_ns)
 
     def _lower(self, extension_ns: int) -> None:

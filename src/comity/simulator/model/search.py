@@ -32,6 +32,8 @@ MAX_STATES = 30_000
 """The most states that each search of a round visits at first."""
 RETRY_FACTOR = 10
 """A round that this leaves undecided is searched once more, with this many times as many states."""
+QUICK_DIVISOR = 20
+"""The first searches of a round with queries get this fraction of the states."""
 
 _UNCHANGED, _MAY_ABORT, _CHANGED = range(3)
 """The states of a watched key."""
@@ -93,6 +95,11 @@ def _obstacle(model: Model, history: RoundHistory, actions: list[Action], budget
     with suppress(Undecided):
         if len(answered) < len(actions) and _Search(model, history, answered).run(budget, reorders_all=False):
             return None
+    # A query may have read some shards long before its reply, because another was indexing.
+    for scans_early in (False, True) if any(action.scan for action in actions) else ():
+        with suppress(Undecided):
+            if _Search(model, history, actions, scans_early).run(budget // QUICK_DIVISOR, reorders_all=False):
+                return None
     search = _Search(model, history, actions)
     if search.run(budget, reorders_all=False):
         return None
@@ -111,13 +118,20 @@ def _members(mask: int) -> Iterator[int]:
 
 
 class _Search:
-    def __init__(self, model: Model, history: RoundHistory, actions: list[Action]) -> None:
+    def __init__(
+        self, model: Model, history: RoundHistory, actions: list[Action], scans_early: bool = False
+    ) -> None:
+        """With `scans_early`, a query's shards are tried as of its start instead of its reply."""
+
+        def likely_ns(action: Action) -> int:
+            return action.exchange.sent_ns if scans_early and action.scan else action.exchange.replied_ns
+
         self._model = model
         self._history = history
         self._final_data = FinalData(model, history)
         self._events = EventMatcher(history.feeds, history.rules)
         position = {action: at for at, action in enumerate(actions)}
-        self._actions = sorted(actions, key=lambda each: (each.reply is None, each.exchange.replied_ns))
+        self._actions = sorted(actions, key=lambda each: (each.reply is None, likely_ns(each)))
         self._numbers = {action: number for number, action in enumerate(self._actions)}
         self._all = (1 << len(actions)) - 1
         self._known = (1 << sum(action.reply is not None for action in actions)) - 1

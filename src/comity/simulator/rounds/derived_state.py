@@ -61,7 +61,7 @@ def _comparisons(context: CommandContext) -> Iterator[_Comparison]:
     sizes = (len(record) + RECORD_OVERHEAD_BYTES for _, record in feed.records_after(feed.trimmed_through))
     yield "the change feed", [f"{sum(sizes)} bytes"], [f"{feed.retained_bytes} bytes"]
     for number, index in context.search_indexes.items():
-        if index.is_complete:
+        if index.is_complete and not context.search_indexes.deferred:
             fresh = _rebuilt(index, cells)
             yield (
                 f"the length of the texts in search index {number}",

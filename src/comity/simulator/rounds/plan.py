@@ -22,6 +22,7 @@ from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.themes import with_themes
 from comity.simulator.rounds.thresholds import (
     FIRST_BATCH_ROWS,
+    INDEXING_THRESHOLDS,
     SLOW_HARDWARE_THRESHOLDS,
     WORK_BUDGETS,
     draw_thresholds,
@@ -97,6 +98,8 @@ def generated_case(
         # The audit of a feed has to start without keys.
         keyspaces.append(Searches(stream, features).setup(share=0 if feeds else 0.9))
         thresholds |= stream.pick(({}, {FIRST_BATCH_ROWS: 2}))
+        if (deferrals := SeededRng(seed, "generated steps")).chance(0.4):
+            thresholds |= {name: deferrals.pick(values) for name, values in INDEXING_THRESHOLDS.items()}
     if feeds:
         features = replace(features, swaps=False, expiring=stream.chance(0.5))  # SWAPDB ends all cursors.
         # An event has no value if the string is stored in pages.

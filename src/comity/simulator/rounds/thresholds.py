@@ -121,6 +121,11 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
 
 FIRST_BATCH_ROWS = "store.search.aggregation.feed.FIRST_ROWS"
 """A threshold that only seeds with searches draw."""
+INDEXING_THRESHOLDS: dict[str, tuple[int, ...]] = {
+    "store.machine.indexer.INLINE_VISITS": (0, 60),
+    "store.machine.deferred_indexing.DEFERRED_STEP_VISITS": (1, 100, 1000),
+}
+"""The thresholds that some seeds with searches shrink, so that their log entries defer indexing."""
 SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.clients.pacing.LIGHT_BYTES": (20, 200),
     "node.clients.pacing.PARSE_AHEAD_BYTES": (20, 200),

@@ -46,6 +46,8 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
         state.update(encode(events))
     if context.search_indexes.version:
         state.update(encode(context.search_indexes.version))
+    if context.search_indexes.deferred:
+        state.update(encode(context.search_indexes.deferred))
     for _, index in sorted(context.search_indexes.items()):
         definition = index.definition.stored_form()
         state.update(encode((definition, index.next_position, [len(tree) for tree in index.trees])))

@@ -7,14 +7,22 @@ pays nothing for it. The constants here decide what a log entry does, and so are
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from math import inf
 
-from comity.formats.versions import WITH_FULL_TEXT, WITH_SEARCH, WITH_UNINDEXED_HIDDEN_KEYS
+from comity.formats.versions import (
+    WITH_DEFERRED_INDEXING,
+    WITH_FULL_TEXT,
+    WITH_INDEXING_LIMITS,
+    WITH_SEARCH,
+    WITH_UNINDEXED_HIDDEN_KEYS,
+)
 from comity.store.bulk.blocks import LOAD
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.execution import FailureHandler
-from comity.store.search.replica import CONFIGURE, Upkeep
+from comity.store.machine.deferred_indexing import IndexingStep
+from comity.store.search.replica import CONFIGURE, TooMuchWork, Upkeep
 from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
@@ -25,6 +33,8 @@ from comity.store.values.value import Value
 
 KEYS_PER_UPDATE = 16
 """Changed keys are indexed once there are this many, so that the work counts toward the entry's budget."""
+INLINE_VISITS = 12_000
+"""The work that a log entry does for its changed keys, and the most for existing ones. It defers the rest."""
 
 STEP_VISITS = 8_000
 """The work of background indexing in a log entry without commands, and the most in any entry."""
@@ -48,6 +58,7 @@ class Indexer(Relay):
         "_has_worn_out",
         "_incomplete",
         "_next_set",
+        "_spent_visits",
         "_upkeeps",
         "is_indexing",
     )
@@ -64,6 +75,8 @@ class Indexer(Relay):
         part makes the migration start its batch again, forever. The bytes in flight bound the work instead.
         """
         self._dirtied_bytes = 0
+        self._spent_visits = 0
+        """The work for the changed keys of the current entry."""
         self._adopt_indexes()
 
     def _is_hidden(self, key: bytes) -> bool:
@@ -107,8 +120,9 @@ class Indexer(Relay):
         # A rewind reports expired keys before the entry's budget and collection IDs begin.
         if len(self._before_by_key) >= KEYS_PER_UPDATE and args is not EXPIRED and not self._has_copies:
             context = self._context
-            # A transaction's limit counts each key once, however often it changes.
-            if not (context.limits_indexing and (context.inside_effects or context.inside_transaction)):
+            # A transaction indexes each key once, however often it changes.
+            is_inside = context.inside_effects or context.inside_transaction
+            if not (is_inside and context.format >= WITH_INDEXING_LIMITS):
                 self._update_changed_keys()
 
     def put_all(
@@ -127,6 +141,7 @@ class Indexer(Relay):
         for number, index in indexes.items():
             indexes[number] = ShardIndex.empty(index.definition, self._context.rows, is_complete=True)
         self._before_by_key = {}
+        indexes.discard_deferred()
         self._adopt_indexes()
 
     def on_rewind(self) -> None:
@@ -137,27 +152,49 @@ class Indexer(Relay):
         changed, self._before_by_key = self._before_by_key, {}
         self._dirtied_bytes -= context.rows.dirty_bytes
         for key, before in changed.items():
+            if indexes.deferred:  # This key may be among them, and then `before` is not what was indexed.
+                indexes.defer(key)
+                continue
             cell = context.dirty.get(key) or context.load(key)
             context.rows.step()
-            work += self._update(indexes, key, cell, before)
+            work += self._update(indexes, key, cell, before, self._spent_visits + work)
+        self._spent_visits += work
         self._dirtied_bytes += context.rows.dirty_bytes
         if context.format >= WITH_SEARCH:  # In an older format, a spent budget would reject commands.
             context.add_finished_work(0, work)
 
     def _update(
-        self, indexes: Mapping[int, ShardIndex], key: bytes, cell: Cell, before: bytes | Value | None
+        self,
+        indexes: Mapping[int, ShardIndex],
+        key: bytes,
+        cell: Cell,
+        before: bytes | Value | None,
+        spent_visits: int,
     ) -> int:
-        """Update those of some indexes that have a prefix of a key, and return the work done."""
-        work, unrelated = 0, len(indexes)
+        """Update or defer those of some indexes that have a prefix of a key, and return the work done."""
+        work, unrelated, spare_visits = 0, len(indexes), inline_visits(self._context) - spent_visits
         for number in self._context.search_indexes.numbers_for(key):
             if number in indexes:
                 if number not in self._upkeeps:
                     self._upkeeps[number] = Upkeep(indexes[number], self._on_failure, self._is_hidden)
-                work += self._upkeeps[number].update(key, cell, before)
+                try:
+                    work += self._upkeeps[number].update(key, cell, before, spare_visits - work)
+                except TooMuchWork:
+                    self._context.search_indexes.defer(key, number)
+                    return work + STEP_VISITS  # A scan must not defer more than the next entry can index.
                 unrelated -= 1
         return work if self._context.format >= WITH_FULL_TEXT else work + unrelated
 
-    # -- the end of an entry
+    # -- the start and the end of an entry
+
+    def adopt(self, step: IndexingStep) -> None:
+        """Begin an entry with a step that has run."""
+        dirty_bytes = self._context.rows.dirty_bytes
+        step.adopt()
+        self._dirtied_bytes += self._context.rows.dirty_bytes - dirty_bytes
+        self._has_worn_out |= any(map(_is_worn_out, self._context.search_indexes.values()))
+        for error in step.failures:
+            self._on_failure(error)
 
     def end_entry(self, command_count: int) -> None:
         """Make the indexes current after an entry with this many commands, and index some existing keys."""
@@ -175,12 +212,12 @@ class Indexer(Relay):
             self._finish_upkeeps()
             self._replace_indexes(*self._next_set)
             self._next_set, step_visits = None, STEP_VISITS
-        if self.is_indexing:
+        if self.is_indexing and not context.search_indexes.is_overdue:
             self._index_existing_keys(min(step_visits, STEP_VISITS) if command_count else STEP_VISITS)
         self._finish_upkeeps()
         # The node flushes by this count, and a short entry can change many rows.
         context.generated_bytes += max(0, self._dirtied_bytes + context.rows.dirty_bytes - dirty_bytes)
-        self._dirtied_bytes, self._has_copies = 0, False
+        self._dirtied_bytes, self._spent_visits, self._has_copies = 0, 0, False
         self.forward_totals()
 
     def _finish_upkeeps(self) -> None:
@@ -202,6 +239,8 @@ class Indexer(Relay):
             if number not in indexes:
                 indexes[number] = ShardIndex.empty(definition, context.rows, is_complete=not context.keys)
         indexes.version = version
+        if not indexes:
+            indexes.discard_deferred()
         context.rows.format = max(context.rows.format, WITH_SEARCH)
         self._adopt_indexes()
 
@@ -223,12 +262,17 @@ class Indexer(Relay):
             if value.__class__ is bytes:
                 work += len(value) // SCANNED_BYTES_PER_VISIT
                 continue
-            work += self._update(advancing, place[HASH_BYTES:], cell, value)
+            work += self._update(advancing, place[HASH_BYTES:], cell, value, work)
         for index in advancing.values():
             index.next_position, index.is_unflushed = next_position, True
         self._incomplete = [index for index in self._incomplete if not index.is_complete]
         self.is_indexing = bool(self._incomplete)
         context.scanned_count += work
+
+
+def inline_visits(context: CommandContext) -> float:
+    """Return the work of indexing beyond which the current log entry defers keys."""
+    return INLINE_VISITS if context.format >= WITH_DEFERRED_INDEXING else inf
 
 
 def _is_worn_out(index: ShardIndex) -> bool:

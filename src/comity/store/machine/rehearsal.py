@@ -14,8 +14,9 @@ from comity.store.command_table import COMMANDS_READING_UNDECLARED_KEYS
 from comity.store.engines import EngineView
 from comity.store.execution import ENVIRONMENT_ERRORS, ReadAbandoned, execute_guarded
 from comity.store.machine.footprint import Footprint
+from comity.store.machine.indexer import inline_visits
 from comity.store.scripts.overlay import Overlay
-from comity.store.search.replica import Upkeep
+from comity.store.search.replica import TooMuchWork, Upkeep
 from comity.store.state.context import CommandContext
 from comity.store.state.vector_cache import VectorJournal
 from comity.store.state.view import KeysView
@@ -130,7 +131,7 @@ class _Stage:
         self.overlay = overlay = Overlay(below)
         overlay.index = footprint.index or overlay.index  # It seeds the choices of SPOP.
         overlay.now_ms = max(overlay.now_ms, footprint.now_ms)
-        self._upkeeps = []
+        self._upkeeps, self._spare_visits = [], inline_visits(below)
         indexes = below.search_indexes
         for index in indexes.on_rows(overlay.rows, indexes.numbers_for_any(footprint.keys)).values():
             index.vector_journals = {field: VectorJournal() for field in index.vector_journals}
@@ -141,11 +142,14 @@ class _Stage:
         overlay.reset_work_counters()
         values = {key: (overlay.dirty.get(key) or overlay.load(key))[0] for key in keys}
         execute_guarded(overlay, args)
-        for upkeep in self._upkeeps:
-            for key, before in values.items():
-                if cell := overlay.dirty.get(key):
-                    upkeep.update(key, cell, before)
-            upkeep.finish()
+        try:
+            for upkeep in self._upkeeps:
+                for key, before in values.items():
+                    if cell := overlay.dirty.get(key):
+                        self._spare_visits -= upkeep.update(key, cell, before, self._spare_visits)
+                upkeep.finish()
+        except TooMuchWork:
+            self._upkeeps = []  # The entry will defer the rest to a thread, which may wait for the disk.
 
 
 class _RecordingView:

@@ -45,6 +45,7 @@ from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker
 from comity.store.machine.batch_dedup import MAX_RECENT_REPLY_BYTES, OriginRow
+from comity.store.machine.deferred_indexing import IndexingStep
 from comity.store.machine.digest import digest_of
 from comity.store.machine.footprint import Footprint
 from comity.store.machine.indexer import Indexer
@@ -69,6 +70,7 @@ from comity.store.persistence.meta import EMPTY
 from comity.store.persistence.snapshots import SnapshotChunkData
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import speculate
+from comity.store.search.replica import SharedAnalysis
 from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
@@ -172,6 +174,8 @@ class StateMachine:
         """Receives the `Proposal.marker` of an entry that has just been applied."""
         self.on_feed_change: Callable[[], None] | None = None
         """Called at the end of an entry that has recorded events or configured the feed."""
+        self.indexing_step: IndexingStep | None = None
+        """The step with which the next entry will begin, if the caller has begun to compute it."""
         self._load()
         self._storage.delete_unused_generations()
 
@@ -190,6 +194,9 @@ class StateMachine:
         context.configure_feed = self._configure_feed
         context.configure_indexes = self._configure_indexes
         self._indexer = self._new_indexer(context) if context.search_indexes else None
+        self._cancel_indexing_step()
+        self.indexes_lag = bool(context.search_indexes.deferred)
+        """Whether the search indexes lack deferred keys. They cannot be read until a later entry."""
         self._adopt_feed_settings(context)
         context.ready_keys = dict.fromkeys(sorted(self.blocked_keys))
         self._last_batch_cache_misses = 0
@@ -262,6 +269,7 @@ class StateMachine:
         """Bring the indexes and the feed up to date, and adopt the settings that the entry has brought."""
         if indexer := self._indexer:
             indexer.end_entry(self.last_entry_command_count)
+            self.indexes_lag = bool(context.search_indexes.deferred)
             if not context.search_indexes:
                 self._indexer = None
             if context.changes is not indexer or not self._indexer:
@@ -271,6 +279,50 @@ class StateMachine:
                 self._adopt_feed_settings(context)
             if self.on_feed_change is not None:
                 self.on_feed_change()
+
+    # -- deferred indexing
+
+    @property
+    def indexes_are_overdue(self) -> bool:
+        """Whether one step has not been enough, so that further writes should wait before they are logged."""
+        return self._context.search_indexes.is_overdue
+
+    def begin_indexing_step(self) -> IndexingStep:
+        """Return the next entry's step while `indexes_lag`. Run and close it, or the entry computes it."""
+        # The commands of that entry take their IDs from the other end of its range.
+        last_id = ((self.applied + 2) << VALUE_COUNTER_BITS) - 1 - len(self._context.search_indexes)
+        analysis, self._analysis = self._analysis or SharedAnalysis(), None
+        analysis.forget_document()
+        self.indexing_step = IndexingStep(self._context, last_id, analysis)
+        return self.indexing_step
+
+    def _cancel_indexing_step(self) -> None:
+        step, self.indexing_step = self.indexing_step, None
+        self._analysis: SharedAnalysis | None = None
+        """What the last step has left for the next."""
+        if step is not None:
+            step.is_cancelled = True
+
+    def finish_indexing(self) -> bool:
+        """If the computed step makes the indexes current, adopt it and return True, so that they can be read
+        before the next entry changes keys again. That entry must be applied before the next flush begins.
+        """
+        if (step := self.indexing_step) is not None and step.is_closed and step.is_last:
+            self._take_indexing_step()
+        return not self.indexes_lag
+
+    def _take_indexing_step(self) -> None:
+        if (step := self.indexing_step) is None or not step.is_closed:
+            if step is not None:
+                self._cancel_indexing_step()
+            step = self.begin_indexing_step()
+            step.run(self.on_progress)
+            step.close()
+        assert self._indexer is not None
+        self.indexing_step = None
+        self._indexer.adopt(step)
+        self.indexes_lag = not step.is_last
+        self._analysis = step.analysis if self.indexes_lag else None
 
     # -- the log
 
@@ -397,6 +449,8 @@ class StateMachine:
     def _advance_applied(self, index: int, term: int) -> None:
         if index != self.applied + 1:
             raise StateError(f"group {self.group}: cannot apply entry {index} after entry {self.applied}")
+        if self.indexes_lag:
+            self._take_indexing_step()
         self.applied = index
         self.applied_term = term
 
@@ -577,8 +631,8 @@ class StateMachine:
 
     @property
     def is_indexing(self) -> bool:
-        """Whether the group needs more log entries to index the keys that are older than an index."""
-        return self._indexer is not None and self._indexer.is_indexing
+        """Whether the group needs more log entries to index deferred keys, or those older than an index."""
+        return self._indexer is not None and (self._indexer.is_indexing or self.indexes_lag)
 
     @property
     def frozen_version(self) -> int:
@@ -694,7 +748,7 @@ class StateMachine:
 
     def next_expiry_ms(self, counts_indexing: bool = True) -> int | None:
         """Return the earliest expiry time of any unreclaimed key, hash field or event, or None. While the
-        group `is_indexing`, its next log entry is due `AT_ONCE_MS`.
+        group `is_indexing`, its next log entry is due `AT_ONCE_MS`, unless it would wait for a step.
         """
         context = self._context
         if not (context.expiry.count or context.field_expiry.count or self._has_relays):
@@ -704,7 +758,8 @@ class StateMachine:
         if first is None or (field is not None and field < first):
             first = field
         if self._has_relays:
-            if counts_indexing and self.is_indexing:
+            step = self.indexing_step
+            if counts_indexing and self.is_indexing and (step is None or step.is_closed):
                 return AT_ONCE_MS
             if self._recorder:
                 return self._recorder.next_expiry_ms(None if first is None else first[0])
@@ -840,4 +895,5 @@ class StateMachine:
         """Release this group's resources. The shared engine stays open."""
         for read in self._long_reads:
             read.is_cancelled = True
+        self._cancel_indexing_step()
         self._storage.sender.close()

@@ -19,7 +19,7 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.batch_dedup import OriginRecord
 from comity.store.persistence.meta import EMPTY, decode_meta
 from comity.store.sessions.client_sessions import ClientRecord
-from comity.store.state.index_set import VERSION_KEY
+from comity.store.state.index_set import DEFERRED_KEY, VERSION_KEY
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.shard_index import ShardIndex
 from comity.store.state.write_back_cache import weight_of
@@ -133,7 +133,7 @@ class StoredDigest:
     def read_search_indexes(self, records: Records) -> Iterator[Any]:
         """Yield the version of the search indexes, and the definition, progress and entries of each."""
         for key, record in records:
-            if key == VERSION_KEY:
+            if key in (VERSION_KEY, DEFERRED_KEY):
                 yield key, record
                 continue
             index = ShardIndex.decode(record, self._rows)

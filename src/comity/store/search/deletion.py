@@ -71,7 +71,7 @@ def delete_documents(ctx: CommandContext, args: list[bytes]) -> bytes:
     if request.version < ctx.frozen_version:
         raise CommandError(MOVED)
     index = ctx.search_indexes.get(request.number)
-    if index is None or not index.is_complete:
+    if index is None or not index.is_complete or ctx.search_indexes.is_overdue:
         return bulk(encode(Step(State.UNKNOWN if index is None else State.INDEXING)))
     start, documents = index.documents.rank(request.first_key), index.documents
     span = start, min(start + STEP_DOCUMENTS + 1, len(documents))
@@ -91,7 +91,14 @@ def delete_documents(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _is_document(ctx: CommandContext, definition: Definition, key: bytes) -> bool:
     """Return whether an indexed key is a document now. An index follows a log entry only at its end."""
-    return is_document(definition, key, (ctx.cell(key) or (None,))[0], ctx.now_ms)
+    value = (ctx.cell(key) or (None,))[0]
+    if (
+        isinstance(value, Value)
+        and key not in ctx.dirty
+        and not (value.kind.has_field_ttls and value.metadata)
+    ):
+        return True  # It is what was indexed, and analysing it again may take long.
+    return is_document(definition, key, value, ctx.now_ms)
 
 
 def is_document(definition: Definition, key: bytes, value: object, now_ms: int) -> bool:

@@ -7,13 +7,14 @@ exception. As in Redis, a document with one unsuitable field is not indexed at a
 from __future__ import annotations
 
 import struct
+from math import inf
 from typing import Any, NamedTuple
 
 from comity.store.compat.case_folding import fold
 from comity.store.errors import CommandError
 from comity.store.search.geo.points import geohash_of
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
-from comity.store.search.sources import SOURCES, Source, source_of
+from comity.store.search.sources import SOURCES, Source, TooMuchWork, source_of
 from comity.store.search.text.stems import DocumentStems, Stemmer, stem_of
 from comity.store.search.tokens import number_of, tags_of, words_of
 from comity.store.state.index_definition import Definition, Field
@@ -27,6 +28,9 @@ A field that exists but has nothing to find is an empty list, as for JSON's null
 Values = list[FieldValue | None]
 """One for each field of the definition. None means that the field is missing."""
 SortValue = float | bytes | None
+
+STEMMED_BYTE_COST = 3
+"""A byte of text that is stemmed may take this many times as long to index as another."""
 
 _NUMBER_TYPES = frozenset({int, float})
 _STRUCT_CODES = {"FLOAT16": "e", "FLOAT32": "f", "FLOAT64": "d"}
@@ -127,7 +131,7 @@ def _vector(field: Field, selected: list[Any]) -> FieldValue:
         raise _UnsuitableError from None
 
 
-def _extract(definition: Definition, source: Source, stemmer: Stemmer) -> Extracted:
+def _extract(definition: Definition, source: Source, stemmer: Stemmer, allowed_bytes: float) -> Extracted:
     select, remaining_bytes = source.select, MAX_INDEXED_BYTES
     stop_words = frozenset(definition.stop_words)
     stems = DocumentStems(definition.language, stemmer) if definition.analysis == "redis" else None
@@ -144,11 +148,17 @@ def _extract(definition: Definition, source: Source, stemmer: Stemmer) -> Extrac
             if numbers := _numbers(selected):
                 first = numbers[0]
             remaining_bytes -= 8 * len(numbers)
+            if (allowed_bytes := allowed_bytes - 8 * len(numbers)) < 0:
+                raise TooMuchWork
             found = sorted(set(numbers)) if field.is_searchable else []
         else:
             if texts := _texts(field, selected, remaining_bytes):
                 first = fold(texts[0]) if field.sorts_in_lower_case else texts[0]
-            remaining_bytes -= sum(map(len, texts)) + len(texts)
+            size = sum(map(len, texts)) + len(texts)
+            remaining_bytes -= size
+            allowed_bytes -= size * STEMMED_BYTE_COST if stems and definition.stems(field) else size
+            if allowed_bytes < 0:
+                raise TooMuchWork
             if not field.is_searchable:
                 found = []
             elif field.kind == "GEO":
@@ -185,9 +195,13 @@ def extract(
     return extract_from(definition, source_of(definition, value, now_ms), stemmer)
 
 
-def extract_from(definition: Definition, source: Source, stemmer: Stemmer) -> Extracted | None:
-    """Like `extract`, for a caller that needs the work which the source has counted."""
+def extract_from(
+    definition: Definition, source: Source, stemmer: Stemmer, allowed_bytes: float = inf
+) -> Extracted | None:
+    """Like `extract`, for a caller that needs the work which the source has counted. Raise `TooMuchWork`
+    instead of analysing more than `allowed_bytes` of texts, tags and numbers.
+    """
     try:
-        return _extract(definition, source, stemmer)
+        return _extract(definition, source, stemmer, allowed_bytes)
     except (_UnsuitableError, CommandError):
         return None

@@ -7,14 +7,17 @@ import msgspec
 from comity.store.search import activation, deletion, shard_search
 from comity.store.search.activation import CONFIGURE
 from comity.store.search.aggregation import shard_rows
+from comity.store.search.sources import TooMuchWork
 from comity.store.search.text.snowball import stemmer_problem
 from comity.store.search.transaction_cost import indexing_visits
-from comity.store.search.upkeep import Upkeep
+from comity.store.search.upkeep import SharedAnalysis, Upkeep
 
 __all__ = [
     "CONFIGURE",
     "READS",
     "WRITES",
+    "SharedAnalysis",
+    "TooMuchWork",
     "Upkeep",
     "indexes_read_by",
     "indexing_visits",

@@ -108,7 +108,7 @@ def search(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.SEARCH scope FT.SEARCH index query ...: return this shard's page."""
     scope = scope_of(ctx, args)
     index = ctx.search_indexes.get(scope.number)
-    if index is None or not index.is_complete:
+    if index is None or not index.is_complete or ctx.search_indexes.deferred:
         return encode_reply(Page(State.UNKNOWN if index is None else State.INDEXING))
     if transactions := locking(ctx, scope, index):
         return encode_reply(Page(State.LOCKED, transactions=transactions))
@@ -138,7 +138,7 @@ def count(ctx: CommandContext, args: list[bytes]) -> bytes:
     fields = index.definition.fields
     ranking_start, ranking_stop = visible.selector.positions(RANKING_SPAN)
     counts = Counts(
-        State.READY if index.is_complete else State.INDEXING,
+        State.READY if index.is_complete and not ctx.search_indexes.deferred else State.INDEXING,
         len(visible.matching(EVERYTHING)),
         len(index.terms) - (ranking_stop - ranking_start),
         len(failed) - sum(stop - start for start, stop in skipped),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any, ClassVar, Protocol
 
 from comity.formats.versions import WITH_FULL_TEXT, WITH_SEARCH
@@ -17,12 +18,18 @@ DIALECT_WITH_ALL_MATCHES = 3
 """From this dialect on, a result shows a JSON array of all matches of a path, not the first one."""
 
 
+class TooMuchWork(BaseException):
+    """Reading a document needs more work than the caller allows. It is no error: nothing has changed yet."""
+
+
 class Source(Protocol):
     """One stored value, as of a time in Unix milliseconds."""
 
     kind: ClassVar[Kind | None]
     visits: int
     """The number of values that paths have visited so far."""
+    allowed_visits: float
+    """Beyond this many, `select` raises `TooMuchWork`."""
     selected_bytes: int
     """The length of the hash fields that have been selected so far."""
 
@@ -48,6 +55,7 @@ class _Hash:
     def __init__(self, value: Value, now_ms: int, /) -> None:
         self._value = value
         self._now_ms = now_ms
+        self.allowed_visits = inf
         self.visits = self.selected_bytes = 0
 
     @staticmethod
@@ -74,6 +82,7 @@ class _Json:
     def __init__(self, value: Value, _now_ms: int, /) -> None:
         self._value = value
         self._decoded: Any = None
+        self.allowed_visits = inf
         self.visits = self.selected_bytes = 0
 
     @staticmethod
@@ -87,6 +96,8 @@ class _Json:
 
     def _charge(self, visits: int) -> None:
         self.visits += visits
+        if self.visits > self.allowed_visits:
+            raise TooMuchWork
         if self.visits > MAX_PATH_VISITS:
             raise over_limit(b"the number of values that the paths visit in one document", MAX_PATH_VISITS)
 

@@ -1,4 +1,4 @@
-"""The work that a transaction's writes cause in the search indexes, which counts toward its hard limit.
+"""The work that a transaction's writes cause in the search indexes. Only format 11 limits it.
 
 Replicas index a transaction after they have applied it, when it can no longer be rejected. So the work is
 estimated in advance, from the lengths of the indexed fields. The estimate decides whether a logged

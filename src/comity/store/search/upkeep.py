@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,11 +25,13 @@ from comity.store.search.limits import (
     MAX_TERM_BYTES,
 )
 from comity.store.search.ranking.frequencies import frequencies_of, text_weights
-from comity.store.search.sources import Source, source_of
+from comity.store.search.sources import Source, TooMuchWork, source_of
 from comity.store.search.terms import prefixes_of, split_text
 from comity.store.search.text.stems import stem_of, stems_in
+from comity.store.state.index_definition import Definition
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
+from comity.store.types.large_sort import large_sorted
 from comity.store.values.rows import encode
 from comity.store.values.tree import Tree, is_dense
 from comity.store.values.value import Value
@@ -48,8 +52,44 @@ WINDOW_TERMS = 32
 LARGE_VALUE_BYTES = 16 << 10
 BYTES_PER_ELEMENT = 16
 """Indexing a larger value is announced as work on this many times fewer elements; see `Rows.on_progress`."""
+OLD_BYTES_PER_VISIT, JSON_BYTES_PER_VISIT = 2, 8
+"""What a document's old record and its JSON text are assumed to cost, before they have been read."""
 
 _NO_PREFIXES: frozenset[bytes] = frozenset()
+
+
+class _Reading(NamedTuple):
+    """What an index takes from a document, and the work of finding that."""
+
+    found: Extracted | None
+    source_visits: int
+    stemmed_bytes: int
+
+
+class SharedAnalysis:
+    """What indexes have computed of the latest document, for the next index. It changes no result, nor the
+    work that is counted. The document must not change between two calls of `forget_document`.
+    """
+
+    def __init__(self) -> None:
+        self.stems: dict[bytes, bytes] = {}
+        self.reading: _Reading | None = None
+        self.prefixes: dict[bytes, frozenset[bytes]] = {}
+        """By record, like `reading` only for indexes with the latest schema."""
+        self._key, self._language = b"", ""
+        self._schema: object = None
+
+    def turn_to(self, key: bytes, definition: Definition) -> None:
+        """Forget what does not hold for this key and index."""
+        if (key, definition.language) != (self._key, self._language):
+            self._key, self._language, self.stems, self._schema = key, definition.language, {}, None
+        schema = msgspec.structs.replace(definition, number=0, name=b"", prefixes=(), arguments=())
+        if schema != self._schema:
+            self._schema, self.reading, self.prefixes = schema, None, {}
+
+    def forget_document(self) -> None:
+        """Keep only the stems, because the document may have changed."""
+        self._schema = None
 
 
 class Upkeep:
@@ -57,6 +97,7 @@ class Upkeep:
 
     __slots__ = (
         "_added",
+        "_analysis",
         "_charged_weight",
         "_is_hidden",
         "_on_failure",
@@ -71,9 +112,10 @@ class Upkeep:
         index: ShardIndex,
         on_failure: Callable[[Exception], None],
         is_hidden: Callable[[bytes], bool] = is_probe_key,
+        analysis: SharedAnalysis | None = None,
     ) -> None:
         """`on_failure` receives each unexpected exception in reading a document, and may raise it."""
-        self.index = index
+        self.index, self._analysis = index, analysis
         self._on_failure, self._is_hidden = on_failure, is_hidden
         self._added: set[bytes] = set()
         self._removed: set[bytes] = set()
@@ -81,18 +123,31 @@ class Upkeep:
         self._stemmed_bytes = 0
         self._weights = text_weights(index.definition)
 
-    def update(self, key: bytes, cell: Cell, before: bytes | Value | None) -> int:
+    def update(self, key: bytes, cell: Cell, before: bytes | Value | None, max_visits: float = inf) -> int:
         """Make the index agree with a key's record, and return the work done. `before` is a value of the type
         that the key had when the index last agreed with it.
+
+        Raise `TooMuchWork`, and change nothing, if the work may far exceed `max_visits`.
         """
+        may_be_indexed = before is not None and covers(self.index.definition, key, before)
+        return self._update(key, cell, may_be_indexed, max_visits)
+
+    def refresh(self, key: bytes, cell: Cell) -> int:
+        """Like `update`, whatever the key was before."""
+        return self._update(key, cell, True, inf)
+
+    def _update(self, key: bytes, cell: Cell, may_be_indexed: bool, max_visits: float) -> int:
         index, definition, value = self.index, self.index.definition, cell[0]
         old_tree = old_record = None
-        if before is not None and covers(definition, key, before):
+        if may_be_indexed:
             old_tree = index.documents
             if (old_record := old_tree.get(key)) is None:
                 old_record = (old_tree := index.failed).get(key)
+        max_visits /= 1 + len(key) // (TERM_VISITS * BYTES_PER_VISIT)  # Each term repeats the key.
+        if (max_visits := max_visits - len(old_record or b"") // OLD_BYTES_PER_VISIT) < 0:
+            raise TooMuchWork
         if value is not None and covers(definition, key, value) and not self._is_hidden(key):
-            return self._put(key, cell, old_tree, old_record)
+            return self._put(key, cell, old_tree, old_record, max_visits)
         if old_tree is None or old_record is None:
             return 1
         old_tree.drop(key)
@@ -100,16 +155,20 @@ class Upkeep:
             self._set_vector(field, key, None)
         return self._replace_terms(key, old_record, _NO_PREFIXES)
 
-    def _put(self, key: bytes, cell: Cell, old_tree: Tree | None, old_record: bytes | None) -> int:
+    def _put(
+        self, key: bytes, cell: Cell, old_tree: Tree | None, old_record: bytes | None, max_visits: float
+    ) -> int:
         index, definition = self.index, self.index.definition
         value, _, expires_ms = cell
         # A whole JSON document is decoded. The size of a hash is an estimate that replicas may differ in.
         read_bytes = value.rows.content_bytes if definition.on == "JSON" else 0
+        if read_bytes // JSON_BYTES_PER_VISIT > max_visits:
+            raise TooMuchWork
         indexed = Indexed(expires_ms, (value.kind.has_field_ttls and value.metadata) or 0, [], [])
         vectors: dict[int, bytes | None] = dict.fromkeys(index.vectors)
-        source = source_of(definition, value, 0)
-        if (found := self._extract(value, source, old_record)) is not None:
-            indexed.values = found.values
+        found, source_visits, stemmed_bytes = self._read(key, value, old_record, max_visits)
+        if found is not None:
+            indexed.values = [*found.values]
             indexed.sort_values = [
                 True if isinstance(each, bytes) and len(each) > MAX_STORED_SORT_BYTES else each
                 for each in found.sort_values
@@ -120,14 +179,10 @@ class Upkeep:
                     read_bytes += len(vector)
         record = encode(indexed)
         # Count the reading too: a large document may produce few index entries, or none.
-        work = DOCUMENT_VISITS + max(
-            (read_bytes + len(record)) // BYTES_PER_VISIT,
-            source.selected_bytes // BYTES_PER_VISIT + source.visits // PATH_VISITS_PER_VISIT,
-        )
-        work += self._stemmed_bytes * VISITS_PER_STEMMED_BYTE
-        self._stemmed_bytes = 0
+        work = DOCUMENT_VISITS + max((read_bytes + len(record)) // BYTES_PER_VISIT, source_visits)
+        work += stemmed_bytes * VISITS_PER_STEMMED_BYTE
         if record != old_record:
-            prefixes = prefixes_of(definition, indexed)
+            prefixes = self._prefixes_of(indexed, record)
             if (
                 len(prefixes) > MAX_DOCUMENT_TERMS
                 or len(prefixes) * len(key) > MAX_DOCUMENT_KEY_BYTES
@@ -146,15 +201,42 @@ class Upkeep:
             self._set_vector(field, key, vector)
         return work
 
-    def _extract(self, value: Value, source: Source, old_record: bytes | None) -> Extracted | None:
+    def _read(self, key: bytes, value: Value, old_record: bytes | None, max_visits: float) -> _Reading:
+        if (shared := self._analysis) is not None:
+            shared.turn_to(key, self.index.definition)
+            if shared.reading is not None:
+                return shared.reading
+        source, self._stemmed_bytes = source_of(self.index.definition, value, 0), 0
+        source.allowed_visits = max_visits * PATH_VISITS_PER_VISIT
+        found = self._extract(value, source, old_record, max_visits)
+        visits = source.selected_bytes // BYTES_PER_VISIT + source.visits // PATH_VISITS_PER_VISIT
+        reading = _Reading(found, visits, self._stemmed_bytes)
+        if shared is not None:
+            shared.reading = reading
+        return reading
+
+    def _prefixes_of(self, indexed: Indexed, record: bytes) -> set[bytes]:
+        if (shared := self._analysis) is None:
+            return prefixes_of(self.index.definition, indexed)
+        if record not in shared.prefixes:
+            shared.prefixes[record] = frozenset(prefixes_of(self.index.definition, indexed))
+        return set(shared.prefixes[record])
+
+    def _extract(
+        self, value: Value, source: Source, old_record: bytes | None, max_visits: float
+    ) -> Extracted | None:
         definition, size = self.index.definition, value.rows.content_bytes
         if size > LARGE_VALUE_BYTES and definition.on == "HASH":
             select = source_of(definition, value, 0).select
             size = sum([len(data) for field in definition.fields for data in select(field.identifier)])
-        self._announce(size)
-        stemmer = partial(self._stem, self._stored_stems(old_record))
+        if max_visits == inf:
+            self._announce(size)
+        else:  # The work is short, or is not done.
+            self.index.nodes.rows.step()
+        known = {} if self._analysis is None else self._analysis.stems
+        known.update(self._stored_stems(old_record))
         try:
-            return extract_from(definition, source, stemmer)
+            return extract_from(definition, source, partial(self._stem, known), max_visits)
         except msgspec.DecodeError:
             return None  # A migration or a transaction stores a large document in parts.
         except Exception as error:  # noqa: BLE001 - a document that stopped one replica would stop all
@@ -172,10 +254,12 @@ class Upkeep:
             text for field, texts in fields if texts and definition.stems(field) for text in texts
         )
 
-    def _stem(self, stored: dict[bytes, bytes], language: str, word: bytes) -> bytes:
+    def _stem(self, known: dict[bytes, bytes], language: str, word: bytes) -> bytes:
         self._stemmed_bytes += len(word)
         self.index.nodes.rows.step()
-        return stored[word] if word in stored else stem_of(language, word)
+        if word not in known:
+            known[word] = stem_of(language, word)
+        return known[word]
 
     def _announce(self, size: int) -> None:
         """Report in advance the work on `size` bytes, so that other nodes do not take it for a failure."""
@@ -222,7 +306,7 @@ class Upkeep:
 
     def _write_terms(self) -> None:
         tree, step = self.index.terms, self.index.nodes.rows.step
-        removed, added = sorted(self._removed), sorted(self._added)
+        removed, added = large_sorted([*self._removed]), large_sorted([*self._added])
         self._removed, self._added = set(), set()
         for start in range(0, len(removed), WINDOW_TERMS):
             tree.remove_all(removed[start : start + WINDOW_TERMS])

@@ -4,28 +4,50 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import msgspec
+
 from comity.store.state.prefix_map import PrefixMap
 from comity.store.state.shard_index import ShardIndex
-from comity.store.values.rows import Rows
+from comity.store.values.rows import Rows, encode
 
 NUMBER_BYTES = 8
 VERSION_KEY = b""
 """The key of the record that holds the version. The key of an index's record is its number."""
+DEFERRED_KEY = b"d"
+"""The key of the record of `IndexSet.deferred`, which exists only while that has keys."""
+
+_decode_deferred = msgspec.msgpack.Decoder(dict[bytes, int]).decode
 
 
 class IndexSet(dict[int, ShardIndex]):
     """The indexes by `Definition.number`. `version` is the catalogue version that last configured them."""
 
-    __slots__ = ("_flushed_numbers", "_flushed_version", "_numbers", "version", "written")
+    __slots__ = (
+        "_flushed_numbers",
+        "_flushed_version",
+        "_has_unflushed_deferrals",
+        "_numbers",
+        "deferred",
+        "is_overdue",
+        "version",
+        "written",
+    )
 
     def __init__(self, rows: Rows, records: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """`records` are the stored ones, with keys that lack their family's prefix."""
         self.version = 0
         self.written: set[int] = set()
         """The indexes with a document that was written since `take_written`. This is not replicated state."""
+        self.deferred: dict[bytes, int] = {}
+        """The keys that later log entries will index, in order, each with the first index that lacks it."""
+        self.is_overdue = False
+        """Whether keys have remained deferred after the step with which the latest log entry began."""
+        self._has_unflushed_deferrals = False
         for key, record in records:
             if key == VERSION_KEY:
                 self.version = int.from_bytes(record, "big")
+            elif key == DEFERRED_KEY:
+                self.deferred = _decode_deferred(record)
             else:
                 self[int.from_bytes(key, "big")] = ShardIndex.decode(record, rows)
         self._flushed_version, self._flushed_numbers = self.version, set(self)
@@ -55,6 +77,23 @@ class IndexSet(dict[int, ShardIndex]):
         """Return the `numbers_for` any of some keys."""
         return sorted({number for key in keys for number in self.numbers_for(key)}) if self else []
 
+    def defer(self, key: bytes, first_number: int = 0) -> None:
+        """Leave it to later log entries to update the indexes from `first_number` on for a key."""
+        self.deferred[key] = min(first_number, self.deferred.get(key, first_number))
+        self._has_unflushed_deferrals = True
+
+    def advance_deferred(self, finished: Iterable[bytes], unfinished: dict[bytes, int]) -> None:
+        """Note the keys that need no more work, and the next index of those that are partly indexed."""
+        self._has_unflushed_deferrals |= bool(self.deferred)
+        for key in finished:
+            del self.deferred[key]
+        self.deferred = self.deferred | unfinished  # The copy frees the room of the finished keys.
+        self.is_overdue = bool(self.deferred)
+
+    def discard_deferred(self) -> None:
+        """Forget the deferred keys, because all keys or all indexes are gone."""
+        self.advance_deferred([*self.deferred], {})
+
     def on_rows(self, view: Rows, numbers: Iterable[int] | None = None) -> IndexSet:
         """Return all or some indexes as they are now, with their nodes read through a view of the rows."""
         copy = IndexSet(view)
@@ -73,5 +112,8 @@ class IndexSet(dict[int, ShardIndex]):
         writes = [(number.to_bytes(NUMBER_BYTES, "big"), record) for number, record in changed.items()]
         if self.version != self._flushed_version:
             writes.append((VERSION_KEY, self.version.to_bytes(NUMBER_BYTES, "big")))
+        if self._has_unflushed_deferrals:
+            writes.append((DEFERRED_KEY, encode(self.deferred) if self.deferred else None))
         self._flushed_version, self._flushed_numbers = self.version, set(self)
+        self._has_unflushed_deferrals = False
         return writes

@@ -121,11 +121,25 @@ class ShardIndex:
 
     def on_rows(self, view: Rows) -> ShardIndex:
         """Return the index as it is now, with its nodes read through a view of the shard's rows."""
+        index = self.with_nodes_on(view)
+        index.vector_journals = {at: journal.view() for at, journal in self.vector_journals.items()}
+        return index
+
+    def with_nodes_on(self, view: Rows) -> ShardIndex:
+        """Like `on_rows`, for a copy that will be changed instead of searched."""
         nodes = ValueRows(view, self.nodes.collection_id, self.nodes.last_row, self.nodes.content_bytes)
         index = ShardIndex(self.definition, self.next_position, nodes, (tree.root for tree in self.trees))
         index.total_length = self.total_length
-        index.vector_journals = {at: journal.view() for at, journal in self.vector_journals.items()}
         return index
+
+    def adopt(self, draft: ShardIndex) -> None:
+        """Take over the trees of a changed copy, whose rows have become the shard's."""
+        own, other = self.nodes, draft.nodes
+        own.collection_id, own.last_row = other.collection_id, other.last_row
+        own.content_bytes = other.content_bytes
+        for tree, changed in zip(self.trees, draft.trees, strict=True):
+            tree.root = changed.root
+        self.total_length, self.is_unflushed = draft.total_length, True
 
     def indexed(self, key: bytes) -> Indexed | None:
         """Return what `documents` holds of a key."""

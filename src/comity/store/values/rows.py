@@ -336,8 +336,7 @@ class RowsView(Rows):
             or self.cold.get(number)
         )
         if node is None:
-            key = layout.row_key(self.family, number)
-            record = self._fetched.get(key) or self._stored.get(key)
+            record = self._record(number)
             keys, values, counts = stored = _decode_row(record, number)
             if counts is None:  # Most leaves are needed only once, and only writes need their size.
                 self.loaded_bytes += len(record or b"")
@@ -347,9 +346,46 @@ class RowsView(Rows):
             self.loaded_bytes += node.size
         return node
 
+    def _record(self, number: int) -> bytes | None:
+        key = layout.row_key(self.family, number)
+        return self._fetched.get(key) or self._stored.get(key)
+
     def close(self) -> None:
         """Stop sharing the source's nodes. Call this once, on the source's thread, after the last read."""
         self._source.view_count -= 1
+
+
+class RowsDraft(RowsView):
+    """A view that may also be written. Its changes reach the group only through `write_to`."""
+
+    __slots__ = ("_loaded",)
+
+    def __init__(self, source: Rows, stored: EngineView) -> None:
+        super().__init__(source, stored)
+        self.epoch = source.epoch  # No node has it yet.
+        self._loaded: dict[int, Node] = {}
+
+    def load(self, number: int) -> Node:
+        self.step()
+        for layer in (self.dirty, self.sealed, self.flushing, self.hot, self.cold, self._loaded):
+            if (node := layer.get(number)) is not None:
+                return node
+        stored = _decode_row(self._record(number), number)
+        node = self._loaded[number] = unpack_node(stored, number >> ROW_BITS)
+        return node
+
+    def load_for_update(self, number: int) -> Node:
+        node = self.dirty.get(number)
+        if node is None:
+            node = self.dirty[number] = self.load(number).copy(self.epoch)
+            self._loaded.pop(number, None)
+            self.dirty_bytes += node.weight
+        return node
+
+    def write_to(self, source: Rows) -> None:
+        """Hand the changed rows to the source, which must not have changed any since the view was taken."""
+        source.dirty.update(self.dirty)
+        source.dirty_bytes += self.dirty_bytes
 
 
 def _decode_row(data: bytes | None, number: int) -> Packed:

@@ -3,12 +3,12 @@
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import WITH_SEARCH
+from comity.formats.versions import WITH_DEFERRED_INDEXING, WITH_SEARCH
 from comity.store.commands.transactions import encode_exec
 from comity.store.engines import layout
 from comity.store.feed import records
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.machine import indexer
+from comity.store.machine import deferred_indexing, indexer
 from comity.store.machine.state_machine import AT_ONCE_MS
 from comity.store.search import upkeep
 from comity.store.search.activation import CONFIGURE, configure_command
@@ -150,8 +150,9 @@ def test_indexing_counts_toward_the_budget_of_an_entry_but_does_not_split_a_tran
     assert len(index_of(replica).documents) == 200
 
 
-def test_work_on_large_indexed_values_is_announced_in_advance():
+def test_work_on_large_indexed_values_is_announced_in_advance_where_it_cannot_be_deferred():
     replica, reports = indexed(), []
+    replica.log.format = WITH_DEFERRED_INDEXING - 1
     replica.run([b"HSET", b"doc:0", b"text", b"word " * 10_000])
     replica.machine.on_progress = reports.append
     replica.run(*[[b"COPY", b"doc:0", b"doc:%d" % number] for number in range(1, 6)])
@@ -159,6 +160,47 @@ def test_work_on_large_indexed_values_is_announced_in_advance():
     reports.clear()
     replica.run(words("DEL doc:1"), [b"HSET", b"doc:9", b"unindexed", bytes(50_000), b"n", b"1"])
     assert len([elements for elements in reports if elements > 3000]) == 1
+
+
+@pytest.mark.parametrize(
+    ("on", "field", "write"),
+    [
+        ("HASH", Field(b"t", b"t", "TEXT"), [b"HSET", b"t", b"word " * 3000]),
+        ("HASH", Field(b"t", b"t", "TAG", b","), [b"HSET", b"t", b"tag," * 4000]),
+        ("JSON", Field(b"$.n", b"n", "NUMERIC"), [b"JSON.SET", b"$", b'{"n":[%b1]}' % (b"1," * 2000)]),
+        ("JSON", Field(b"$.n", b"n", "NUMERIC"), [b"JSON.SET", b"$", b'{"n":1,"t":"%b"}' % (b"x" * 100_000)]),
+        ("JSON", Field(b"$..*..*..*..x", b"x", "TAG"), [b"JSON.SET", b"$", b"[" * 40 + b"]" * 40]),
+    ],
+)
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_costly_document_is_left_to_the_next_entry_even_after_a_restart(on, field, write, is_older):
+    replica = Replica(Log())
+    commands = [
+        configure_command(1, [Definition(1, b"i", on, (b"",), (field,))]),
+        [write[0], b"k", *write[1:]],
+    ]
+    for args in reversed(commands) if is_older else commands:
+        replica.run(args)
+    restart(replica)
+    assert (len(index_of(replica).documents), replica.machine.next_expiry_ms()) == (0, AT_ONCE_MS)
+    tick(replica)
+    restart(replica)
+    assert len(index_of(replica).documents) + len(index_of(replica).failed) == 1
+    assert replica.machine.next_expiry_ms() is None
+
+
+def test_indexes_share_the_analysis_of_a_deferred_document_across_steps(monkeypatch):
+    monkeypatch.setattr(deferred_indexing, "DEFERRED_STEP_VISITS", 1)
+    monkeypatch.setattr(indexer, "INLINE_VISITS", 0)
+    replica, stemmed = Replica(Log()), []
+    monkeypatch.setattr(upkeep, "stem_of", lambda _, word: stemmed.append(word) or word)
+    schemas = [Definition(n, b"i", "HASH", (b"",), FIELDS[: 1 + n // 2], analysis="redis") for n in range(4)]
+    replica.run(configure_command(1, schemas))
+    replica.run([b"HSET", b"k", b"text", b"some games"])
+    for count in range(1, 5):
+        tick(replica)
+        assert sum(len(index_of(replica, n).documents) for n in range(4)) == count
+    assert stemmed == [b"some", b"games"]
 
 
 @pytest.mark.parametrize(
@@ -223,7 +265,7 @@ def test_listeners_and_the_feed_see_the_same_as_without_an_index(epoch):
     ],
 )
 def test_reading_a_document_counts_even_if_nothing_of_it_is_indexed(on, fields, write):
-    replica, count = Replica(Log()), 8
+    replica, count = Replica(Log(format=WITH_DEFERRED_INDEXING - 1)), 8
     replica.run(*[[write[0], b"doc:%d" % number, *write[1:]] for number in range(count)])
     replica.run(configure_command(1, [Definition(1, b"i", on, (b"doc:",), fields)]))
     index = index_of(replica)

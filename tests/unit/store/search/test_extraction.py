@@ -12,6 +12,7 @@ from tests.support.state_machines import Log, Replica
 
 from comity.store.compat.case_folding import fold
 from comity.store.errors import CommandError
+from comity.store.search import tokens
 from comity.store.search.content import content_of
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.extraction import covers, extract
@@ -54,7 +55,9 @@ def words_one_byte_at_a_time(text):
     return [fold(word) for word in words if word]
 
 
-def test_words_agree_with_a_slow_tokenizer():
+@pytest.mark.parametrize("piece_bytes", [1, tokens.PIECE_BYTES])
+def test_words_agree_with_a_slow_tokenizer(monkeypatch, piece_bytes):
+    monkeypatch.setattr(tokens, "PIECE_BYTES", piece_bytes)
     generator = random.Random(1)
     pieces = [b"\\", b"\\", b" ", b"\t", b"\n", b"\0", b"\1", b"\2", b".", b"a", b"B", b"_", b"\xc3", b"\x84"]
     for _ in range(5000):

@@ -14,7 +14,7 @@ from comity.store.commands.transfers import DEPART, with_event
 from comity.store.engines import layout
 from comity.store.feed import records
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.machine import indexer
+from comity.store.machine import deferred_indexing, indexer
 from comity.store.machine.stored_digest import StoredDigest
 from comity.store.search import upkeep
 from comity.store.search.activation import configure_command
@@ -193,12 +193,20 @@ def test_indexes_follow_all_changes_on_all_replicas(seed, monkeypatch):
     monkeypatch.setattr(indexer, "STEP_VISITS", random.pick((1, 60)))
     monkeypatch.setattr(indexer, "KEYS_PER_UPDATE", random.pick((1, 3, 16)))
     monkeypatch.setattr(upkeep, "MAX_PENDING_TERMS", random.pick((10, 1000)))
+    deferrals = SeededRng(seed, "deferrals")
+    if defers := seed % 2 == 0:
+        monkeypatch.setattr(indexer, "INLINE_VISITS", deferrals.pick((30, 100)))
+        monkeypatch.setattr(deferred_indexing, "DEFERRED_STEP_VISITS", deferrals.pick((1, 60, 1000)))
     plain = Replica(log, limits=StoreLimits(replicated=REPLICATED))
     other = Replica(log, limits=StoreLimits(cache_bytes=300, replicated=REPLICATED))
     local = ChangeFeed()
     workload, job, document_count, view = DocumentWorkload(random, plain), None, 0, None
+    lag_count = 0
     for _ in range(250):
-        workload.append()
+        if plain.machine.indexes_lag and deferrals.chance(0.5):
+            log.propose()
+        else:
+            workload.append()
         local.listen(list, wanted=random.chance(0.5))
         other.machine.watch(local)
         assert [len(each.replies) for entry in plain.catch_up() for each in entry] == [
@@ -206,7 +214,8 @@ def test_indexes_follow_all_changes_on_all_replicas(seed, monkeypatch):
         ]
         local.publish()
         context = plain.machine.context
-        for index in context.search_indexes.values():
+        lag_count += plain.machine.indexes_lag
+        for index in () if plain.machine.indexes_lag else context.search_indexes.values():
             assert contents(index) == built_from_scratch(context, index)
             document_count += len(index.documents)
         if view is None:
@@ -215,9 +224,15 @@ def test_indexes_follow_all_changes_on_all_replicas(seed, monkeypatch):
             assert all_contents(view) == viewed
             view.close()
             view = None
+        # One replica computes its steps in advance, while it flushes, evicts, restarts or is replaced.
+        step = other.machine.begin_indexing_step() if other.machine.indexes_lag else None
         job = disturb(random, other, plain, job)
+        if step is not None:
+            step.run()
+            step.close()
         assert other.machine.digest() == plain.machine.digest()
     assert document_count > 50
+    assert (lag_count > 5) == defers
     assert plain.machine.command_exception_count == 0
     if job is not None:
         job.run()

@@ -72,7 +72,8 @@ class Proposer:
         """Forget the proposals to the previous leader."""
         self.last_proposal_index = 0  # That entry may have been lost with the leader.
         self._filter.clear()
-        if self.large_entry_pending or self.gathering.until_ns != NEVER:
+        is_holding = self.large_entry_pending or self.replica.machine.indexes_are_overdue
+        if is_holding or self.gathering.until_ns != NEVER:
             self.large_entry_pending, self.forwarded, self.forwarded_size = False, [], 0
         self.gathering = Gathering(self.context.node)
 
@@ -139,6 +140,9 @@ class Proposer:
         """
         if self.context.clock_unchecked or self.large_entry_pending:
             return
+        if self.replica.machine.indexes_are_overdue:  # Indexing must keep pace with the writes.
+            self._propose_expiry(now_ns)
+            return
         if (
             self.gathers
             and (self.forwarded or self.gathering.busy_until_ns)
@@ -149,7 +153,6 @@ class Proposer:
         origins: list[Forwarded] = []
         own: list[InflightBatch] = []
         room = self.max_entry_bytes
-        log = self.replica
         forwarded, self.forwarded = self.forwarded, []
         self.forwarded_size = 0
         for position, each in enumerate(forwarded):
@@ -177,19 +180,17 @@ class Proposer:
                 break  # Later batches must follow this one in the log, so wait until it is accepted.
         if batches:
             self._propose_batches(batches, own, origins, now_ns)
-        elif (
-            self.expiry_due()
-            and not log.committed_entries
-            and self.last_proposal_index <= log.machine.applied
-        ):
+        else:
             self._propose_expiry(now_ns)
 
     def _propose_expiry(self, now_ns: int) -> None:
-        """Propose empty entries, which advance the log's time. Each reclaims a limited number of expired
-        keys, so their number doubles while keys that have expired by the log's time remain. Each also
-        indexes some existing keys for a new search index.
+        """Propose empty entries if they are due. They advance the log's time. Each reclaims a limited number
+        of expired keys, so their number doubles while keys that have expired by the log's time remain. Each
+        also indexes deferred keys, and some existing ones for a new search index.
         """
-        machine = self.replica.machine
+        log, machine = self.replica, self.replica.machine
+        if not self.expiry_due() or log.committed_entries or self.last_proposal_index > machine.applied:
+            return
         is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms and not self.replica.has_locks
         is_behind = is_behind and not machine.is_indexing  # Clients would wait behind all its long steps.
         self._expiry_entries = min(2 * self._expiry_entries, MAX_EXPIRY_ENTRIES) if is_behind else 1

@@ -19,6 +19,7 @@ from comity.node.clients.pacing import LIGHT_COMMANDS
 from comity.node.clients.request import ClientRequest, begin_reads, protocol_and_kind, seal_reads
 from comity.node.clients.session import APPLIED
 from comity.node.groups.base import STALE_EPOCH
+from comity.node.groups.internal_requests import CATALOGUE_READ
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.cold_reads import ColdReads
 from comity.node.groups.log.linger import BatchLinger
@@ -30,13 +31,20 @@ from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
 from comity.store.command_table import INTERNAL_READS_OF_ANY_KEY
 from comity.store.machine.long_read import can_read_view
+from comity.store.search.replica import indexes_read_by
 from comity.units import MILLISECOND_NS
 
 ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
 LATE_READ_NS = 100 * MILLISECOND_NS
 ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS
+ONCE_INDEXED = 1 << 63
+"""Stands for the log index of searches that wait until no key's indexing is deferred."""
 
 _commands = attrgetter("commands")
+
+
+def _reads_index(run: ClientRequest) -> bool:
+    return any(map(indexes_read_by, run.commands))
 
 
 def _needs_all_replies(run: ClientRequest) -> bool:
@@ -121,6 +129,9 @@ class ReadPipeline:
         ):
             request.begin(READ, log.number)
             self.awaiting_apply.append((seen, 0, [request]))
+        elif log.machine.indexes_lag and _reads_index(request):
+            request.begin(READ, log.number)
+            self.awaiting_apply.append((ONCE_INDEXED, 0, [request]))
         else:
             replies = read_slice(
                 log.machine, self.clients, request.commands, request.protocol, READ_BYTES_PER_TURN
@@ -269,7 +280,9 @@ class ReadPipeline:
         """
         log = self.replica
         machine = log.machine
-        if index > machine.applied or log.installing_snapshot or log.frozen:
+        if index > machine.applied and (index != ONCE_INDEXED or machine.indexes_lag):
+            return False
+        if log.installing_snapshot or log.frozen:
             return False
         if machine.stamp_ms >= requested_ms or not log.is_leader or self.disk.wal_blocked_reason:
             return True
@@ -287,8 +300,12 @@ class ReadPipeline:
 
     def _execute(self, runs: list[ClientRequest]) -> None:
         """Execute and answer reads for which the state is recent enough. Requeue those whose keys
-        are locked.
+        are locked, and let searches wait for deferred indexing.
         """
+        if self.replica.machine.indexes_lag and (searches := list(filter(_reads_index, runs))):
+            self.awaiting_apply.append((ONCE_INDEXED, 0, searches))
+            if not (runs := [run for run in runs if not _reads_index(run)]):
+                return
         if self.replica.has_locks:
             blocked = [run for run in runs if any(self.replica.is_blocked(args) for args in run.commands)]
             self.clients.requeue(blocked)
@@ -423,8 +440,19 @@ class ReadPipeline:
         for index, requested_ms, runs in at:
             if self._is_readable(index, requested_ms) and self._take_turn(runs[0].arrived_ns):
                 self._execute(runs)
-            else:
-                self.awaiting_apply.append((index, requested_ms, runs))
+            elif waiting := self._pass_catalogue_reads(index, runs):
+                self.awaiting_apply.append((index, requested_ms, waiting))
+
+    def _pass_catalogue_reads(self, index: int, runs: list[ClientRequest]) -> list[ClientRequest]:
+        """Answer the reads that need not wait for the group's indexing, and return the others."""
+        if not self.replica.machine.indexes_lag:
+            return runs
+        passing = [run for run in runs if run.commands[0] is CATALOGUE_READ]
+        if not (passing and self._is_readable(0, 0) and self.replica.has_catalogue_of(index)):
+            return runs
+        waiting = [run for run in runs if run.commands[0] is not CATALOGUE_READ]
+        self._execute(passing)
+        return waiting
 
     def requeue_unsent(self) -> None:
         """Requeue all unanswered reads, because their keys may have a new owner."""

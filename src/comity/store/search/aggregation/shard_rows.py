@@ -50,7 +50,7 @@ def read_rows(ctx: CommandContext, args: list[bytes]) -> bytes:
     except msgspec.MsgspecError:
         raise CommandError(b"ERR malformed request for rows") from None
     index = ctx.search_indexes.get(scope.number)
-    if index is None or not index.is_complete:
+    if index is None or not index.is_complete or ctx.search_indexes.deferred:
         return bulk(_encode(Batch(State.UNKNOWN if index is None else State.INDEXING)))
     if transactions := locking(ctx, scope, index):
         return bulk(_encode(Batch(State.LOCKED, transactions=transactions)))

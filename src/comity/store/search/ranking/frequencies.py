@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import chain
 from typing import Any, NamedTuple
 
 from comity.store.search import terms
@@ -52,7 +51,8 @@ def frequencies_of(weights: dict[int, int], values: Sequence[Any]) -> Frequencie
     length, repeats = 0, []
     for field, weight in weights.items() if values else ():
         stem_weight = max(1, weight // STEM_DIVISOR)
-        for term, count in Counter(chain.from_iterable(values[field] or ())).items():
+        # A generator lets other threads run during a long text.
+        for term, count in Counter(term for text in values[field] or () for term in text).items():
             if earlier := found.get(term, 0):
                 repeats.append((field, term))
             if is_stem(term):
