@@ -399,9 +399,12 @@ class ScatterGather(GroupHandle):
         if fan_out.is_discarded:
             return True
         request, others = fan_out.request, self.buffered_bytes - fan_out.shared_bytes
-        if not others or self.clients.output_room.is_called(request.sender):
+        if not others:
             return False
-        room = self._repeatable_bytes() // (1 if fan_out.reply_bytes + reply_bytes <= MEDIUM_BYTES else 2)
+        if self.clients.output_room.is_called(request.sender):
+            room = self.context.bounds.waiting_bytes
+        else:
+            room = self._repeatable_bytes() // (1 if fan_out.reply_bytes + reply_bytes <= MEDIUM_BYTES else 2)
         if self.buffered_bytes + reply_bytes <= room or not self.clients.may_wait_for_room(request):
             return False
         self.buffered_bytes, fan_out.shared_bytes, fan_out.is_discarded = others, 0, True

@@ -11,8 +11,8 @@ from tests.support.uploads import Uploader, feed
 
 from comity.formats import resp
 from comity.node import NodeLimits
-from comity.node.clients import input_room, output_room
-from comity.node.dispatch import link_room, scatter_gather
+from comity.node.clients import input_room, manager, output_room
+from comity.node.dispatch import client_input, link_room, scatter_gather
 from comity.node.groups.log import reads
 from comity.units import KIB, MIB
 
@@ -26,7 +26,8 @@ def small_sizes(monkeypatch):
     for module in (input_room, output_room, link_room, scatter_gather):
         monkeypatch.setattr(module, "MEDIUM_BYTES", 150 * KIB)
     monkeypatch.setattr(input_room, "PAUSED_BYTES", 128 * KIB)
-    monkeypatch.setattr(reads, "READ_BYTES_PER_TURN", 256 * KIB)
+    for module in (client_input, manager, reads):
+        monkeypatch.setattr(module, "READ_BYTES_PER_TURN", 256 * KIB)
 
 
 def with_keyspace(options, **bounds):
@@ -92,7 +93,7 @@ def test_slow_readers_get_every_reply_within_the_limit(options, keys):
     for name in names:
         assert bystander([b"SET", name, VALUE]) == OK
     command, reply = ("MGET", *names), b"*%d\r\n" % keys + resp.bulk(VALUE) * keys
-    host, readers = cluster.hosts[1], [cluster.connect(1) for _ in range(24 // keys)]
+    host, readers = cluster.hosts[1], [cluster.connect(1) for _ in range(24 if keys == 1 else 10)]
     unsent, received, peak = defaultdict(int), defaultdict(bytes), 0
 
     def measure(node, turn):
@@ -106,9 +107,11 @@ def test_slow_readers_get_every_reply_within_the_limit(options, keys):
             peak = max(peak, sum(unsent.values()))
 
     cluster.turned = measure
-    for number in readers:
-        cluster.send(1, number, command, command)
+    host.client_input.on_chunks(dict.fromkeys(readers, encode(command) * 2))
+    cluster.turn(1)
     while any(len(received[number]) < 2 * len(reply) for number in readers):
+        while host.clients.has_work:
+            cluster.turn(1)
         assert bystander("GET k:missing", 5) is None
         assert cluster.now_ns < 20 * 10**9
         for number in list(unsent):
