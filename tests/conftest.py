@@ -65,7 +65,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if _is_in(PROCESS_FOLDERS, item.path) and not item.get_closest_marker("no_processes"):
         item.add_marker(pytest.mark.processes)
     if _is_in(MEASURING_FOLDERS, item.path):
-        item.add_marker(pytest.mark.forks(False))
+        item.add_marker(pytest.mark.no_forks)
 
 
 def pytest_sessionstart() -> None:

@@ -2,7 +2,7 @@
 
 Imports are most of the CPU time of a node or a tool in a test. A fork is a real child of the test's process,
 so `subprocess` and signals work as usual. Any command that a fork could not imitate starts afresh, as do the
-processes that comity itself starts. The plugin acts in tests marked `forks`, and only on Linux.
+processes that comity itself starts. The plugin acts in slow tests of real processes, and only on Linux.
 """
 
 import ctypes
@@ -93,6 +93,9 @@ class Forker:
             self._servers[turn] = process, ours
         return self._servers[turn][1]
 
+    def server_pids(self):
+        return {process.pid for process, _ in list(self._servers.values())}
+
     def close(self):
         for process, connection in self._servers.values():
             connection.close()
@@ -112,22 +115,18 @@ def _adopt_orphans(adopts):
         raise OSError(ctypes.get_errno(), "prctl has failed")
 
 
-def pytest_addoption(parser):
-    parser.addoption("--forks", action="store_true", help="treat tests without a `forks` marker as marked")
-
-
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config):
-    """This runs after `isolation` has cleaned the environment. Idle servers would divert the stalls."""
-    if sys.platform == "linux" and config.getoption("--stalls") is None:
+    """This runs after `isolation` has cleaned the environment."""
+    if sys.platform == "linux":
         config.stash[FORKER] = Forker()
         config.add_cleanup(config.stash[FORKER].close)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    marker = item.get_closest_marker("forks")
-    is_wanted = all(marker.args) if marker else item.config.getoption("--forks")
+    markers = {marker.name for marker in item.iter_markers()}
+    is_wanted = markers >= {"slow", "processes"} and not markers & {"no_forks", "soak"}
     with pytest.MonkeyPatch.context() as patches:
         if is_wanted and FORKER in item.config.stash:
             patches.setattr(subprocess, "_fork_exec", item.config.stash[FORKER].fork_exec)

@@ -22,6 +22,7 @@ from pathlib import Path
 from time import monotonic, sleep
 
 import pytest
+from tests.forks import FORKER
 
 MEAN_GAP_S = 0.7
 SHORT_STALL_S = (0.02, 0.4)
@@ -85,9 +86,13 @@ def lineages(root):
 
 
 class Staller:
-    """Pauses one descendant of this process at a time. Until `close`, it wraps `os.kill` and `os.killpg`."""
+    """Pauses one descendant of this process at a time. Until `close`, it wraps `os.kill` and `os.killpg`.
 
-    def __init__(self):
+    `spared` returns the IDs of children that are no part of a test, and would only divert the stalls.
+    """
+
+    def __init__(self, spared=set):
+        self._spared = spared
         self._lock = threading.RLock()
         self._stalled = []
         self._pid = os.getpid()
@@ -110,7 +115,8 @@ class Staller:
         return send_after_stall
 
     def candidates(self):
-        return [lineage for lineage in lineages(self._pid) if lineage[0] != self._watchdog.pid]
+        spared = {self._watchdog.pid, *self._spared()}
+        return [lineage for lineage in lineages(self._pid) if lineage[0] not in spared]
 
     def pause(self, lineage):
         """Pause the processes in order, as far as that is safe, and return the IDs of those that stall."""
@@ -194,7 +200,8 @@ class StallPlugin:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item):
-        self._staller = self._staller or Staller()
+        forker = item.config.stash.get(FORKER, None)
+        self._staller = self._staller or Staller(forker.server_pids if forker else set)
         with self._staller.stalling(schedule(self._seed, item.nodeid)) as self._log:
             return (yield)
 

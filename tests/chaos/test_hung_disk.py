@@ -21,7 +21,7 @@ from tests.support.webhook_server import webhook_server
 import comity
 from comity.chaos.cluster import Cluster, Node
 
-pytestmark = pytest.mark.forks(False)
+pytestmark = pytest.mark.no_forks
 
 HANGING_DISK = """
 import threading, time

@@ -16,8 +16,6 @@ from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
 
-pytestmark = pytest.mark.forks
-
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
 
 

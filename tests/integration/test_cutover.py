@@ -24,7 +24,6 @@ from comity.ops.transfer.target import Target
 
 REDIS = server_program()
 pytestmark = [
-    pytest.mark.forks,
     pytest.mark.slow,
     pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"),
 ]

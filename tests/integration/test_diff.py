@@ -27,7 +27,7 @@ from comity.ops.diff.side import digests
 REDIS = server_program()
 VALKEY = shutil.which("valkey-server")
 needs_redis = pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed")
-pytestmark = [pytest.mark.forks, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

@@ -29,7 +29,6 @@ from comity.store.introspection.categories import CATEGORIES
 
 REDIS = server_program()
 pytestmark = [
-    pytest.mark.forks,
     pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"),
     pytest.mark.slow,
     pytest.mark.stable_leader,

@@ -19,8 +19,6 @@ from tests.support.waiting import until
 
 from comity.cli.main import main
 
-pytestmark = pytest.mark.forks
-
 DEADLINE_ENVIRONMENT = {"COMITY_BOUNDS_REQUEST_DEADLINE_NS": "1500ms"}
 NO_FLUSH_ENVIRONMENT = {"COMITY_BOUNDS_FLUSH_INTERVAL_NS": "3600s"}
 """With this, the write-ahead log has the only copy of each write."""

@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
 
-pytestmark = [pytest.mark.stable_leader, pytest.mark.forks(False)]
+pytestmark = [pytest.mark.stable_leader, pytest.mark.no_forks]
 
 OK = {b"OK", "OK"}
 

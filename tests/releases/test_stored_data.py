@@ -125,7 +125,6 @@ def test_embedded_store_keeps_everything_through_writes_and_reopening(fixture, t
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.forks
 @each_fixture("backup")
 def test_backup_restores_every_key_and_user(fixture, tmp_path):
     manifest = unpack(fixture, tmp_path)
@@ -141,7 +140,6 @@ def test_backup_restores_every_key_and_user(fixture, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.forks
 @each_fixture("audit")
 def test_audit_log_verifies_and_shows_every_line_until_one_is_removed(fixture, tmp_path):
     manifest = unpack(fixture, tmp_path)
@@ -174,7 +172,6 @@ def restricted_to(value, original):
 
 
 @pytest.mark.slow
-@pytest.mark.forks
 @each_fixture("case")
 def test_saved_case_replays_all_its_operations(fixture, tmp_path):
     """Only the same version repeats a run event by event, so the mutant may escape in this one."""

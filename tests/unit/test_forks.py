@@ -14,7 +14,6 @@ from tests.support.real_nodes import running_cluster
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.processes,
-    pytest.mark.forks,
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
 ]
 COMITY = [sys.executable, "-m", "comity"]
