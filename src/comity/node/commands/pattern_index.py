@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 
-from comity.store.compat.glob import literal_prefix, literal_suffix, matcher
+from comity.store.compat.glob import MAX_PATTERN_BYTES, literal_prefix, literal_suffix, matcher
 from comity.store.errors import CommandError
 from comity.store.state.prefix_map import PrefixMap
 
@@ -21,10 +22,12 @@ class PatternIndex:
 
     def add(self, pattern: bytes) -> None:
         """Add a pattern that is not in the set. Raise `CommandError` if it is too long."""
-        compiled = matcher(pattern)
+        start, end = literal_prefix(pattern), literal_suffix(pattern)
+        is_plain = pattern == b"%b*%b" % (start, end) and len(pattern) <= MAX_PATTERN_BYTES
+        compiled = _at_least(len(start) + len(end)) if is_plain else matcher(pattern)
         self._sequence += 1
-        by_end = self._by_start.setdefault(literal_prefix(pattern), PrefixMap())
-        by_end.setdefault(literal_suffix(pattern)[::-1], {})[pattern] = self._sequence, compiled
+        by_end = self._by_start.setdefault(start, PrefixMap())
+        by_end.setdefault(end[::-1], {})[pattern] = self._sequence, compiled
 
     def remove(self, pattern: bytes) -> None:
         """Remove a pattern that is in the set."""
@@ -46,6 +49,12 @@ class PatternIndex:
                     if _matches(compiled, channel):
                         found.append((sequence, pattern))
         return [pattern for _, pattern in sorted(found)]
+
+
+@cache
+def _at_least(size: int) -> Matcher:
+    """Return the matcher for one star between a start and an end that fit. They only must not overlap."""
+    return lambda channel: len(channel) >= size
 
 
 def _matches(pattern: Matcher, channel: bytes) -> bool:
