@@ -110,6 +110,8 @@ class Shard:
                 self.expected[key] = vector
                 commands.append([b"HSET", key, b"v", packed(self.space, vector)])
         self.replica.run(*commands)
+        while self.replica.machine.indexes_lag:
+            self.replica.run()
 
     def fill(self, numbers: range, prefix: bytes = b"k") -> None:
         rng = random.Random(len(self.replica.log.entries))
@@ -354,6 +356,15 @@ def test_memory_of_a_useless_matrix_is_released(cause: str) -> None:
         shard.write({b"k%d" % n: None for n in range(90)})
         shard.misses(), shard.misses()
     assert shard.cache.used_bytes <= used_bytes // 9
+
+
+def test_cached_matrix_follows_deferred_indexing(monkeypatch: pytest.MonkeyPatch) -> None:
+    shard = Shard(VectorSpace("FLAT", "FLOAT32", 2, "L2"))
+    shard.fill(range(100))
+    shard.misses()
+    monkeypatch.setattr("comity.store.machine.indexer.INLINE_VISITS", 0)
+    shard.write({b"k1": (0.0, 0.0), b"k2": (500.0, 500.0), b"k3": (500.0, 501.0), b"k200": (501.0, 501.0)})
+    assert shard.misses() < 100
 
 
 @pytest.mark.slow
