@@ -60,7 +60,7 @@ def reporting_matcher(pattern: bytes, report: Callable[[], None]) -> Callable[[b
     if len(pattern) <= MAX_SHORT_PATTERN_BYTES:
         return plain
     matches, window, compared = _compiled(pattern), max(1, COMPARISONS_PER_REPORT // len(pattern)), 0
-    is_searched = pattern.count(b"*") > 1
+    is_searched = len(_segments(pattern)) > 2
 
     def search(
         stretch: re.Pattern[bytes], length: int, key: bytes, start: int, end: int
@@ -72,13 +72,13 @@ def reporting_matcher(pattern: bytes, report: Callable[[], None]) -> Callable[[b
             report()
         return stretch.match(key, end, end)
 
-    def counting(key: bytes) -> bool:
+    def counting(key: bytes) -> object | None:
         nonlocal compared
         compared += len(key) if is_searched else 1
         if compared >= window:
             compared = 0
             report()
-        return matches(key, search if len(key) > window else None)
+        return matches(key, search) if is_searched and len(key) > window else matches(key)
 
     return counting
 
@@ -90,7 +90,7 @@ def may_match_prefix(pattern: bytes, prefix: bytes) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _compiled(pattern: bytes) -> Callable[..., bool]:
+def _compiled(pattern: bytes) -> Callable[..., object | None]:
     stretches = _segments(pattern)
     longest = MAX_COMPARISONS // (1 + sum(len(piece) > 2 for pieces in stretches for piece in pieces))
     sizes = [len(pieces) for pieces in stretches]

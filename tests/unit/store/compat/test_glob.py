@@ -71,12 +71,12 @@ def test_matcher_agrees_with_reference(pattern: bytes, text: bytes) -> None:
 
 
 @pytest.mark.slow
-@given(st.text("ab*?", max_size=6), st.text("ab", max_size=12), st.integers(1, 30))
+@given(st.text("ab*?", min_size=1, max_size=8), st.text("ab", max_size=12), st.integers(1, 30))
 @settings(max_examples=500)
-def test_search_in_windows_finds_the_same(middle: str, text: str, comparisons: int) -> None:
-    pattern, key = f"*{middle}*".encode(), text.encode()
+def test_search_in_windows_finds_the_same(letters: str, text: str, comparisons: int) -> None:
+    pattern, key = letters.encode(), text.encode()
     with patch.multiple(glob, COMPARISONS_PER_REPORT=comparisons, MAX_SHORT_PATTERN_BYTES=0):
-        assert reporting_matcher(pattern, lambda: None)(key) == matcher(pattern)(key)
+        assert bool(reporting_matcher(pattern, lambda: None)(key)) == reference_match(pattern, key)
 
 
 @pytest.mark.parametrize("byte", range(256))
