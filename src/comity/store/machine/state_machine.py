@@ -176,6 +176,8 @@ class StateMachine:
         """Called at the end of an entry that has recorded events or configured the feed."""
         self.indexing_step: IndexingStep | None = None
         """The step with which the next entry will begin, if the caller has begun to compute it."""
+        self._analysis: SharedAnalysis | None = None
+        """What the last step has left for the next."""
         self._load()
         self._storage.delete_unused_generations()
 
@@ -298,8 +300,7 @@ class StateMachine:
 
     def _cancel_indexing_step(self) -> None:
         step, self.indexing_step = self.indexing_step, None
-        self._analysis: SharedAnalysis | None = None
-        """What the last step has left for the next."""
+        self._analysis = None
         if step is not None:
             step.is_cancelled = True
 
