@@ -15,7 +15,7 @@ SCRIPT = Path(__file__).parents[2] / "examples" / "copy_data.py"
 
 def run(word: str, node: NodeProcess, given: bytes = b"") -> bytes:
     command = [sys.executable, str(SCRIPT), word, f"127.0.0.1:{node.port}"]
-    return subprocess.run(command, input=given, capture_output=True, timeout=TIMEOUT_S, check=True).stdout
+    return subprocess.run(command, input=given, stdout=subprocess.PIPE, timeout=TIMEOUT_S, check=True).stdout
 
 
 def test_copy_preserves_keyspaces_keys_and_ttls(tmp_path: Path) -> None:

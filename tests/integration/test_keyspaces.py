@@ -113,7 +113,7 @@ def test_keys_and_scan_match_keyspace_prefix(nodes: Nodes, name: str) -> None:
         until(
             "the node's own replica counts all keys",
             lambda client=client: (  # type: ignore[misc]
-                json.loads(client.execute_command("KEYSPACE", "INFO", name))["keys"] >= len(wanted)
+                (json.loads(client.execute_command("KEYSPACE", "INFO", name))["keys"] or 0) >= len(wanted)
             ),
         )
 
