@@ -1,4 +1,4 @@
-"""Indexes the keys that earlier log entries have deferred. See docs/decisions/047-deferred-indexing.md.
+"""Indexes the keys that earlier log entries have deferred. See docs/decisions/046-deferred-indexing.md.
 
 Each entry that finds deferred keys begins with one step of this work. The step depends only on the state
 before the entry, so it can be computed in advance, on another thread, and changes nothing until it is
