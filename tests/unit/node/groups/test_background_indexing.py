@@ -5,6 +5,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
+from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.runtime.turn import LongTask
 from comity.store.machine import deferred_indexing, indexer
 from comity.store.search import upkeep
@@ -156,3 +157,19 @@ def test_backfills_and_restarts_use_the_thread_too(cluster):
     searcher.send(COUNT)
     assert replies_of(searcher) == [[3]]
     cluster.settle()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step_visits", [1, 10**6])
+def test_eviction_waits_for_the_memory_that_its_victims_have_in_indexes(cluster, monkeypatch, step_visits):
+    monkeypatch.setattr(deferred_indexing, "DEFERRED_STEP_VISITS", step_visits)
+    client = Client(cluster)
+    create(client, "a")
+    assert client.pipeline("CONFIG SET maxmemory-policy allkeys-lru", *map(write, range(10)))[0] == OK
+    cluster.settle()
+    state = cluster.machines()[0].context
+    room_bytes = state.weight * 65 // 100
+    assert client(f"CONFIG SET maxmemory {EMPTY_KEYSPACE_BYTES + room_bytes}") == OK
+    run_until(cluster.finish_tasks, lambda: state.weight <= room_bytes, "eviction")
+    cluster.settle()
+    assert client.pipeline("DBSIZE", COUNT) == [6, [6]]

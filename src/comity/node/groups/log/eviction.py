@@ -93,6 +93,8 @@ class Eviction:
         self._in_flight_bytes = 0
         """The size of the victims of `_request`."""
         self._last_submitted_ns = self._last_freed_bytes = 0
+        self._answered_index = 0
+        """The applied index when the previous eviction was answered."""
         self._awaits_disk = self._is_out_of_time = False
 
     def configure(self, budget: MemoryBudget | None) -> None:
@@ -156,12 +158,16 @@ class Eviction:
         if self.replica.frozen or (excess := self.excess_bytes()) <= 0:
             self.restart()
             return False
+        machine = self.machine
+        if machine.indexes_lag and (machine.indexes_are_overdue or machine.applied == self._answered_index):
+            self.hold_until_ns = NEVER  # The excess may include what evicted keys still have in the indexes.
+            return False
         if excess > self._in_flight_bytes and self.budget is not None and self.budget.is_current():
             self._confirmed_bytes = excess - self._in_flight_bytes
         if self._request is not None or self._confirmed_bytes <= 0:
             return self._holds_writes(excess - self._in_flight_bytes)
         excess, self.hold_until_ns = min(excess, self._confirmed_bytes), NEVER
-        if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
+        if indexes := machine.context.search_indexes:  # An evicted key also frees its share of these.
             excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
         self._is_out_of_time = False
         found = self._choose(self._sampled_candidates(), excess + self._headroom_bytes())
@@ -292,7 +298,7 @@ class Eviction:
         return [(keys[at], cells[at]) for at in order[: -(-len(keys) // EVICT_ONE_IN)]]
 
     def _on_evicted(self, replies: list[bytes]) -> None:
-        self._request, self._in_flight_bytes = None, 0
+        self._request, self._in_flight_bytes, self._answered_index = None, 0, self.machine.applied
         self.context.dirty_groups[self.replica.key] = None  # More may have to be evicted.
 
 
