@@ -125,7 +125,8 @@ class IndexingStep:
         if self._error is not None:
             raise self._error
         source, indexes = self._source, self._source.search_indexes
-        self._rows.write_to(source.rows)
+        # The rows of a document that takes many steps would fill the cache, and slow down garbage collection.
+        self._rows.write_to(source.rows, is_transient=not self._finished_keys)
         source.weight += self._added_weight
         for number, upkeep in self._upkeeps.items():
             if upkeep.index.is_unflushed:

@@ -14,6 +14,7 @@ from comity.store.search import upkeep
 from comity.store.search.activation import CONFIGURE, configure_command
 from comity.store.state.change_feed import UNWATCHED, ChangeFeed
 from comity.store.state.index_definition import Definition, Field, VectorSpace
+from comity.store.values.rows import ROW_BITS
 from comity.store.values.tree import Tree
 
 FIELDS = (
@@ -273,3 +274,22 @@ def test_reading_a_document_counts_even_if_nothing_of_it_is_indexed(on, fields, 
     for _ in range(count):
         tick(replica)
     assert (index.is_complete, len(index.documents) + len(index.failed)) == (True, count)
+
+
+def test_a_document_that_takes_many_steps_does_not_fill_the_cache_with_rows(monkeypatch):
+    monkeypatch.setattr(deferred_indexing, "DEFERRED_STEP_VISITS", 1)
+    monkeypatch.setattr(indexer, "INLINE_VISITS", 0)
+    replica, numbers = Replica(Log()), range(1, 6)
+    replica.run(configure(1, *numbers))
+    rows = replica.machine.context.rows
+    for count, key in enumerate((b"doc:1", b"doc:2"), 1):
+        replica.run([b"HSET", key, b"text", b" ".join(b"w%d" % word for word in range(200))])
+        while replica.machine.indexes_lag:
+            tick(replica)
+            replica.flush()
+        assert {row >> ROW_BITS for row in rows.hot | rows.cold} == {index_of(replica, 5).nodes.collection_id}
+        for terms in (index_of(replica, number).terms for number in numbers):
+            assert len(terms.span_keys(0, len(terms))) == len(terms) >= 200 * count
+        if count == 1:
+            rows.rotate()  # The second document makes the rows of both generations stale.
+            index_of(replica).terms.span_keys(0, 100)
