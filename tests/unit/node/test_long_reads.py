@@ -74,6 +74,18 @@ def test_pipeline_keeps_its_order_around_a_long_read(cluster, level):
     assert cluster.received(1, connection) == b":1000\r\n" + REPLY + b":1001\r\n:1\r\n"
 
 
+def test_other_clients_write_during_a_full_description_of_a_stream(cluster):
+    info = ("XINFO", "STREAM", "s", "FULL", "COUNT", 0)
+    group = [("XGROUP", "CREATE", "s", "g", 0), ("XREADGROUP", "GROUP", "g", "c", "STREAMS", "s", ">")]
+    send(cluster, *[("XADD", "s", n, "f", n) for n in range(1, 200)], *group)
+    logged = cluster.received(1, send(cluster, ("SET", "k", 1), info, ("SET", "k", 2)))
+    connection = send(cluster, info)
+    assert cluster.call(1, ("XACK", "s", "g", 7)) == cluster.call(1, ("XDEL", "s", 8)) == b":1\r\n"
+    assert not cluster.received(1, connection)
+    cluster.finish_read()
+    assert OK + cluster.received(1, connection) + OK == logged
+
+
 def test_sort_sees_the_write_before_it_in_a_pipeline(cluster):
     connection = send(cluster, ("LPOP", "big"), ("SORT", "big", "LIMIT", 0, 1))
     assert cluster.received(1, connection) == b"$1\r\n0\r\n*1\r\n$1\r\n1\r\n"

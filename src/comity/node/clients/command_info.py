@@ -55,6 +55,7 @@ class CommandInfo:
         "max_args",
         "may_block",
         "may_name_database",
+        "may_skip_log",
         "may_store",
         "min_args",
         "name",
@@ -79,6 +80,8 @@ class CommandInfo:
         """Whether the command may read the keys that match a pattern among its arguments."""
         self.may_store = "stores" in command.flags
         """Whether the command writes only if it has an option such as STORE."""
+        self.may_skip_log = self.may_store or command.name == b"XINFO"
+        """Whether the command goes through the log, except with arguments that make it a plain read."""
         alone = command.last_key == command.first_key and not (self.may_store or self.reads_patterns)
         self.is_range_command = command.tips == (RANGE_SCAN_TIP,)
         """Whether the command operates on a range of keys."""

@@ -177,6 +177,11 @@ _SUBCOMMANDS = {
 }
 
 
+def is_full_stream_info(args: list[bytes]) -> bool:
+    """Return whether a command is XINFO STREAM with FULL."""
+    return len(args) > 3 and [args[at].upper() for at in (0, 1, 3)] == [b"XINFO", b"STREAM", b"FULL"]
+
+
 def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XINFO: describe a stream, its groups or their consumers."""
     return run_subcommand(ctx, args, _SUBCOMMANDS, "key ...")
