@@ -9,6 +9,8 @@ from comity.store.limits import StoreLimits
 from comity.store.machine import long_read
 from comity.store.types.strings import hyperloglogs
 
+MEMBER_READS = ("HMGET", "SMISMEMBER", "ZMSCORE", "GEOPOS", "GEOHASH")
+
 
 @pytest.mark.parametrize(
     ("short", "long"),
@@ -18,8 +20,11 @@ from comity.store.types.strings import hyperloglogs
         ("PFCOUNT a b c", "PFCOUNT " + " ".join(map(str, range(100)))),
         ("MGET few few", "MGET" + " few" * 9000),
         ("EXISTS few few", "EXISTS" + " few" * 9000),
+        *[(f"{name} k a", f"{name} k" + " a" * 9000) for name in MEMBER_READS],
+        ("HEXPIRETIME k FIELDS 1 a", "HEXPIRETIME k FIELDS 9000" + " a" * 9000),
+        ("JSON.MGET k k $", "JSON.MGET" + " k" * 9000 + " $"),
     ],
-    ids=["LCS", "BITFIELD_RO", "PFCOUNT", "MGET", "EXISTS"],
+    ids=["LCS", "BITFIELD_RO", "PFCOUNT", "MGET", "EXISTS", *MEMBER_READS, "HEXPIRETIME", "JSON.MGET"],
 )
 def test_only_the_costly_form_becomes_a_long_read(short, long):
     replica = Replica(Log(), limits=StoreLimits())

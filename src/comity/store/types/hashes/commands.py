@@ -132,6 +132,7 @@ def hget(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hmget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HMGET: return the values of several fields."""
+    ctx.rows.expect(len(args))
     tree = unexpired_field_tree(ctx, args[1])
     found = [None] * (len(args) - 2) if tree is None else map(tree.get, map(member_key, args[2:]))
     return array_reply(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))

@@ -87,6 +87,7 @@ def hpersist(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _ttl(form: TimeForm, ctx: CommandContext, args: list[bytes]) -> bytes:
     """HTTL and its variants: return the expiry times of fields."""
+    ctx.rows.expect(len(args))
     fields = _fields(args, 2)
     value = ctx.value(args[1], HASH)
     results = []

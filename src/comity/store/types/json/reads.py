@@ -116,6 +116,7 @@ def _selected_text(document: Document, path: Path, only_first: bool) -> bytes | 
 
 def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.MGET: return the values at a path in several documents. Other keys give null."""
+    ctx.rows.expect(len(args))
     keys, path, work = args[1:-1], parse_path(ctx, args[-1]), Work(ctx)
     ctx.prefetch(keys)
     parts = []

@@ -116,6 +116,7 @@ def sismember(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def smismember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SMISMEMBER: check whether each value is a member of a set."""
+    ctx.rows.expect(len(args))
     tree = _tree(ctx, args[1])
     return array([ONE if tree is not None and member_key(each) in tree else ZERO for each in args[2:]])
 

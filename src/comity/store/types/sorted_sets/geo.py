@@ -79,6 +79,7 @@ def as_zadd_arguments(args: list[bytes]) -> list[bytes]:
 
 
 def _member_scores(ctx: CommandContext, args: list[bytes]) -> list[float | None]:
+    ctx.rows.expect(len(args))
     trees = sorted_set(ctx, args[1])
     scores = [None if trees is None else trees[0].get(member_place(member)) for member in args[2:]]
     return [score if score is not None and math.isfinite(score) else None for score in scores]

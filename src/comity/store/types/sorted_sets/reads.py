@@ -60,6 +60,7 @@ def zscore(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zmscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZMSCORE: return the scores of several members."""
+    ctx.rows.expect(len(args))
     found = sorted_set(ctx, args[1])
     scores = [None if found is None else found[0].get(member_key(member)) for member in args[2:]]
     return array([ctx.null if score is None else score_reply(ctx, score) for score in scores])
