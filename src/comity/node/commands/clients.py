@@ -72,9 +72,9 @@ class ClientCommands(Commands):
 
     def describe(self, connection: Connection) -> str:
         """Return a connection's line in CLIENT LIST."""
-        return _line(self._fields(connection))
+        return _line(self._fields(connection, self.address))
 
-    def _fields(self, connection: Connection) -> ClientFields:
+    def _fields(self, connection: Connection, address: str) -> ClientFields:
         """Return a connection's fields in CLIENT LIST: Redis's in Redis's order, then comity's own."""
         now, kinds = self.context.now_ns, connection.subscriber.counts
         tracking = connection.subscriber.tracking
@@ -96,7 +96,7 @@ class ClientCommands(Commands):
         return {
             "id": connection.client_id,
             "addr": connection.address,
-            "laddr": self.address,
+            "laddr": address,
             "fd": connection.number,
             "name": connection.options.name.decode("latin-1"),
             "age": (now - connection.connected_ns) // SECOND_NS,
@@ -191,12 +191,12 @@ class ClientCommands(Commands):
 
     def _execute(self, args: list[bytes], chosen: ClientFilter, caller: Connection | None) -> Result:
         """Run CLIENT LIST, KILL or UNBLOCK on this node's clients."""
-        skipped = caller if chosen.skips_caller else None
+        skipped, address = caller if chosen.skips_caller else None, self.address
         found = [
             (connection, fields)
             for connection in self.clients.listed_connections(chosen.ids)
             if connection is not skipped and chosen.admits_id(connection.client_id)
-            if chosen.admits(fields := self._fields(connection))
+            if chosen.admits(fields := self._fields(connection, address))
         ]
         subcommand = args[1].upper()
         if subcommand == b"LIST":
