@@ -50,6 +50,8 @@ LOOKAHEAD_COMMANDS = 16
 """How many commands at the head of a pipeline are examined. The pipeline is split only if they go to more
 than one replication group.
 """
+MAX_LOOKAHEAD_ARGUMENTS = 10_000
+"""A pipeline that starts with a longer command is not examined, which would route all its keys once more."""
 MAX_CONCURRENT_PARTS = 8
 """The limit on concurrent sub-requests of one command or pipeline, each of which may have a large reply."""
 
@@ -219,6 +221,7 @@ class ScatterGather(GroupHandle):
             connection.proxied_group != NO_GROUP
             or connection.is_subrequest
             or connection.subscriber.tracking is not None
+            or len(connection.queue[0]) > MAX_LOOKAHEAD_ARGUMENTS
         ):
             return None
         estimate = ReplyEstimate(self.context.bounds, self.buffered_bytes + self._expected_bytes)

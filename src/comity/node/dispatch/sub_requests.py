@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import chain
 
+import hiredis
 import msgspec
 from xxhash import xxh3_64_intdigest
 
@@ -27,6 +28,8 @@ from comity.store.compat.cursors import parse_cursor
 from comity.store.leaderless.keyed_store import CLIENT
 
 NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
+_SCAN_HEADER_LINES = 4
+"""The lines of a reply to SCAN before its first key."""
 
 
 class SubRequest(msgspec.Struct, eq=False):
@@ -105,14 +108,16 @@ def _merge_scan_pages(args: list[bytes], parts: list[SubRequest], router: KeyRou
     """
     pages = [(part.group, *parse_scan_page(part.replies[0])) for part in parts]
     cursor = min(filter(None, [int(following) for _, following, _ in pages]), default=0)
-    found = [
-        resp.bulk(key)
-        for group, _, keys in pages
-        for key in keys
-        if (not cursor or _scan_position(group, key) < cursor) and router.still_owns(group.number, key)
-    ]
+    count, bodies = 0, []
+    for part, (group, _, keys) in zip(parts, pages, strict=True):
+        kept = router.keys_owned_by(group.number, _scanned_before(group, keys, cursor) if cursor else keys)
+        count += len(kept)
+        if len(kept) == len(keys):
+            bodies.append(part.replies[0].split(b"\r\n", _SCAN_HEADER_LINES)[-1])
+        else:
+            bodies.append(b"".join([b"$%d\r\n%b\r\n" % (len(key), key) for key in kept]))
     requested = parse_cursor(args[1], parts[0].group.context.format >= WITH_SHORT_CURSORS)
-    return resp.array([resp.bulk(requested.encode_next(cursor)), resp.array(found)])
+    return b"".join([b"*2\r\n", resp.bulk(requested.encode_next(cursor)), b"*%d\r\n" % count, *bodies])
 
 
 def _merge_ranges(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
@@ -134,13 +139,16 @@ def _merge_ranges(args: list[bytes], parts: list[SubRequest], router: KeyRouter)
 
 def parse_scan_page(reply: bytes) -> tuple[bytes, list[bytes]]:
     """Return the cursor and the keys in a reply to SCAN."""
-    cursor, keys = split_array(reply)
-    return _bulk_payload(cursor), list(map(_bulk_payload, split_array(keys)))
+    reader = hiredis.Reader()
+    reader.feed(reply)
+    cursor, keys = reader.gets()
+    return cursor, keys
 
 
-def _scan_position(group: GroupHandle, key: bytes) -> int:
-    """Return the position of a key in its group's scan order."""
-    return xxh3_64_intdigest(key if group.has_log else CLIENT + key)
+def _scanned_before(group: GroupHandle, keys: list[bytes], position: int) -> list[bytes]:
+    """Return the keys that come before a position in their group's scan order."""
+    prefix = b"" if group.has_log else CLIENT
+    return [key for key in keys if xxh3_64_intdigest(prefix + key) < position]
 
 
 def _bulk_payload(item: bytes) -> bytes:

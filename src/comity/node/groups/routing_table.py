@@ -13,6 +13,7 @@ from comity.store.leaderless.scan import LISTING_COMMANDS, keyspace_of
 
 MIN_BULK_KEYS = 4
 """Fewer keys are routed one by one."""
+_COLON = ord(":")
 
 
 class Placeholders(NamedTuple):
@@ -91,9 +92,12 @@ class RoutingTable:
         if not self._has_names:
             return self.default_owner.shards_for(keys)
         if len(keys) >= MIN_BULK_KEYS:
-            name, colon, _ = min(keys).partition(b":")
-            if colon and max(keys).startswith(name + colon):
+            name, colon, _ = keys[0].partition(b":")
+            if colon and min(keys).startswith(name + colon) and max(keys).startswith(name + colon):
                 return self._keyspace_of(keys[0]).shards_for(keys)
+            names = {key.partition(b":")[0] for key in keys if _COLON in key}
+            if self.ready and names.isdisjoint(self.owners) and names.isdisjoint(self._uncreated_keyspaces):
+                return self.default_owner.shards_for(keys)
         return list(map(self.route_key, keys))
 
     def route_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
