@@ -9,6 +9,7 @@ from tests.support.waiting import run_until
 
 from comity.formats import resp
 from comity.node.clients.pacing import SLICE_NS
+from comity.node.groups.log import replica
 from comity.node.groups.log.read_slices import SLICES_PER_TURN
 from comity.node.runtime.turn import LongTask
 from comity.store.types.lists import commands as list_commands
@@ -74,7 +75,8 @@ def test_pipeline_keeps_its_order_around_a_long_read(cluster, level):
     assert cluster.received(1, connection) == b":1000\r\n" + REPLY + b":1001\r\n:1\r\n"
 
 
-def test_other_clients_write_during_a_full_description_of_a_stream(cluster):
+def test_other_clients_write_during_a_full_description_of_a_stream(cluster, monkeypatch):
+    monkeypatch.setattr(replica, "LARGE_STREAM_ELEMENTS", 100)
     info = ("XINFO", "STREAM", "s", "FULL", "COUNT", 0)
     group = [("XGROUP", "CREATE", "s", "g", 0), ("XREADGROUP", "GROUP", "g", "c", "STREAMS", "s", ">")]
     send(cluster, *[("XADD", "s", n, "f", n) for n in range(1, 200)], *group)
