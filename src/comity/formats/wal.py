@@ -104,16 +104,24 @@ def first_sequence(name: str) -> int:
     return int(digits)
 
 
-def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: CipherFunction | None = None) -> bytes:
+def encode_frame(
+    sequence: int,
+    records: Sequence[LogRecord],
+    encrypt: CipherFunction | None = None,
+    free_records: Callable[[], None] | None = None,
+) -> bytes:
     """Encode records as one frame, encrypted by `encrypt` if given. Raise `ValueError` if they are
-    too large.
+    too large. `free_records` is called as soon as they are copied, which lowers the peak of memory.
     """
     body = _encode(records)
+    if free_records is not None:
+        free_records()
     if encrypt is not None:
         body = encrypt(body, _associated_data(sequence))
     if _ZERO_BLOCK in body:
         mask = next((mask for mask, run in enumerate(_BLOCKS_MASKED_TO_ZERO) if run not in body), 0)
-        body = body.translate(_MASKS[mask]) + bytes((_TRAILER_BASE + mask,))
+        body = body.translate(_MASKS[mask])
+        body += bytes((_TRAILER_BASE + mask,))
     else:
         body += _UNMASKED_TRAILER
     size = len(body)

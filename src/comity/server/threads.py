@@ -66,6 +66,7 @@ class Worker:
                 self._loop.call_soon_threadsafe(self._on_task_finished, done, error)
             except RuntimeError:
                 return  # The loop is closed.
+            del task, work, done, error  # An idle thread must not keep a large write in memory.
 
     def _on_task_finished(self, done: Done, error: BaseException | None) -> None:
         self.pending_tasks -= 1

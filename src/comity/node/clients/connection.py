@@ -29,6 +29,8 @@ EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
 """If a connection's queue holds more bytes than this, the size of a `ClientRequest` that takes only part of
 it is counted exactly. Otherwise it is estimated from the number of commands.
 """
+MAX_JOINED_BYTES = 16 << 20
+"""A larger reply is sent by itself, because joining it with others would copy it on the event loop."""
 
 IDLE = LOCAL
 """The value of `Connection.mode` while no command is outstanding."""
@@ -724,6 +726,10 @@ class Connection(msgspec.Struct, eq=False):
         if self.on_output is not None:
             self.on_output()
             return False
+        if len(self.output) > 1 and max(map(len, self.output)) > MAX_JOINED_BYTES:
+            for reply in [each for each in self.output if len(each) > MAX_JOINED_BYTES]:
+                self.flush_first(self.output.index(reply), sent)
+                self.flush_first(1, sent)
         if self.output:
             data, self.output = b"".join(self.output), []
             self.sent_bytes += len(data)
@@ -731,7 +737,7 @@ class Connection(msgspec.Struct, eq=False):
         return self.closing and not self.outstanding
 
     def flush_first(self, count: int, sent: list[tuple[int, bytes]]) -> None:
-        """Add the first `count` items of diverted output to `sent`."""
+        """Add the first `count` items of the output to `sent`."""
         data = b"".join(self.output[:count])
         del self.output[:count]
         if data and not self.closed:

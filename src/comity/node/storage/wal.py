@@ -74,6 +74,7 @@ class Batch(msgspec.Struct, eq=False):
     """Records that become durable together, and the messages that wait for them."""
 
     records: list[wal.LogRecord] = []
+    """The records, until they are encoded as a frame."""
     counts: dict[int, int] = {}
     """For each group with records in this batch, the number of its records queued since the node started."""
     released: list[tuple[int, Envelope]] = []
@@ -332,8 +333,14 @@ class WriteAheadLog:
         for group, index, _ in records:
             if index > highest.get(group, 0) and group not in self._forgotten:
                 highest[group] = index
+        _ = b""  # It would keep the last record in memory.
         self.last_sequence = sequence = self.last_sequence + 1
-        frame = wal.encode_frame(sequence, records, None if self.cipher is None else self.cipher.encrypt)
+        frame = wal.encode_frame(
+            sequence,
+            records,
+            None if self.cipher is None else self.cipher.encrypt,
+            None if self.inflight is None else self.inflight.records.clear,
+        )
         size = len(frame)
         segment.size += size
         self.bytes_written += size

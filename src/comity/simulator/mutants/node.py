@@ -88,9 +88,9 @@ def forward_only_new(self: WritePipeline, leader: int, now_ns: int) -> None:
     """
     if now_ns >= self.resend_ns:
         self.resend_ns = now_ns + self.resend_wait_ns
-        batches = [pending.payload for pending in self.inflight_batches.values()][::-1]
+        batches = [bytes(pending.payload) for pending in self.inflight_batches.values()][::-1]
     else:
-        batches = [pending.payload for pending in self.inflight_batches.values() if not pending.sent]
+        batches = [bytes(pending.payload) for pending in self.inflight_batches.values() if not pending.sent]
     for pending in self.inflight_batches.values():
         pending.sent = pending.maybe_logged = True
     if batches:

@@ -10,6 +10,7 @@ from comity.formats.requests import RequestParser
 from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, Formats
 from comity.node import NodeLimits
+from comity.node.clients import connection as connection_module
 from comity.node.groups.log import proposer
 from comity.node.runtime import messages
 from comity.node.runtime.errors import OVERLOADED
@@ -238,6 +239,32 @@ def test_batches_wait_at_the_leader_behind_a_large_entry(monkeypatch):
     cluster.run(340)
     assert (cluster.received(leader, large), cluster.received(follower, small)) == (OK, b":2001\r\n")
     assert cluster.hosts[follower].metrics.resent_batches == 0
+
+
+def test_large_batch_shares_its_entry_and_survives_a_change_of_leader(cluster, monkeypatch):
+    monkeypatch.setattr(proposer, "LARGE_ENTRY_BYTES", 1000)
+    leader = cluster.hosts[1].default.core.leader
+    replica, client = cluster.hosts[leader].default, cluster.connect(leader)
+    others = set(cluster.hosts) - {leader}
+    cluster.cut = {link for node in others for link in ((leader, node), (node, leader))}
+    cluster.send(leader, client, ("APPEND", "k", bytes(MEBIBYTE)))
+    cluster.run(10)
+    (pending,) = replica.writes.inflight_batches.values()
+    assert pending.payload.obj is replica.core.log.entries[-1].payload
+    while cluster.hosts[min(others)].default.core.leader not in others:
+        cluster.run(50)
+    cluster.cut = set()
+    cluster.run(500)
+    assert cluster.received(leader, client) == b":%d\r\n" % MEBIBYTE
+
+
+def test_large_replies_are_sent_in_order_without_being_joined(cluster, monkeypatch):
+    monkeypatch.setattr(connection_module, "MAX_JOINED_BYTES", 100)
+    client, sent, text = cluster.connect(1), [], b"x" * 100
+    cluster.turned = lambda _, turn: sent.extend(data for _, data in turn.replies)
+    ping, echo, large = ("PING",), ("ECHO", text), b"$100\r\n%b\r\n" % text
+    feed(cluster, 1, client, b"".join(map(encode, [ping, ping, echo, echo, ping])))
+    assert sent == [PONG * 2, large, large, PONG]
 
 
 @pytest.mark.slow

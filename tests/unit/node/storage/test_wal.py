@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 
 from comity.formats.errors import CorruptLog, TruncatedLog
@@ -37,6 +39,23 @@ def started_wal() -> tuple[WriteAheadLog, Disk]:
     disk.carry_out(first)
     journal.on_written(first.sequence)
     return journal, disk
+
+
+@pytest.mark.parametrize("byte", [b"x", b"\0"], ids=["plain", "masked"])
+def test_large_record_is_freed_while_its_frame_is_built(byte: bytes) -> None:
+    (journal, disk), size = started_wal(), 1 << 20
+    tracemalloc.start()
+    try:
+        journal.add(5, [Record(1, byte * size)])
+        only = write(journal)
+        kept, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept < 1.1 * size
+    assert peak < 2.9 * size  # The encoder reserves half as much again as it fills.
+    assert only is not None
+    disk.carry_out(only)
+    assert WriteAheadLog.recover(disk.segments.items()).take_recovered(5)[-1] == Record(1, byte * size)
 
 
 def test_records_of_all_groups_share_one_write_and_are_recovered_in_order() -> None:

@@ -75,7 +75,8 @@ class InflightBatch(msgspec.Struct, eq=False):
 
     sequence: int
     builder: BatchBuilder
-    payload: bytes
+    payload: bytes | memoryview
+    """The encoded batch. Once a large one is proposed, this is a view of the log entry."""
     sent: bool = False
     """Whether the batch has been proposed or forwarded to the current leader."""
     maybe_logged: bool = False

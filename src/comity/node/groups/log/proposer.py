@@ -16,7 +16,13 @@ from comity.node.runtime import messages
 from comity.node.runtime.spans import parse_traceparent
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.replica.logged.core import LARGE_ENTRY_BYTES
-from comity.store.payloads.batches import batch_has_origin, command_count, encode_proposal, may_commit_scripts
+from comity.store.payloads.batches import (
+    batch_has_origin,
+    command_count,
+    decode_proposal,
+    encode_proposal,
+    may_commit_scripts,
+)
 
 MAX_EXPIRY_ENTRIES = 8
 """The most empty entries that are proposed at a time to reclaim expired keys."""
@@ -174,7 +180,7 @@ class Proposer:
                 batches, origins, own, room = [], [], [], self.max_entry_bytes
             pending.sent = True
             own.append(pending)
-            batches.append(pending.payload)
+            batches.append(bytes(pending.payload))
             room -= len(pending.payload)
             if pending.refused:
                 break  # Later batches must follow this one in the log, so wait until it is accepted.
@@ -201,7 +207,7 @@ class Proposer:
         self, batches: list[bytes], own: list[InflightBatch], origins: list[Forwarded], now_ns: int
     ) -> bool:
         """Propose the batches as one log entry. Return True if it is large, so that others must wait."""
-        if own and origins and may_commit_scripts(own[0].payload):
+        if own and origins and may_commit_scripts(batches[len(origins)]):
             forwarded = batches[: len(origins)]
             if not any(map(may_commit_scripts, forwarded)):  # Their writes could make the scripts run again.
                 batches = batches[len(origins) :] + forwarded
@@ -210,6 +216,8 @@ class Proposer:
         on_outcome = self._on_proposal_outcome
         if len(payload) > LARGE_ENTRY_BYTES:
             on_outcome, self.large_entry_pending = self._on_large_proposal_outcome, True
+            if own and len(batches) == 1:
+                (own[0].payload,) = decode_proposal(payload).batches
         elif self.replica.steps and (index := self.replica.steps.append(payload)):
             on_outcome(own, origins, Accepted(index))
             return False

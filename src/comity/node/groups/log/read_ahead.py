@@ -11,6 +11,7 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.turn import ReadTask
 from comity.replica import Committed
 from comity.replica.logged import COMMAND
+from comity.replica.logged.core import LARGE_ENTRY_BYTES
 from comity.store.machine.footprint import Footprint
 from comity.store.machine.rehearsal import LongRehearsal, missing_for_long_run, missing_rows
 from comity.units import MILLISECOND_NS
@@ -113,6 +114,8 @@ class ReadAhead:
         first, preparations = entries[0], self._preparations
         if first.kind != COMMAND:
             return True
+        if len(first.payload) > LARGE_ENTRY_BYTES and not (preparations or self._context.has_slow_disk):
+            return True  # Checking the disk's speed is not worth further copies of a large entry.
         preparation = preparations.get(first.index) or self._prepare(first)
         if preparation.is_early:
             preparation.revise(self._footprint_of(first))

@@ -293,7 +293,7 @@ class WritePipeline:
         if len(pending.payload) > COUNTED_BATCH_BYTES:
             return None  # A turn proposes it.
         pending.sent = pending.maybe_logged = True
-        return pending.payload
+        return bytes(pending.payload)
 
     def _trace(self, pending: InflightBatch) -> None:
         """Start a span for a batch that contains traced commands."""
@@ -370,7 +370,7 @@ class WritePipeline:
         for pending in unsent:
             pending.sent = pending.maybe_logged = True
             trace = pending.trace.context.traceparent() if pending.trace is not None else ""
-            forward = messages.encode(messages.Forward([pending.payload], trace))
+            forward = messages.encode(messages.Forward([bytes(pending.payload)], trace))
             self.context.send(leader, self.replica.number, messages.KIND_FORWARD, forward)
         self._forwarded_ns = now_ns
         self.context.metrics.forwarded_batches += len(unsent)
