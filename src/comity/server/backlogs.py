@@ -374,9 +374,9 @@ class Backlogs:
         """Disconnect clients that have stopped reading and exceed a limit on unsent replies, alone or
         together, and tell the node what the others hold.
 
-        Reads wait for room, and so exceed the limit only by their reserve and the last reply. Beyond that are
-        the pushes and the replies to writes, which cannot wait. For those, clients are dropped at once if
-        they have paused or receive pushes, and otherwise as a last resort before the budget is exceeded.
+        Commands wait for room, and so exceed the limit only by their reserve and the last reply. Beyond that
+        are pushes and unexpectedly large replies. For those, clients are dropped at once if they have paused
+        or receive pushes. Any other client keeps its connection for as long as it reads.
         """
         now_s, host, self._is_check_due = self.driver.loop.time(), self.driver.host, False
         ranks: dict[Backlog, tuple[bool, bool, int]] = {}
@@ -392,11 +392,10 @@ class Backlogs:
         total, room = sum(size for _, _, size in ranks.values()), host.clients.output_room
         limit = self.bounds.output_bytes + host.context.request_limits.extra_bytes
         ceiling = limit + self.bounds.output_bytes + largest
-        last_resort = max(ceiling, self._memory.limit_bytes + largest)
         limit = room.limit_bytes if room.waiting else limit
         for worst in sorted(ranks, key=ranks.__getitem__, reverse=True) if total > limit else ():
             has_stopped, is_behind, size = ranks[worst]
-            if total <= (limit if has_stopped else ceiling if is_behind else last_resort):
+            if total <= (limit if has_stopped else ceiling) or not (has_stopped or is_behind):
                 break
             self._drop(worst, f"the replies of all clients ({total} bytes) exceed bounds.output_bytes")
             total -= size

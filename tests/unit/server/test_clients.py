@@ -159,9 +159,9 @@ def test_total_output_limit_closes_the_largest_clients_that_do_not_read(
 
 @pytest.mark.parametrize(
     ("memory_bytes", "is_subscriber", "closed"),
-    [(1000 * MEGABYTE, False, []), (1000 * MEGABYTE, True, [1]), (80 * MEGABYTE, False, [1])],
+    [(1000 * MEGABYTE, False, []), (1000 * MEGABYTE, True, [1]), (80 * MEGABYTE, False, [])],
 )
-def test_replies_that_cannot_wait_close_a_subscriber_early_and_other_readers_only_at_the_budget(
+def test_replies_that_cannot_wait_close_a_subscriber_but_no_other_reader(
     monkeypatch: pytest.MonkeyPatch, memory_bytes: int, is_subscriber: bool, closed: list[int]
 ) -> None:
     port = Port(monkeypatch, output_bytes=40 * MEGABYTE, request_memory_bytes=memory_bytes)

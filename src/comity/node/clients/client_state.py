@@ -8,6 +8,7 @@ import msgspec
 
 from comity.formats.resp import RequestParser
 from comity.node.runtime.spans import ActiveSpan, SpanContext
+from comity.replica import NEVER
 from comity.security.rights import Permissions
 
 
@@ -122,6 +123,23 @@ class Pace(msgspec.Struct, eq=False):
     """Whether the connection waits in one of the lines of `Pacing`."""
     commands: int = 0
     """The number of outstanding commands that take room in an `AdmissionWindow`."""
+
+
+class Forecast(msgspec.Struct, eq=False):
+    """What is expected of the client's replies that cannot be produced again. `ReplyForecast` owns it."""
+
+    end: int = NEVER
+    """The `Connection.position` up to which commands may start."""
+    must_drain: bool = False
+    """Whether the commands from `end` on wait until all earlier ones are answered."""
+    values: int = 0
+    """How many of the admitted commands return values. Their replies are measured afterwards."""
+    expected_bytes: int = 0
+    """The expected size of those replies."""
+    produced_bytes: int = 0
+    """The size of all replies before them."""
+    reply_bytes: int | None = None
+    """The recent size of one such reply, or None before the first."""
 
 
 class Tracing(msgspec.Struct, eq=False):

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from comity.formats.resp import RequestParser
-from comity.node.clients.client_state import Input, Login, Options, Pace, Tracing, Tracking
+from comity.node.clients.client_state import Forecast, Input, Login, Options, Pace, Tracing, Tracking
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.multi import Multi
 from comity.node.clients.session import Session
@@ -155,6 +155,7 @@ class Connection(msgspec.Struct, eq=False):
     subscriber: Subscriber = msgspec.field(default_factory=Subscriber)
     options: Options = msgspec.field(default_factory=Options)
     pace: Pace = msgspec.field(default_factory=Pace)
+    forecast: Forecast = msgspec.field(default_factory=Forecast)
     tracing: Tracing = msgspec.field(default_factory=Tracing)
 
     # -- queued commands
@@ -869,6 +870,15 @@ class Connection(msgspec.Struct, eq=False):
     def mark_as_own(self) -> None:
         """Set `is_own`."""
         self.is_own, self.is_plain = True, False
+
+    @property
+    def position(self) -> int:
+        """The number of commands that are answered or outstanding."""
+        return self.answered_commands + self.outstanding
+
+    def startable(self, limit: int) -> int:
+        """Return how many queued commands may start with the first one, including it, and at most `limit`."""
+        return max(1, min(limit, self.forecast.end - self.position))
 
     @property
     def next_database(self) -> int:

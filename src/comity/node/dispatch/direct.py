@@ -22,6 +22,7 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.clients.own_traffic import note_request_id
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import Admission, is_client_once, request_id_error
+from comity.node.dispatch.reply_forecast import RETURNING_WRITES, ReplyForecast
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.replica import LINEARIZABLE
@@ -44,7 +45,8 @@ _connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("
 class DirectDispatch:
     """Submits the commands of plain connections straight to their groups."""
 
-    def __init__(self, admission: Admission, router: KeyRouter) -> None:
+    def __init__(self, admission: Admission, router: KeyRouter, forecast: ReplyForecast) -> None:
+        self.forecast = forecast
         self.admission = admission
         self.router = router
         self.context = admission.context
@@ -191,6 +193,8 @@ class DirectDispatch:
             return False
         if not (info.single_key or length == 2 or self.router.tables[arrivals[0][0].database].sole_owner):
             return False  # Only the first key has been routed.
+        if info.kind != READ and self.context.memory.has_large_data and self._may_need_room(info, arrivals):
+            return False
         if group.validates_commands:
             if not group.accepts_all(info, level, list(map(_args, arrivals))):
                 return False
@@ -205,6 +209,15 @@ class DirectDispatch:
             and not group.has_locks
             and (len(arrivals) == 1 or group.has_room_for(len(arrivals)))
         )
+
+    def _may_need_room(self, info: CommandInfo, arrivals: list[_Arrival]) -> bool:
+        """Return whether one of these writes of this node's clients may have a large reply."""
+        connection, args, _ = arrivals[0]
+        if connection.number < 0 or not (
+            info.name in RETURNING_WRITES or (info.name == "set" and len(args) > 3)
+        ):
+            return False
+        return not all(map(self.forecast.may_bypass, map(_connection, arrivals), map(_args, arrivals)))
 
     def _submit_alike(
         self, group: GroupHandle, info: CommandInfo, level: str, arrivals: list[_Arrival], declined: Declined

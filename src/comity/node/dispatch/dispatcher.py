@@ -374,7 +374,7 @@ class Dispatcher:
         if group.validates_commands and (error := group.check_command(request, info, args)) is not None:
             return error
         if len(connection.queue) > 1:
-            self._extend_request(request, group, limit)
+            self._extend_request(request, group, connection.startable(limit))
         else:
             connection.take()
             info.calls += 1

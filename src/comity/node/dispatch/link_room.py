@@ -1,6 +1,7 @@
-"""Makes large proxied reads wait while the link to their sender is full, which would drop their replies.
+"""Makes large proxied requests wait while the link to their sender is full.
 
 As in `comity.node.clients.output_room`, the reply is discarded, and the read runs again in its turn.
+Writes that are expected to have large replies wait before they start.
 """
 
 from __future__ import annotations
@@ -65,6 +66,20 @@ class LinkRoom(Generic[Read]):
             return self._queued_bytes(peer) <= 2 * self._limit_bytes()
         is_first = peer not in self._lines or not self._lines[peer].waiting
         return is_first and self._queued_bytes(peer) <= self._limit_bytes()
+
+    def is_backlogged(self, peer: int) -> bool:
+        """Return whether a large reply would have to queue behind others for long."""
+        return self._queued_bytes(peer) > MEDIUM_BYTES
+
+    def reserve(self, peer: int, request: Read, reply_bytes: int) -> bool:
+        """Keep room until `end_turn` for replies that cannot be produced again. Return False if full."""
+        line = self._lines.setdefault(peer, _Line())
+        if request not in line.called:
+            room = self._limit_bytes() * (2 if reply_bytes <= MEDIUM_BYTES else 1) - sum(line.called.values())
+            if self._queued_bytes(peer) > room or not self.has_room(peer, reply_bytes):
+                return False
+            line.called[request] = reply_bytes
+        return True
 
     def end_turn(self, peer: int, read: Read) -> bool:
         """Record that a read has its replies. Return whether it has waited, and room was kept for them."""

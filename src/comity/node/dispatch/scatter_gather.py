@@ -258,7 +258,7 @@ class ScatterGather(GroupHandle):
         )
         infos, estimated = [], 0
         steps: dict[GroupHandle, int] = {}
-        for args in islice(queue, self.context.bounds.batch_commands):
+        for args in islice(queue, connection.startable(self.context.bounds.batch_commands)):
             info = self.admission.batchable_command(connection, args)
             if info is None or not info.first_key or info.kind not in (LOG, READ):
                 return

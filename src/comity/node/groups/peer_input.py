@@ -55,6 +55,7 @@ class PeerInput:
                     accepted = peers.on_core_message(peer, number, body)
                 elif kind in FLOW_KINDS:
                     if whole := context.flow.receive(peer, number, kind, body):
+                        context.memory.note_size(len(whole[2]))
                         self.on_frame(peer, (whole,))
                     accepted = True
                 elif peers.config.charters_only and not peers.config.is_stopped_for_repair:

@@ -25,7 +25,7 @@ class Use(Enum):
     READ_AHEAD = auto()
     """The unparsed requests of clients that do not read their replies yet."""
     LONG_TASKS = auto()
-    """Large reads and searches in progress; see decision 44."""
+    """Large reads, searches and long scripts in progress; see decision 44."""
     AGGREGATIONS = auto()
     TRANSIT = auto()
     """Data that waits for other shards, for the link to a peer, or for a client of the admin port."""
@@ -38,11 +38,17 @@ class RequestMemory:
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
+        self.has_large_data = False
+        """Whether the node has handled more than `SMALL_BYTES` at once. Until then, no reply is forecast."""
         self._counts: list[tuple[Use, Callable[[], int]]] = []
 
     def track(self, use: Use, held_bytes: Callable[[], int]) -> None:
         """Include a component's count, for the life of the node."""
         self._counts.append((use, held_bytes))
+
+    def note_size(self, size_bytes: int) -> None:
+        """Record the size of a request, batch, message or reply, for `has_large_data`."""
+        self.has_large_data |= size_bytes > SMALL_BYTES
 
     @property
     def floor_bytes(self) -> int:

@@ -16,6 +16,7 @@ from comity.node.groups.internal_requests import anonymous_session
 NODE = Path(comity.node.__file__).parent
 SAMPLE = anonymous_session()
 OWNERS = {
+    "forecast": ("dispatch/reply_forecast.py",),
     "input": ("dispatch/client_input.py",),
     "login": ("auth/acl.py",),
     "multi": ("txn/route/multi.py", "txn/route/watch.py"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from itertools import product
 
 import pytest
 from tests.support.memory_client import OK, Client, started
@@ -14,6 +15,7 @@ from comity.node import NodeLimits
 from comity.node.clients import input_room, manager, output_room
 from comity.node.dispatch import client_input, link_room, scatter_gather
 from comity.node.groups.log import reads
+from comity.node.runtime.request_memory import Use
 from comity.units import KIB, MIB
 
 pytestmark = pytest.mark.slow
@@ -93,13 +95,19 @@ def test_slow_readers_get_every_reply_within_the_limit(options, keys):
     for name in names:
         assert bystander([b"SET", name, VALUE]) == OK
     command, reply = ("MGET", *names), b"*%d\r\n" % keys + resp.bulk(VALUE) * keys
-    host, readers = cluster.hosts[1], [cluster.connect(1) for _ in range(24 if keys == 1 else 10)]
+    requests = {cluster.connect(1): encode(command) * 2 for _ in range(24 if keys == 1 else 10)}
+    assert read_slowly(cluster, requests, reply * 2) <= MIB + 4 * len(reply)
+
+
+def read_slowly(cluster: Cluster, requests: dict[int, bytes], expected: bytes) -> int:
+    """Let connections of node 1 send at once, and read in rounds. Return the peak of their unsent replies."""
+    host, bystander = cluster.hosts[1], Client(cluster)
     unsent, received, peak = defaultdict(int), defaultdict(bytes), 0
 
     def measure(node, turn):
         nonlocal peak
         for number, data in turn.replies:
-            if node == 1 and number in readers:
+            if node == 1 and number in requests:
                 unsent[number] += len(data)
                 host.client_input.on_writable(number, False)
         if node == 1:
@@ -107,12 +115,13 @@ def test_slow_readers_get_every_reply_within_the_limit(options, keys):
             peak = max(peak, sum(unsent.values()))
 
     cluster.turned = measure
-    host.client_input.on_chunks(dict.fromkeys(readers, encode(command) * 2))
+    host.client_input.on_chunks(requests)
     cluster.turn(1)
-    while any(len(received[number]) < 2 * len(reply) for number in readers):
+    while any(len(received[number]) < len(expected) for number in requests):
         while host.clients.has_work:
             cluster.turn(1)
         assert bystander("GET k:missing", 5) is None
+        assert bystander("SET k:own 1", 50) == OK
         assert cluster.now_ns < 20 * 10**9
         for number in list(unsent):
             received[number] += cluster.received(1, number)
@@ -120,11 +129,89 @@ def test_slow_readers_get_every_reply_within_the_limit(options, keys):
             host.client_input.on_writable(number, True)
         cluster.turn(1)
         cluster.run(50)
-    assert set(received.values()) == {reply * 2}
-    assert peak <= MIB + 4 * len(reply)
+    assert all(each == expected for each in received.values())
+    return peak
 
 
-def test_proxied_reads_wait_for_a_full_link_beyond_their_deadline():
+BULK = resp.bulk(VALUE)
+UNREPEATABLE = {
+    "write": ([("GETEX", "k:large", "PERSIST")], BULK),
+    "set-get": ([("SET", "k:large", "other", "NX", "GET")], BULK),
+    "element": ([("LMOVE", "k:list", "k:list", "LEFT", "RIGHT")], BULK),
+    "read-among-writes": ([("GET", "k:large"), ("SET", "k:small", 1)], BULK + resp.OK),
+    "transaction": ([("MULTI",), ("GET", "k:large"), ("EXEC",)], resp.OK + b"+QUEUED\r\n*1\r\n" + BULK),
+    "script": ([("EVAL", "return redis.call('GET', KEYS[1])", 1, "k:large")], BULK),
+}
+
+
+def with_large_values(options, **bounds):
+    cluster = with_keyspace(options, **bounds)
+    assert Client(cluster).pipeline(["SET", "k:large", VALUE], ["RPUSH", "k:list", VALUE], "GET k:none") == [
+        OK,
+        1,
+        None,
+    ]
+    return cluster
+
+
+@pytest.mark.parametrize(
+    ("options", "kind"),
+    [
+        *product(["REPLICAS 1 NODES 1", "REPLICAS 1 NODES 3"], UNREPEATABLE),
+        ("SHARDS 4 REPLICAS 1 NODES 1", "read-among-writes"),
+    ],
+)
+def test_replies_that_cannot_be_repeated_slow_their_senders(options, kind):
+    cluster = with_large_values(options, request_memory_bytes=MIB)
+    commands, reply = UNREPEATABLE[kind]
+    is_gateway = options.endswith("3")  # It learns the sizes from each connection's first reply.
+    requests = {cluster.connect(1): b"".join(map(encode, commands)) * 5 for _ in range(12)}
+    assert read_slowly(cluster, requests, reply * 5) <= (3 * MIB if is_gateway else 2 * MIB)
+
+
+def test_single_writes_with_large_replies_take_turns():
+    cluster = with_large_values("REPLICAS 1 NODES 1", request_memory_bytes=MIB)
+    requests = {cluster.connect(1): encode(("GETEX", "k:large", "PERSIST")) for _ in range(24)}
+    assert read_slowly(cluster, requests, BULK) <= 2 * MIB
+
+
+def test_small_replies_from_a_large_key_keep_their_batches_and_pass_a_full_node():
+    cluster = with_keyspace("REPLICAS 1 NODES 1", request_memory_bytes=8 * MIB)
+    client, host = Client(cluster), cluster.hosts[1]
+    assert client(["RPUSH", "k:list", *[b"e" * 100] * 3000]) == 3000
+    batches = host.metrics.batches
+    assert client.pipeline(*["LPOP k:list"] * 500) == [b"e" * 100] * 500
+    assert host.metrics.batches - batches <= 3
+    host.clients.output_room.on_measured({0: 9 * MIB})
+    assert client("LPOP k:list", 20) == b"e" * 100
+    assert Client(cluster)(["EVAL", "return 1", 0], 20) == 1
+
+
+def test_scripts_wait_while_replies_far_exceed_the_account():
+    cluster = started(1, bounds=NodeLimits(request_memory_bytes=MIB))
+    client, room = Client(cluster), cluster.hosts[1].clients.output_room
+    assert client(["EVAL", "return 1", 0]) == 1
+    room.on_measured({-1: 2 * MIB, -2: 2 * MIB})
+    assert client.pipeline(["EVAL", "return 1", 0], within_ms=100) == []
+    assert Client(cluster).pipeline("SET a 1", "GET a", within_ms=20) == [OK, b"1"]
+    room.on_measured({})
+    cluster.turn(1)
+    assert client.receive(within_ms=20) == [1]
+
+
+def test_memory_of_a_running_script_is_counted():
+    cluster = started(1)
+    memory, client = cluster.hosts[1].context.memory, Client(cluster)
+    client.send(["EVAL", "local held = string.rep('x', 2^23) while true do end", 0])
+    cluster.run(3)
+    assert memory.share(Use.REPLIES) <= memory.limit_bytes - 8 * MIB
+    assert Client(cluster)("SCRIPT KILL") == OK
+    assert "killed" in client.receive()[0]
+    assert memory.share(Use.REPLIES) == memory.limit_bytes
+
+
+@pytest.mark.parametrize("name", ["GET", "GETEX"])
+def test_proxied_requests_wait_for_a_full_link_beyond_their_deadline(name):
     cluster = with_keyspace("REPLICAS 1 NODES 3", forwarded_bytes=MIB, request_deadline_ns=10**9)
     assert Client(cluster)([b"SET", "k:large", VALUE]) == OK
     readers, bystander = [Client(cluster) for _ in range(8)], Client(cluster)
@@ -132,7 +219,7 @@ def test_proxied_reads_wait_for_a_full_link_beyond_their_deadline():
     server.context.flow.open(1, lambda _: None)
     link = server.context.flow.links[1]
     link.queued_bytes += MIB
-    chunks = {each.connection: encode(("GET", "k:large")) for each in readers}
+    chunks = {each.connection: encode((name, "k:large")) for each in readers}
     cluster.hosts[1].client_input.on_chunks(chunks | {bystander.connection: encode(("GET", "k:missing"))})
     cluster.turn(1)
     assert bystander.receive(within_ms=20) == [None]

@@ -97,6 +97,13 @@ def test_queue_to_a_peer_that_confirms_nothing_is_bounded() -> None:
     assert link.dropped == 100 - link.queued_bytes // MIB
 
 
+def test_full_queue_drops_no_reply_to_a_proxied_request() -> None:
+    link = Wire().link
+    for number in range(100):
+        link.admit(0, (0, messages.KIND_RELAYED, bytes([number]) * MIB))
+    assert (link.queued_bytes, link.dropped) == (100 * MIB, 0)
+
+
 @pytest.mark.parametrize(
     ("message", "lane"),
     [

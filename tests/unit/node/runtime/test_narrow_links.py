@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 from tests.support.byzantine_cluster import ByzantineCluster
+from tests.support.memory_cluster import encode
 from tests.support.narrow_cluster import NarrowCluster
 
 from comity.formats.versions import WITH_FLOW_CONTROL, Formats
@@ -82,6 +83,26 @@ def test_large_value_delays_neither_reads_nor_other_groups() -> None:
     for _ in range(5):
         assert cluster.call(follower, ("GET", "b"), within_ms=120) == b"$-1\r\n"
         assert cluster.call(follower, ("SET", "k:b", 1), within_ms=120) == OK
+
+
+@pytest.mark.parametrize("size", [10, 30_000])
+def test_small_read_at_a_gateway_passes_the_large_replies_of_its_shard(size: int) -> None:
+    cluster, _, _ = started("raft", 4)
+    for key, value in (("k:large", bytes(MB)), ("k:busy", bytes(30_000)), ("k:own", bytes(size))):
+        assert cluster.call(4, ("SET", key, value), within_ms=2000) == OK
+    cluster.shape(50, 2)
+    for _ in range(20):
+        cluster.send(4, cluster.connect(4), ("GET", "k:large"))
+    cluster.run(300)
+    for others in ([], ["k:large"], ["k:busy"] * 4, []):
+        for _ in range(8):  # These use the room that the window keeps for small messages.
+            cluster.send(4, cluster.connect(4), ("STRLEN", "k:busy"), ("GET", "k:busy"))
+        own = cluster.connect(4)
+        shared = {cluster.connect(4): encode(("GET", key)) for key in others}
+        cluster.hosts[4].client_input.on_chunks(shared | {own: encode(("GET", "k:own"))})
+        cluster.turn(4)
+        cluster.run(300)
+        assert len(cluster.received(4, own)) > size
 
 
 def test_burst_of_small_publications_arrives_in_order_without_an_election() -> None:

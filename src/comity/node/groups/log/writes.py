@@ -252,6 +252,7 @@ class WritePipeline:
         )
         if len(payload) > COUNTED_BATCH_BYTES:
             context.timeout_extension.expect_request(sum(map(len, commands)), len(payload))
+            context.memory.note_size(len(payload))
         pending = inflight[sequence] = InflightBatch(sequence, builder, payload, closed_ns=context.now_ns)
         if commands[0][0] == DECIDE:
             pending.awaited = awaited_count(commands) > 0

@@ -38,8 +38,13 @@ ONWARD_HOPS = 4
 MAX_JOURNEY_NS_PER_BYTE = 10_000
 """The longest that a write is assumed to take over all its links: to a replica, the leader and onwards."""
 
+SMALL_REPLY_BYTES = 80 * KIB
+"""Proxied replies up to this size, and that of the window, have a stream of their own, and pass large ones.
+They are never split, because the peer joins only one message of a group and kind at a time.
+"""
+
 StreamId = tuple[int, int]
-"""A group and a kind of message."""
+"""A group and a kind of message. The stream of a group's small replies has the complement of its number."""
 
 
 @dataclass(eq=False, slots=True)
@@ -157,17 +162,20 @@ class Link:
 
     def _enqueue(self, message: Queued) -> None:
         group, kind, body = message.envelope
-        stream, size = self._stream((group, kind)), len(body)
+        size, is_reply = len(body), kind == KIND_RELAYED
+        is_small_reply = is_reply and size <= min(SMALL_REPLY_BYTES, self.window.size_bytes)
+        stream = self._stream(key := (~group if is_small_reply else group, kind))
         if size > BULK_BYTES and kind != KIND_PUBLICATION and body in stream.bulk:
             return
-        if stream.queue and self._is_full():
+        # A reply is never sent again. The peer's requests in flight limit their number.
+        if stream.queue and not is_reply and self._is_full():
             self.dropped += 1
             return
         if size > BULK_BYTES:
             stream.bulk.append(body)
         stream.queue.append(message)
         self.queued_bytes += size
-        self.waiting[group, kind] = stream
+        self.waiting[key] = stream
 
     def _is_full(self) -> bool:
         """Return whether the queues exceed their limit, apart from the largest message that is being sent."""
@@ -234,7 +242,7 @@ class Link:
         while stream.queue:
             message = stream.queue[0]
             group, kind, body = envelope = message.envelope
-            size = min(len(body) - message.offset, part_bytes)
+            size = len(body) if key[0] < 0 else min(len(body) - message.offset, part_bytes)
             if taken and self._sent + size > start + part_bytes:
                 self.waiting[key] = stream
                 break

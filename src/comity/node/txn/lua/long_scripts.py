@@ -14,6 +14,7 @@ from comity.formats.versions import WITH_EXACT_LUA
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import STOPPING
+from comity.node.runtime.request_memory import Use
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.lua.statuses import ScriptStatuses, busy_error
 from comity.replica import NEVER
@@ -90,6 +91,9 @@ class LongScripts:
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.LONG_SCRIPTS, self._on_timer)
+        self.context.memory.track(
+            Use.LONG_TASKS, lambda: sum([each.lua.memory_bytes for each in self._scripts if each.lua])
+        )
 
     @property
     def running(self) -> list[LongScript]:

@@ -155,7 +155,7 @@ class ReplyOrder(Commands):
 
     def peek_script(self, connection: Connection) -> tuple[CommandInfo, list[bytes]] | None:
         """Return a connection's next command if it is a script that may skip the dispatcher."""
-        if not self._may_skip_dispatcher(connection):
+        if not self._may_skip_dispatcher(connection) or connection.position >= connection.forecast.end:
             return None
         args = connection.queue[0]
         info = self.admission.command_index.find(args[0])

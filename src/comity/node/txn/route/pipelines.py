@@ -148,7 +148,9 @@ class PipelineCombiner(Commands):
         """Yield the steps at the head of the queue, as far as they pass `_check` and the size limits."""
         limits, step = self.context.request_limits, []
         room = min(MAX_BYTES, limits.transaction_bytes // 64)
-        for args in islice(connection.queue, min(MAX_COMMANDS, limits.transaction_commands)):
+        for args in islice(
+            connection.queue, connection.startable(min(MAX_COMMANDS, limits.transaction_commands))
+        ):
             room -= sum(map(len, args))
             if room < 0 or (info := self._check(connection, args)) is None:
                 return

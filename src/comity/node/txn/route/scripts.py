@@ -82,7 +82,8 @@ class ScriptRouter(Stage):
         connection, script, as_sent = request.connection, _with_source(args, program), [args]
         request.executor, request.commands, request.as_sent = group, [script], as_sent
         group.check_command(request, request.info, script)
-        while request.count < MAX_PROXIED_SCRIPTS and (found := self.speculator.peek_call(group, connection)):
+        limit = connection.startable(MAX_PROXIED_SCRIPTS)
+        while request.count < limit and (found := self.speculator.peek_call(group, connection)):
             info, call = found
             script = _with_source(call.command, call.program)
             if group.check_command(request, info, script) is not None:
