@@ -10,6 +10,7 @@ import itertools
 import os
 import pickle
 import re
+import signal
 import socket
 import subprocess
 import sys
@@ -61,7 +62,8 @@ class Forker:
             and os.getpid() == self._pid
         ):
             streams = [number if given < 0 else given for number, given in enumerate((stdin, stdout, stderr))]
-            return self._fork(streams, (command, directory, environment, is_new_session))
+            ignored = [number for number in signal.Signals if signal.getsignal(number) is signal.SIG_IGN]
+            return self._fork(streams, (command, directory, environment, is_new_session, ignored))
         return self._fork_exec(*arguments)
 
     def _fork(self, streams, settings):

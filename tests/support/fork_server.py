@@ -21,6 +21,12 @@ MODULES = (
     *("uvloop", "snowballstemmer", "redis"),
 )
 """Importing these must start no thread, and keep nothing that differs between processes."""
+HANDLERS = {
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGHUP: signal.SIG_DFL,
+    signal.SIGTERM: signal.SIG_DFL,
+}
+"""Those of a new interpreter, unless its parent ignores the signal."""
 
 
 def preload():
@@ -35,11 +41,10 @@ def preload():
 
 def fork_for_each_request():
     """Return the request in each new process. The server itself exits when its client does."""
-    interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     with socket.socket(fileno=os.dup(0)) as client:
         while request := socket.recv_fds(client, 1, 5)[1]:
             if (parent := os.fork()) == 0:
-                signal.signal(signal.SIGINT, interrupt)
                 parent = os.getpid()
                 if os.fork():
                     os._exit(0)  # The client adopts the orphan.
@@ -56,7 +61,9 @@ def fork_for_each_request():
 def become(stdin, stdout, stderr, settings, reply):
     """Give this process the state of a new interpreter, and return the module that it must run."""
     with open(settings, "rb") as file:
-        command, directory, environment, is_new_session = pickle.load(file)
+        command, directory, environment, is_new_session, ignored = pickle.load(file)
+    for number, handler in HANDLERS.items():
+        signal.signal(number, signal.SIG_IGN if number in ignored else handler)
     if is_new_session:
         os.setsid()
     for number, descriptor in enumerate((stdin, stdout, stderr)):
