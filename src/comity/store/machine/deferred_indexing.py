@@ -8,6 +8,7 @@ adopted. Where a step ends is part of the cluster format.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from comity.store.errors import StateError
 from comity.store.execution import ENVIRONMENT_ERRORS, ReadAbandoned
@@ -32,6 +33,12 @@ class _ChangedKeys(VectorJournal):
 
     def record(self, key: bytes) -> None:
         self.keys.append(key)
+
+
+def _note_failure(failures: list[Exception], error: Exception) -> None:
+    if isinstance(error, ENVIRONMENT_ERRORS):
+        raise error
+    failures.append(error)
 
 
 class IndexingStep:
@@ -96,13 +103,10 @@ class IndexingStep:
             for field, journal in index.vector_journals.items():
                 draft.vector_journals[field] = changed = _ChangedKeys()
                 self._journals.append((journal, changed))
-            self._upkeeps[number] = Upkeep(draft, self._on_failure, analysis=self.analysis)
+            # A bound method would form a cycle, which keeps the step's rows until a full garbage collection.
+            on_failure = partial(_note_failure, self.failures)
+            self._upkeeps[number] = Upkeep(draft, on_failure, analysis=self.analysis)
         return self._upkeeps[number]
-
-    def _on_failure(self, error: Exception) -> None:
-        if isinstance(error, ENVIRONMENT_ERRORS):
-            raise error
-        self.failures.append(error)
 
     @property
     def held_bytes(self) -> int:
@@ -125,8 +129,7 @@ class IndexingStep:
         if self._error is not None:
             raise self._error
         source, indexes = self._source, self._source.search_indexes
-        # The rows of a document that takes many steps would fill the cache, and slow down garbage collection.
-        self._rows.write_to(source.rows, is_transient=not self._finished_keys)
+        self._rows.write_to(source.rows)
         source.weight += self._added_weight
         for number, upkeep in self._upkeeps.items():
             if upkeep.index.is_unflushed:

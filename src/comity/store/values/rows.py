@@ -82,7 +82,6 @@ class Rows:
         "reader",
         "sealed",
         "steps_left",
-        "transient",
         "view_count",
     )
 
@@ -124,8 +123,6 @@ class Rows:
         process, or 0 if that is unknown. It raises an exception only to abandon a read.
         """
         self.steps_left = STEPS_PER_REPORT
-        self.transient: tuple[int, ...] = ()
-        """The numbers of changed rows that are not worth caching once they are flushed."""
         self._clear()
 
     def report_progress(self, upcoming_elements: int = 0) -> None:
@@ -287,19 +284,11 @@ class Rows:
                 else:
                     self.hot[number] = node
             self.hot_bytes += self.flushing_bytes
-            for number in filter(self.flushing.__contains__, self.transient):
-                self.cold.pop(number, None)  # It would be stale.
-                if (node := self.hot.pop(number, None)) is not None:
-                    self.hot_bytes = max(0, self.hot_bytes - node.weight)
             if gone := set(self.flushing_deleted_collections):
                 self.hot, self.cold = (
                     {number: node for number, node in layer.items() if number >> ROW_BITS not in gone}
                     for layer in (self.hot, self.cold)
                 )
-        if self.transient:
-            self.transient = tuple(
-                [each for each in self.transient if each in self.dirty or each in self.sealed]
-            )
         self.flushing, self.flushing_bytes = {}, 0
 
     def restart(self, engine: Engine) -> None:
@@ -393,12 +382,10 @@ class RowsDraft(RowsView):
             self.dirty_bytes += node.weight
         return node
 
-    def write_to(self, source: Rows, is_transient: bool) -> None:
+    def write_to(self, source: Rows) -> None:
         """Hand the changed rows to the source, which must not have changed any since the view was taken."""
         source.dirty.update(self.dirty)
         source.dirty_bytes += self.dirty_bytes
-        if is_transient:
-            source.transient += tuple(self.dirty)
 
 
 def _decode_row(data: bytes | None, number: int) -> Packed:

@@ -1,5 +1,8 @@
 """How a group adopts search indexes, indexes its existing keys, and bounds and stores that work."""
 
+import gc
+import weakref
+
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
@@ -14,7 +17,6 @@ from comity.store.search import upkeep
 from comity.store.search.activation import CONFIGURE, configure_command
 from comity.store.state.change_feed import UNWATCHED, ChangeFeed
 from comity.store.state.index_definition import Definition, Field, VectorSpace
-from comity.store.values.rows import ROW_BITS
 from comity.store.values.tree import Tree
 
 FIELDS = (
@@ -276,20 +278,16 @@ def test_reading_a_document_counts_even_if_nothing_of_it_is_indexed(on, fields, 
     assert (index.is_complete, len(index.documents) + len(index.failed)) == (True, count)
 
 
-def test_a_document_that_takes_many_steps_does_not_fill_the_cache_with_rows(monkeypatch):
-    monkeypatch.setattr(deferred_indexing, "DEFERRED_STEP_VISITS", 1)
+def test_a_step_and_its_rows_are_freed_without_the_garbage_collector(monkeypatch):
     monkeypatch.setattr(indexer, "INLINE_VISITS", 0)
-    replica, numbers = Replica(Log()), range(1, 6)
-    replica.run(configure(1, *numbers))
-    rows = replica.machine.context.rows
-    for count, key in enumerate((b"doc:1", b"doc:2"), 1):
-        replica.run([b"HSET", key, b"text", b" ".join(b"w%d" % word for word in range(200))])
-        while replica.machine.indexes_lag:
-            tick(replica)
-            replica.flush()
-        assert {row >> ROW_BITS for row in rows.hot | rows.cold} == {index_of(replica, 5).nodes.collection_id}
-        for terms in (index_of(replica, number).terms for number in numbers):
-            assert len(terms.span_keys(0, len(terms))) == len(terms) >= 200 * count
-        if count == 1:
-            rows.rotate()  # The second document makes the rows of both generations stale.
-            index_of(replica).terms.span_keys(0, 100)
+    replica = indexed()
+    replica.run(*documents(1))
+    gc.disable()
+    try:
+        step = weakref.ref(replica.machine.begin_indexing_step())
+        step().run()
+        step().close()
+        tick(replica)
+        assert (len(index_of(replica).documents), step()) == (1, None)
+    finally:
+        gc.enable()
