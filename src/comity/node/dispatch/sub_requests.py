@@ -63,11 +63,12 @@ def _merge_sum(args: list[bytes], parts: list[SubRequest], router: KeyRouter) ->
 
 def _merge_in_key_order(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
     """Merge the replies into one array with a string or null for each key, in argument order."""
-    found: dict[int, bytes] = {}
+    found = [b""] * sum([len(part.positions) for part in parts])
     for part in parts:
         items = chain.from_iterable(map(split_strings, part.replies))
-        found.update(zip(part.positions, items, strict=True))
-    return b"\r\n".join([b"*%d" % len(found), *map(found.__getitem__, range(len(found))), b""])
+        for position, item in zip(part.positions, items, strict=True):
+            found[position] = item
+    return b"\r\n".join([b"*%d" % len(found), *found, b""])
 
 
 def _merge_first(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
