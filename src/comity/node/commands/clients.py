@@ -192,19 +192,21 @@ class ClientCommands(Commands):
     def _execute(self, args: list[bytes], chosen: ClientFilter, caller: Connection | None) -> Result:
         """Run CLIENT LIST, KILL or UNBLOCK on this node's clients."""
         skipped, address = caller if chosen.skips_caller else None, self.address
-        found = [
+        matching = (
             (connection, fields)
             for connection in self.clients.listed_connections(chosen.ids)
             if connection is not skipped and chosen.admits_id(connection.client_id)
             if chosen.admits(fields := self._fields(connection, address))
-        ]
+        )
         subcommand = args[1].upper()
         if subcommand == b"LIST":
-            return len(found), "".join([_line(fields) + "\n" for _, fields in found]).encode()
+            lines = [_line(fields) + "\n" for _, fields in matching]
+            return len(lines), "".join(lines).encode()
+        found = [connection for connection, _ in matching]
         if subcommand == b"UNBLOCK":
             reply = UNBLOCKED if args[-1].upper() == b"ERROR" else b""
-            return sum([self.unblock(each.number, reply) for each, _ in found]), b""
-        for connection, _ in found:
+            return sum([self.unblock(each.number, reply) for each in found]), b""
+        for connection in found:
             self.kill(connection)
         return len(found), b""
 
