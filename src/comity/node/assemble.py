@@ -127,6 +127,7 @@ from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.missed_outcomes import MissedOutcomes
 from comity.node.txn.commit.one_group import GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
+from comity.node.txn.execute.on_view import ViewExecutor
 from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.long_scripts import LongScripts
 from comity.node.txn.lua.runner import ScriptRunner
@@ -353,7 +354,16 @@ class Components:
         self.speculator = ReplicaExecutor(*stage, runner, fetcher, committer, self.blocked_clients)
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
-        execs = ExecRouter(*stage, databases, nested, runner, self.speculator, committer, self.cross_shard)
+        execs = ExecRouter(
+            *stage,
+            databases,
+            nested,
+            runner,
+            self.speculator,
+            committer,
+            self.cross_shard,
+            ViewExecutor(*stage),
+        )
         self.pipelines = PipelineCombiner(
             *common, order, runner, upcalls.dispatch, lambda: bool(control.catalogue.feeds)
         )

@@ -3,38 +3,20 @@
 from itertools import pairwise
 
 import pytest
-from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
+from tests.support.slow_reads import SlowReads, send
 from tests.support.waiting import run_until
 
 from comity.formats import resp
 from comity.node.clients.pacing import SLICE_NS
 from comity.node.groups.log import replica
 from comity.node.groups.log.read_slices import SLICES_PER_TURN
-from comity.node.runtime.turn import LongTask
 from comity.store.types.lists import commands as list_commands
 from comity.store.values import rows
 
 OK = b"+OK\r\n"
 READ = ("LRANGE", "big", 0, -1)
 REPLY = resp.array([resp.bulk(b"%d" % n) for n in range(1000)])
-
-
-class SlowReads(Cluster):
-    """Runs long reads only when a test says so."""
-
-    held = ()
-
-    def turned(self, node, turn):
-        self.held += tuple((node, *task) for task in turn.tasks if isinstance(task[1], LongTask))
-        turn.tasks = [task for task in turn.tasks if not isinstance(task[1], LongTask)]
-
-    def finish_read(self):
-        ((node, number, task),), self.held = self.held, ()
-        task()
-        self.hosts[node].on_task_done(number)
-        self.turn(node)
-        self.run(10)
 
 
 @pytest.fixture
@@ -44,16 +26,6 @@ def cluster(monkeypatch):
     assert cluster.call(1, ("RPUSH", "big", *range(1000))) == b":1000\r\n"
     cluster.run(50)
     return cluster
-
-
-def send(cluster, *commands, setup=()):
-    connection = cluster.connect(1)
-    for command in setup:
-        cluster.send(1, connection, command)
-        assert not cluster.received(1, connection).startswith(b"-")
-    cluster.send(1, connection, *commands)
-    cluster.run(10)
-    return connection
 
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])

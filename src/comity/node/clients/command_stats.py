@@ -139,6 +139,11 @@ class CommandStats:
         results = _decode(reply)
         if not isinstance(results, list):
             return
+        if b"\r\n-" not in reply and all(info.name == "get" for info in set(map(_first, queued))):
+            misses = results.count(None)
+            self.metrics.keyspace_hits += len(results) - misses
+            self.metrics.keyspace_misses += misses
+            return
         for (info, args), result in zip(queued, results, strict=False):
             if isinstance(result, hiredis.ReplyError):
                 error = b"-" + str(result).encode(errors="replace")

@@ -35,6 +35,8 @@ class Multi(msgspec.Struct, eq=False):
     """
     unconfirmed_watch: tuple[int, list[bytes]] | None = None
     """The database and keys of a WATCH that has not succeeded. EXEC aborts unless a repetition of it does."""
+    has_view_failed: bool = False
+    """Whether EXEC was put back because it could not run on a view. This outlasts `discard`."""
 
     def on_rejected(self) -> None:
         """Make EXEC abort, if the command that was just rejected belongs to a transaction."""
@@ -69,6 +71,15 @@ class Multi(msgspec.Struct, eq=False):
         self.database = None
         self.late_changes, self.watches = set(), {}  # A `Checkpoint` may share the old ones.
         self.unconfirmed_watch = None
+
+    def on_view_failed(self) -> None:
+        """Keep the next attempt of EXEC from running on a view."""
+        self.has_view_failed = True
+
+    def take_view_failure(self) -> bool:
+        """Return and clear `has_view_failed`."""
+        has_failed, self.has_view_failed = self.has_view_failed, False
+        return has_failed
 
     def begin_watch(self, database: int, keys: list[bytes]) -> None:
         """Record that the client has asked to watch `keys`. Until `confirm_watch`, EXEC aborts."""

@@ -159,20 +159,28 @@ def _batches(
 
 
 def submit_or_fail(
-    group: GroupHandle, commands: list[list[bytes]], done: OnReplies, protocol: int = 2
+    group: GroupHandle,
+    commands: list[list[bytes]],
+    done: OnReplies,
+    protocol: int = 2,
+    session: Session | None = None,
 ) -> None:
     """Call `submit` on a new internal connection. If the group rejects the commands, pass `done` the error
     reply.
     """
-    if error := submit(group, commands, done, new_session(group.context, protocol)):
+    if error := submit(group, commands, done, new_session(group.context, protocol, session=session)):
         done([error])
 
 
 def read_from_groups(
-    reads: Sequence[tuple[GroupHandle, list[list[bytes]], OnReplies]], done: OnReplies, protocol: int = 2
+    reads: Sequence[tuple[GroupHandle, list[list[bytes]], OnReplies]],
+    done: OnReplies,
+    protocol: int = 2,
+    session: Session | None = None,
 ) -> None:
     """Send each group its commands, of which the first must return a bulk string, and pass the replies to the
     group's callback. Once all groups have answered, call `done` with the errors of those that failed.
+    `session` collects the positions of the reads.
     """
     pending = set(range(len(reads)))
     errors: list[bytes] = []
@@ -192,7 +200,7 @@ def read_from_groups(
             done(errors)
 
     for position, (group, commands, _) in enumerate(reads):
-        submit_or_fail(group, commands, partial(on_replies, position), protocol)
+        submit_or_fail(group, commands, partial(on_replies, position), protocol, session)
     if not reads:
         done(errors)
 

@@ -5,6 +5,7 @@
     this node's catalogue may be old        it is executed again, once the node has caught up
     a key that it read is changed or locked it is executed or prepared again, until the request deadline
     a replica failed to answer a read       likewise
+    it could not run on a view              it is routed again, to another path
     a watched key has changed               EXEC replies null
     any other error                         the client gets it
 
@@ -136,6 +137,15 @@ class Retries:
             txn.discard_run()
             self.order.send(txn, PIPELINE_DROPPED)
         return is_tentative
+
+    def after_failed_view(self, txn: Transaction) -> None:
+        """Route an EXEC again at once, because it could not run on a view. It then takes another path."""
+        connection = txn.request.connection
+        if connection.closed:
+            self.order.send(txn, HELD)  # Only releases it.
+        else:
+            connection.multi.on_view_failed()
+            self.order.requeue(txn, hold=False)
 
     def fail_all(self, txns: Sequence[Transaction], reason: bytes) -> None:
         """End the attempts of a batch, which is in the order of execution."""

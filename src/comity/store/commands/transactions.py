@@ -48,6 +48,11 @@ def decode_exec(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
     return [watch[0] for watch in watches], [each for each in commands if not isinstance(each, bytes)]
 
 
+def aborted_reply(rejection: bytes) -> bytes:
+    """Return the reply to EXEC if its commands reach a hard limit with this error."""
+    return _ABORTED + rejection[1:]
+
+
 def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """EXEC: execute the commands atomically, unless a watched key changed or they would exceed a hard limit.
     An error does not stop the others.
@@ -63,7 +68,7 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
     if ctx.format < WITH_WHOLE_REQUESTS:
         return _exec_within_budgets(ctx, commands)
     if rejection := limit_rejection(ctx, commands, len(args[2])):
-        return _ABORTED + rejection[1:]
+        return aborted_reply(rejection)
     if ctx.before_transaction:
         ctx.before_transaction(commands)
     ctx.inside_transaction = True

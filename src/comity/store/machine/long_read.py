@@ -35,10 +35,12 @@ def can_read_view(args: list[bytes]) -> bool:
 class LongRead:
     """One command with its view. Only `run` may be called on another thread."""
 
-    def __init__(self, source: CommandContext, args: list[bytes], protocol: int, draw: int) -> None:
+    def __init__(
+        self, source: CommandContext, args: list[bytes], protocol: int, draw: int, is_wide: bool = False
+    ) -> None:
         command = TABLE.get(args[0].upper()) or INTERNAL[args[0].upper()]
         self._args, keys = args, keys_of(command, args)
-        self._is_wide = len(keys) > MAX_LOADED_KEYS
+        self._is_wide = is_wide or len(keys) > MAX_LOADED_KEYS
         self._versions = {} if self._is_wide else {key: source.version(key)[0] for key in keys}
         reads_any_key = self._is_wide or not _ANY_KEY_FLAGS.isdisjoint(command.flags)
         self._view = view = KeysView(source, None if reads_any_key else keys, indexes=indexes_read_by(args))
@@ -77,15 +79,18 @@ class LongRead:
             raise ReadAbandoned
 
         self._view.rows.on_progress = check
-        replies: list[bytes] = []
         try:
             check(0)
-            read_all(self._view, [self._args], 1, failed, replies)
+            self.reply = self._execute(failed)
         except ReadAbandoned:
             return
         finally:
             self._view.rows.on_progress = ignore_progress
-        self.reply = replies[0]
+
+    def _execute(self, failed: FailureHandler) -> bytes:
+        replies: list[bytes] = []
+        read_all(self._view, [self._args], 1, failed, replies)
+        return replies[0]
 
     def _estimate_bytes(self, upcoming_elements: int) -> tuple[int, int]:
         """A search counts what it keeps. Any other read is taken to keep all that it visits."""

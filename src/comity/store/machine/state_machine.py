@@ -51,6 +51,7 @@ from comity.store.machine.footprint import Footprint
 from comity.store.machine.indexer import Indexer
 from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.long_read import LongRead, can_read_view
+from comity.store.machine.long_transaction import LongTransaction
 from comity.store.machine.migration_cursor import REPLACED, REWOUND, MigrationCursor
 from comity.store.machine.recorder import Recorder
 from comity.store.machine.rewind import rewind
@@ -720,6 +721,12 @@ class StateMachine:
         """Return a read on a view of the applied state. Pass it to `end_long_read` once it has run."""
         self._read_counter += 1
         self._long_reads.append(LongRead(self.context, args, protocol, self._read_counter))
+        return self._long_reads[-1]
+
+    def begin_long_transaction(self, commands: Sequence[list[bytes]], protocol: int) -> LongRead:
+        """Like `begin_long_read`, for the commands of a transaction that only reads."""
+        self._read_counter += 1
+        self._long_reads.append(LongTransaction(self.context, commands, protocol, self._read_counter))
         return self._long_reads[-1]
 
     def end_long_read(self, read: LongRead) -> None:

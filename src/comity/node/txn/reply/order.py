@@ -92,9 +92,9 @@ class ReplyOrder(Commands):
         request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], whole.arrived_ns)
         self.clients.deliver([request], [reply])
 
-    def requeue(self, txn: Transaction) -> None:
+    def requeue(self, txn: Transaction, hold: bool = True) -> None:
         """Put a transaction back at the head of its connection's queue. Of several on one connection, the
-        last must go first.
+        last must go first. Without `hold`, an outstanding one is dispatched again at once.
         """
         request, connection = txn.request, txn.request.connection
         txn.release()
@@ -107,7 +107,7 @@ class ReplyOrder(Commands):
             request.info.calls -= 1
             connection.put_back([txn.command], request.size)
         elif txn.is_outstanding:
-            self.clients.requeue_commands(connection, [txn.command], hold=True)
+            self.clients.requeue_commands(connection, [txn.command], hold=hold)
         else:
             self.clients.hold(connection, txn.command)
 

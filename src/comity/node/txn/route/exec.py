@@ -30,6 +30,7 @@ from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.txn.commit.one_group import GroupCommitter
+from comity.node.txn.execute.on_view import ViewExecutor
 from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import group_of_queued, groups_of_keyless_commands, one_group_rejection
@@ -96,6 +97,7 @@ class ExecRouter(Stage):
     speculator: ReplicaExecutor
     committer: GroupCommitter
     cross_shard: CrossShardRouter
+    views: ViewExecutor
 
     def adds_data(self, info: CommandInfo, args: list[bytes]) -> bool:
         """Return whether `maxmemory` rejects a queued command before it runs."""
@@ -131,9 +133,9 @@ class ExecRouter(Stage):
         connection = txn.request.connection
         commands, watched = txn.multi = connection.multi.commands or [], connection.multi.watches.copy()
         failed, is_unguarded = connection.multi.failed, connection.multi.unconfirmed_watch is not None
-        if connection.multi.size_bytes > UNCOUNTED_INPUT_BYTES and not failed:
-            arguments = sum([len(args) for _, args in commands]) + len(watched)
-            self.context.timeout_extension.expect_request(arguments, connection.multi.size_bytes)
+        if (size := connection.multi.size_bytes) > UNCOUNTED_INPUT_BYTES and not failed:
+            arguments = sum(map(len, map(itemgetter(1), commands))) + len(watched)
+            self.context.timeout_extension.expect_request(arguments, size)
         databases = self._databases_of(connection, commands)
         is_checked = connection.login.needs_acl_check and not failed
         denied = self._permission_error(connection, commands, databases) if is_checked else None
@@ -150,6 +152,8 @@ class ExecRouter(Stage):
             # A client with other watches retries after a null. Any other might take that for success.
             return CHANGED if watched else WATCH_FAILED
         connection.begin_exec(commands)
+        if not watched and self.views.begin(txn, commands, size):
+            return None
         self.node_commands.run_after_commit(connection, commands)
         placed = [
             (database, info, args)

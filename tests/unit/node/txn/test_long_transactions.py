@@ -1,0 +1,132 @@
+"""A long transaction that only reads runs on a view, and a long WATCH runs in parts."""
+
+import pytest
+from msgspec.structs import replace
+from tests.support.settled_cluster import settled_cluster
+from tests.support.slow_reads import SlowReads, send
+
+from comity.formats import resp
+from comity.node.txn.execute import on_view
+from comity.node.txn.route import watch
+
+OK = b"+OK\r\n"
+KEYS = [f"key{number}" for number in range(10)]
+GETS = [("GET", key) for key in KEYS]
+OLD = resp.bulk(b"old")
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    monkeypatch.setattr(on_view, "MIN_COMMANDS", 10)
+    monkeypatch.setattr(on_view, "MIN_LISTED_KEYS", 10)
+    monkeypatch.setattr(on_view, "COMMANDS_PER_PART", 3)
+    monkeypatch.setattr(watch, "KEYS_PER_PART", 3)
+    monkeypatch.setattr(watch, "MAX_KEYS_AT_ONCE", 3)
+    cluster = settled_cluster(SlowReads(3))
+    assert cluster.call(1, ("MSET", *[word for key in KEYS for word in (key, "old")])) == OK
+    cluster.run(50)
+    return cluster
+
+
+def begin(cluster, commands, setup=()):
+    connection = send(cluster, ("MULTI",), *commands, setup=setup)
+    assert cluster.received(1, connection) == OK + b"+QUEUED\r\n" * len(commands)
+    cluster.send(1, connection, ("EXEC",))
+    cluster.run(100)
+    return connection
+
+
+def add_keyspace(cluster, *options):
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "other", *options), within_ms=4000) == OK
+    cluster.run(1500)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("first", [GETS, [("KEYS", "*")], [("SCAN", 0, "COUNT", 100)]])
+def test_reply_is_that_of_the_log_at_the_start(cluster, first, protocol):
+    commands = [*first, ("GET", "missing"), ("LLEN", "key1"), ("MGET", "key1", "key2"), ("DBSIZE",)]
+    hello = [("HELLO", protocol)]
+    expected = cluster.received(1, begin(cluster, commands, [*hello, ("WATCH", "key1")]))
+    assert b"-WRONGTYPE" in expected
+    connection = begin(cluster, commands, hello)
+    cluster.send(1, connection, ("GET", "key1"))
+    assert cluster.call(1, ("DEL", *KEYS)) == b":10\r\n"
+    assert not cluster.received(1, connection)
+    cluster.finish_read()
+    assert cluster.received(1, connection) == expected + resp.null(protocol)
+
+
+def test_pipelined_write_does_not_overtake(cluster):
+    connection = send(cluster, ("MULTI",), *GETS, ("EXEC",), ("SET", "key9", "new"))
+    cluster.run(100)
+    assert cluster.call(1, ("GET", "key9")) == OLD
+    cluster.finish_read()
+    assert cluster.received(1, connection).endswith(resp.array([OLD] * 10) + OK)
+
+
+def test_hard_limit_aborts_as_in_the_log(cluster, monkeypatch):
+    assert cluster.call(1, ("SET", "large", "x" * 5000)) == OK
+    state = cluster.hosts[1].default.machine.context
+    monkeypatch.setattr(state.clients, "limits", replace(state.limits, answer_bytes=20_000))
+    state.limits = state.clients.limits
+    connection = begin(cluster, [("GET", "large")] * 10)
+    cluster.finish_read()
+    assert cluster.received(1, connection).startswith(b"-EXECABORT Transaction discarded because of: ERR")
+
+
+def test_hits_and_misses_are_counted(cluster):
+    metrics = cluster.hosts[1].context.metrics
+    hits, misses = metrics.keyspace_hits, metrics.keyspace_misses
+    begin(cluster, [*GETS, ("GET", "missing")])
+    cluster.finish_read()
+    assert (metrics.keyspace_hits - hits, metrics.keyspace_misses - misses) == (10, 1)
+
+
+def test_transaction_with_a_write_is_logged(cluster):
+    connection = begin(cluster, [*GETS, ("DEL", "key1")])
+    assert cluster.received(1, connection) == resp.array([*[OLD] * 10, b":1\r\n"])
+
+
+def test_last_key_may_be_in_another_group(cluster):
+    add_keyspace(cluster)
+    assert cluster.call(1, ("SET", "other:key", "old")) == OK
+    connection = begin(cluster, [*GETS, ("GET", "other:key")])
+    assert cluster.received(1, connection) == resp.array([OLD] * 11)
+
+
+def test_cancelled_transaction_is_logged(cluster):
+    connection = begin(cluster, GETS)
+    cluster.hosts[1].default.machine.close()
+    cluster.finish_read()
+    cluster.run(100)
+    assert cluster.received(1, connection) == resp.array([OLD] * 10)
+
+
+def test_view_of_a_closed_connection_is_released(cluster):
+    cluster.hosts[1].client_input.on_disconnect(begin(cluster, GETS))
+    cluster.finish_read()
+    assert not cluster.hosts[1].default.machine.context.rows.view_count
+
+
+@pytest.mark.parametrize("changed", ["key0", "key9", "other:key", "unwatched"])
+def test_every_part_of_a_watch_guards_exec(cluster, changed):
+    add_keyspace(cluster, "REPLICAS", 1)
+    connection = send(cluster, ("WATCH", *KEYS, "key0", "other:key"))
+    cluster.run(100)
+    assert cluster.received(1, connection) == OK
+    assert cluster.call(1, ("SET", changed, "new")) == OK
+    cluster.send(1, connection, ("MULTI",), ("SET", "result", 1), ("EXEC",))
+    cluster.run(100)
+    reply = resp.array([OK]) if changed == "unwatched" else resp.null_array(2)
+    assert cluster.received(1, connection) == OK + b"+QUEUED\r\n" + reply
+
+
+def test_rejected_last_part_watches_nothing(cluster):
+    add_keyspace(cluster, "REPLICATION", "quorum")
+    connection = send(cluster, ("WATCH", *KEYS, "other:key"))
+    cluster.run(100)
+    assert b"is leaderless" in cluster.received(1, connection)
+    assert cluster.call(1, ("SET", "key0", "new")) == OK
+    cluster.send(1, connection, ("MULTI",), ("SET", "result", 1), ("EXEC",))
+    cluster.run(100)
+    assert cluster.received(1, connection).endswith(resp.array([OK]))
