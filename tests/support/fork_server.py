@@ -21,12 +21,6 @@ MODULES = (
     *("uvloop", "snowballstemmer", "redis"),
 )
 """Importing these must start no thread, and keep nothing that differs between processes."""
-HANDLERS = {
-    signal.SIGINT: signal.default_int_handler,
-    signal.SIGHUP: signal.SIG_DFL,
-    signal.SIGTERM: signal.SIG_DFL,
-}
-"""Those of a new interpreter, unless its parent ignores the signal."""
 
 
 def preload():
@@ -62,7 +56,8 @@ def become(stdin, stdout, stderr, settings, reply):
     """Give this process the state of a new interpreter, and return the module that it must run."""
     with open(settings, "rb") as file:
         command, directory, environment, is_new_session, ignored = pickle.load(file)
-    for number, handler in HANDLERS.items():
+    for number in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
+        handler = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
         signal.signal(number, signal.SIG_IGN if number in ignored else handler)
     if is_new_session:
         os.setsid()
