@@ -430,7 +430,7 @@ class WriteBackCache:
         def created() -> Iterator[tuple[bytes, bytes]]:
             places = self._unflushed_hashed_keys(first)
             places = takewhile(last.__gt__, places) if end else places
-            while part := list(islice(places, STEPS_PER_REPORT)):
+            while part := list(islice(places, 1 + STEPS_PER_REPORT)):
                 yield from [(place, b"") for place in kept(part)]
 
         previous = b""
