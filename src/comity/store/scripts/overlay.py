@@ -63,6 +63,10 @@ _CROSSSLOT_ERROR = (
 NOT_ALLOWED_IN_SCRIPT = b"-ERR This Redis command is not allowed from script\r\n"
 
 
+def _outgrow() -> bytes:
+    return OUTGROWN
+
+
 class _OverlayRows(Rows):
     """A copy-on-write layer over the B-tree nodes (rows) of the underlying state's collections."""
 
@@ -133,8 +137,6 @@ class Overlay(CommandContext):
     def __init__(self, below: CommandContext) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes, below.clients)
         self.rows = _OverlayRows(below.rows)
-        self.end_slice: Callable[[], bytes] = lambda: OUTGROWN
-        """Suspends a long run until its next slice. It returns the error that aborts the run, or b""."""
         self.inspected_keys: set[bytes] = set()
         """The keys that are left out of `touched_keys` until the request ends; see `txn.lua.usage`."""
         self.is_scouting = False
@@ -164,6 +166,8 @@ class Overlay(CommandContext):
 
     def _begin_run(self, below: CommandContext) -> None:
         self.underlying = below
+        self.end_slice: Callable[[], bytes] = _outgrow
+        """Suspends a long run until its next slice. It returns the error that aborts the run, or b""."""
         self.now_ms = below.now_ms
         self.index = below.index + 1
         self.format, self.encoding_limits = below.format, below.encoding_limits
