@@ -42,6 +42,8 @@ GOVERNOR_STEPS = 8
 GOVERNOR_INTERVAL_S = 0.5
 MAX_GROWTH_BYTES_PER_S = 256 << 20
 """A process is measured less often while it could not reach `HIGH_WATER` at this rate."""
+REQUEST_COPIES, ARGUMENT_OVERHEAD_BYTES = 3, 128
+"""A request needs this many times its size, and this much more for each argument."""
 _NEVER = (1 << 31) - 1
 
 
@@ -79,10 +81,22 @@ class CacheGovernor:
             steps = max(1, steps // 2)
         elif used_bytes < LOW_WATER * self._budget_bytes:
             steps = min(GOVERNOR_STEPS, steps + 1)
+        self._resize(steps)
+        return max(GOVERNOR_INTERVAL_S, (high_bytes - used_bytes) / MAX_GROWTH_BYTES_PER_S)
+
+    def make_room(self, arguments: int, size: int) -> None:
+        """Shrink the caches and trim the heap if a request with this many arguments and bytes would take the
+        process above `HIGH_WATER`. It grows too quickly for `poll`.
+        """
+        needed_bytes = REQUEST_COPIES * size + ARGUMENT_OVERHEAD_BYTES * arguments
+        if anonymous_bytes() + needed_bytes > HIGH_WATER * self._budget_bytes:
+            self._resize(1)
+            trim_heap()
+
+    def _resize(self, steps: int) -> None:
         if steps != self._steps:
             self._steps = steps
             self._pool.resize(self._full_bytes * steps // GOVERNOR_STEPS)
-        return max(GOVERNOR_INTERVAL_S, (high_bytes - used_bytes) / MAX_GROWTH_BYTES_PER_S)
 
     @property
     def is_tight(self) -> bool:

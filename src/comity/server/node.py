@@ -11,6 +11,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -581,10 +582,12 @@ async def _announce_ready(node: Node, ready: Callable[[Node], None]) -> None:
 
 async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     """Free unused memory from time to time, until the task is cancelled."""
-    clock = asyncio.get_running_loop().time
+    loop = asyncio.get_running_loop()
+    clock = loop.time
     extension = driver.host.context.timeout_extension
     reclaimer = MemoryReclaimer(clock(), lambda elements: driver.deliver(extension.on_progress, elements))
     governor = CacheGovernor(budget_bytes, driver.host.cache_pool)
+    extension.on_large_request = partial(loop.call_soon, governor.make_room)  # Not in the middle of a turn.
     while True:
         await asyncio.sleep(min(governor.poll(), RECLAIM_INTERVAL_S / 4))
         reclaimer.poll(clock(), governor.is_tight)

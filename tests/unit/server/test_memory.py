@@ -57,6 +57,17 @@ def test_caches_shrink_near_the_budget_and_grow_back(monkeypatch: pytest.MonkeyP
         assert pool.limit_bytes == limit
 
 
+@pytest.mark.parametrize(("arguments", "size", "trims"), [(1, 50, 0), (1, 100, 1), (4, 0, 1)])
+def test_room_is_made_only_for_a_request_that_needs_it(
+    monkeypatch: pytest.MonkeyPatch, arguments: int, size: int, trims: int
+) -> None:
+    pool, trim = CachePool(800, list), Mock()
+    monkeypatch.setattr(memory, "anonymous_bytes", lambda: 400)
+    monkeypatch.setattr(memory, "trim_heap", trim)
+    memory.CacheGovernor(1000, pool).make_room(arguments, size)
+    assert (pool.limit_bytes, trim.call_count) == (100 if trims else 800, trims)
+
+
 @pytest.mark.parametrize(
     ("flags", "sizes"),
     [

@@ -68,6 +68,8 @@ class TimeoutExtension:
         """Returns the time in the middle of a turn. See `NodeContext.allow_long_turns`."""
         self.end_listeners: list[Callable[[], None]] = []
         """Called when an extension ends or shrinks, which makes the deadlines of requests earlier."""
+        self.on_large_request: Callable[[int, int], object] = lambda *_: None
+        """Called with the arguments and bytes of a request whenever `expect_request` announces it."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:
@@ -76,7 +78,10 @@ class TimeoutExtension:
 
         The node notifies its peers at the end of this turn, if the cluster format has that message.
         """
-        return self._expect(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE)
+        if self._expect(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE):
+            self.on_large_request(arguments, size)
+            return True
+        return False
 
     def begin_wait(self, task: object, began_ns: int = NEVER) -> None:
         """Keep the timeouts of all nodes ahead of the duration of a task, until `end_wait`. It may continue

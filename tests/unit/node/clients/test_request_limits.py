@@ -11,7 +11,7 @@ from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, Formats
 from comity.node import NodeLimits
 from comity.node.clients import connection as connection_module
-from comity.node.groups.log import proposer
+from comity.node.groups.log import batching, proposer
 from comity.node.runtime import messages
 from comity.node.runtime.errors import OVERLOADED
 
@@ -242,6 +242,7 @@ def test_batches_wait_at_the_leader_behind_a_large_entry(monkeypatch):
 
 
 def test_large_batch_shares_its_entry_and_survives_a_change_of_leader(cluster, monkeypatch):
+    monkeypatch.setattr(batching, "RELEASED_ARGUMENT_BYTES", 1000)
     monkeypatch.setattr(proposer, "LARGE_ENTRY_BYTES", 1000)
     leader = cluster.hosts[1].default.core.leader
     replica, client = cluster.hosts[leader].default, cluster.connect(leader)
@@ -251,11 +252,29 @@ def test_large_batch_shares_its_entry_and_survives_a_change_of_leader(cluster, m
     cluster.run(10)
     (pending,) = replica.writes.inflight_batches.values()
     assert pending.payload.obj is replica.core.log.entries[-1].payload
+    (args,) = pending.builder.commands
+    assert args[2].obj is pending.payload.obj
     while cluster.hosts[min(others)].default.core.leader not in others:
         cluster.run(50)
     cluster.cut = set()
     cluster.run(500)
     assert cluster.received(leader, client) == b":%d\r\n" % MEBIBYTE
+    assert (type(args[2]), args[2]) == (bytes, bytes(MEBIBYTE))
+
+
+def test_released_argument_is_restored_before_a_timeout(cluster, monkeypatch):
+    monkeypatch.setattr(batching, "RELEASED_ARGUMENT_BYTES", 1000)
+    monkeypatch.setattr(proposer, "LARGE_ENTRY_BYTES", 1000)
+    leader, value = cluster.hosts[1].default.core.leader, bytes(range(256)) * 300
+    writes, client = cluster.hosts[leader].default.writes, cluster.connect(leader)
+    cluster.cut = {(leader, node) for node in cluster.hosts if node != leader}
+    cluster.send(leader, client, ("HSET", "k", "a", value, "b", value[:-1] + b"!"))
+    cluster.run(10)
+    (args,) = next(iter(writes.inflight_batches.values())).builder.commands
+    assert (type(args[3]), type(args[5])) == (memoryview, bytes)  # The second only begins like the first.
+    writes.expire(writes.context.now_ns, is_final=True)
+    assert not writes.inflight_batches
+    assert (type(args[3]), args[3], args[5]) == (bytes, value, value[:-1] + b"!")
 
 
 def test_large_replies_are_sent_in_order_without_being_joined(cluster, monkeypatch):

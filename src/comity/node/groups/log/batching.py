@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from itertools import chain
 from operator import attrgetter
+from typing import Any
 
 import msgspec
 
@@ -22,6 +23,8 @@ counted.
 """
 MAX_OVERTAKEN_AGE_NS = 100 * MILLISECOND_NS
 """A batch's timer follows its first request, so an overtaken request can time out this much later."""
+RELEASED_ARGUMENT_BYTES = 8 << 20
+"""A longer argument is not kept beside the log entry that contains it."""
 
 _size, _count, _finish = attrgetter("size"), attrgetter("count"), attrgetter("finish")
 _commands = attrgetter("commands")
@@ -90,6 +93,35 @@ class InflightBatch(msgspec.Struct, eq=False):
     closed_ns: int = 0
     """The time at which the batch got its sequence number."""
     trace: ActiveSpan | None = None
+    released: tuple[tuple[list[Any], int], ...] = ()
+    """The command and position of each argument that is a view of a log entry for now."""
+
+    def release_arguments(self, entry: bytes) -> None:
+        """Replace the clients' very long arguments by equal views of the batch's log entry. Call
+        `restore_arguments` before the requests are answered, requeued or encoded again.
+        """
+        self.restore_arguments()
+        for run in self.builder.requests:
+            if run.finish is not None or run.sender <= 0:
+                continue  # Another component may still use these commands.
+            for args in run.commands:
+                if max(map(len, args)) > RELEASED_ARGUMENT_BYTES:
+                    self._release_from(args, entry)
+
+    def _release_from(self, args: list[Any], entry: bytes) -> None:
+        for position, word in enumerate(args):
+            if len(word) > RELEASED_ARGUMENT_BYTES and type(word) is bytes:
+                length = len(word).to_bytes(4, "big")  # In MessagePack, it precedes the content.
+                start = entry.find(length + word[:64]) + len(length)
+                if entry.startswith(word, start):
+                    args[position] = memoryview(entry)[start : start + len(word)]
+                    self.released += ((args, position),)
+
+    def restore_arguments(self) -> None:
+        """Undo `release_arguments`."""
+        for args, position in self.released:
+            args[position] = bytes(args[position])
+        self.released = ()
 
 
 class BatchQueue:

@@ -218,6 +218,7 @@ class Proposer:
             on_outcome, self.large_entry_pending = self._on_large_proposal_outcome, True
             if own and len(batches) == 1:
                 (own[0].payload,) = decode_proposal(payload).batches
+                own[0].release_arguments(payload)
         elif self.replica.steps and (index := self.replica.steps.append(payload)):
             on_outcome(own, origins, Accepted(index))
             return False

@@ -408,6 +408,8 @@ class WritePipeline:
         pending = self.inflight_batches.pop(sequence, None)
         if pending is None:
             return
+        if pending.released:
+            pending.restore_arguments()
         now_ns, runs, count = self.context.now_ns, pending.builder.requests, len(pending.builder.commands)
         self.applied_sequence = max(self.applied_sequence, sequence)
         self.resend_wait_ns = self.bounds.resend_ns
@@ -533,6 +535,7 @@ class WritePipeline:
         reduced = False
         self.overdue, self._overdue_check_ns = set(), self.context.now_ns + RECHECK_NS
         for pending in self.inflight_batches.values():
+            pending.restore_arguments()
             builder = pending.builder
             if pending.maybe_logged or pending.sent:
                 late = [run for run in builder.requests if is_late(run) and not run.done]
@@ -564,6 +567,7 @@ class WritePipeline:
         after = self.applied_sequence
         self.resend_wait_ns = self.bounds.resend_ns
         for pending in self.inflight_batches.values():
+            pending.restore_arguments()
             pending.payload = self._encode(pending.sequence, after, pending.builder)
             pending.sent = False
             after = pending.sequence
