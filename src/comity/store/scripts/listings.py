@@ -18,7 +18,7 @@ from comity.store.command import command
 from comity.store.commands.keys import scan_options, type_of
 from comity.store.commands.migration import MALFORMED, MOVED
 from comity.store.compat.arguments import integer
-from comity.store.compat.glob import matcher
+from comity.store.compat.glob import literal_suffix, matcher
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError
@@ -97,6 +97,8 @@ def selector(listing: Listing) -> Callable[[bytes, Cell], bool]:
 def candidates(pattern: bytes, places: list[bytes]) -> list[bytes]:
     """Return the places that a `selector` with this pattern may accept or fail on, judged by their names."""
     matches = matcher(pattern)
+    if suffix := literal_suffix(pattern):  # `matches` rejects the others too, but several times more slowly.
+        places = [place for place in places if place.endswith(suffix)]
     try:
         return [place for place in places if matches(place[HASH_BYTES:])]
     except CommandError:

@@ -13,6 +13,7 @@ from tests.support.replies import parse_replies
 from tests.support.scripts import call, clients, evaluate, send_together
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, Formats
+from comity.store.compat.glob import matcher
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts.effects import are_current
@@ -218,6 +219,19 @@ def test_selective_walk_finds_what_a_whole_walk_does(seed):
             if place[8:9] == b"1" and not 0 < limit <= int.from_bytes(place[:8], "big")
         ]
         assert [*source.walk_selected(start, limit, partial(candidates, b"1*"))] == expected
+
+
+def test_candidates_are_the_keys_that_match():
+    keys = [bytes(key) for size in range(4) for key in product(b"ab]", repeat=size)]
+    places = [b"a" * 8 + key for key in keys]
+    for pattern in [bytes(each) for size in range(4) for each in product(b"ab*?[]\\", repeat=size)]:
+        assert candidates(pattern, places) == [place for place in places if matcher(pattern)(place[8:])]
+
+
+def test_candidates_include_a_key_that_is_too_long_to_compare(monkeypatch):
+    monkeypatch.setattr("comity.store.compat.glob.MAX_COMPARISONS", 20)
+    long = bytes(8) + b"x" * 30 + b"-too-long"
+    assert candidates(b"*y*-too-long", [bytes(8) + b"other", long]) == [long]
 
 
 @pytest.mark.parametrize("command", [[b"KEYS", b"1*"], [b"SCAN", b"0", b"MATCH", b"1*", b"COUNT", b"9999"]])
