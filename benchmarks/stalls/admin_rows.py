@@ -38,6 +38,8 @@ class Requests:
     def prepare(self, server: Server, size: Size) -> Action:
         """Return the action that sends the requests."""
         clients = CLIENTS.get(self.paths[0], MAX_PENDING_CONNECTIONS)
+        if len(self.paths) > 1:
+            clients //= 2  # The node may count a client's last connection beside its next one.
         return partial(concurrently, clients, partial(self._send, server.ports[0] + ADMIN_PORT_OFFSET))
 
     def _send(self, port: int) -> list[str]:
