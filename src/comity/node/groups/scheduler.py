@@ -25,6 +25,7 @@ class GroupScheduler:
         """One more deadline, of the group `_tentative`. Unlike an entry of the heap, it can be postponed."""
         self._tentative: ActiveGroup | None = None
         context.timeout_extension.end_listeners.append(self._schedule_all)
+        context.timeout_extension.on_tick = self._report_long_work
 
     def schedule(self, group: ActiveGroup) -> None:
         """Add a heap entry for the group if its deadline is now earlier than its existing entry."""
@@ -36,6 +37,10 @@ class GroupScheduler:
     def _schedule_all(self) -> None:
         for group in self.router.active_groups():
             self.schedule(group)
+
+    def _report_long_work(self) -> None:
+        for replica in self.router.replicas.values():
+            replica.report_long_work()
 
     def set_tentative(self, group: ActiveGroup, deadline_ns: int) -> None:
         """Replace the group's tentative deadline: one that usually moves before it is due. A heap entry for

@@ -68,6 +68,8 @@ class TimeoutExtension:
         """Returns the time in the middle of a turn. See `NodeContext.allow_long_turns`."""
         self.end_listeners: list[Callable[[], None]] = []
         """Called when an extension ends or shrinks, which makes the deadlines of requests earlier."""
+        self.on_tick: Callable[[], None] = lambda: None
+        """Called every `STALL_CHECK_NS` during an extension."""
         self.on_large_request: Callable[[int, int], object] = lambda *_: None
         """Called with the arguments and bytes of a request whenever `expect_request` announces it."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
@@ -154,6 +156,8 @@ class TimeoutExtension:
             self._lower(0)
         if self._waits:
             self._expect(now_ns - min(self._waits.values()))
+        if self.ns:
+            self.on_tick()
         self._schedule_check(now_ns)
 
     def _lower(self, extension_ns: int) -> None:

@@ -1,14 +1,22 @@
 """Indexing that a log entry defers runs on a thread. Only its shard waits, and searches miss no write."""
 
 import pytest
+from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
+from comity.node.runtime import timeout_extension
+from comity.node.runtime.config import NodeLimits
+from comity.node.runtime.errors import NO_QUORUM
 from comity.node.runtime.turn import LongTask
+from comity.ops.export.rdb_file import RdbFile
+from comity.ops.export.snapshot import take_snapshot
 from comity.store.machine import deferred_indexing, indexer
+from comity.store.rdb.flavors import Flavor
 from comity.store.search import upkeep
+from comity.units import SECOND_NS
 
 TEXT = " ".join(f"games{number}" for number in range(30))
 COUNT = "FT.SEARCH a games7 LIMIT 0 0"
@@ -25,9 +33,10 @@ class ThreadedCluster(Cluster):
         self.tasks += [(self.hosts[node], *task) for task in turn.tasks if isinstance(task[1], LongTask)]
         turn.tasks = [task for task in turn.tasks if not isinstance(task[1], LongTask)]
 
-    def finish_tasks(self, after_ms=2):
+    def finish_tasks(self, after_ms=2, except_on=0):
         self.run(after_ms)
-        tasks, self.tasks = self.tasks, []
+        tasks = [task for task in self.tasks if task[0].context.node != except_on]
+        self.tasks = [task for task in self.tasks if task[0].context.node == except_on]
         for host, number, work in tasks:
             if self.hosts.get(host.context.node) is host:
                 self.is_on_thread = True
@@ -144,6 +153,38 @@ def test_writes_wait_outside_the_log_and_do_not_time_out_while_indexing_is_overd
 
 
 @pytest.mark.slow
+def test_steps_may_outlast_the_longest_timeout_unless_the_quorum_is_lost(monkeypatch):
+    monkeypatch.setattr(indexer, "INLINE_VISITS", 100)
+    monkeypatch.setattr(deferred_indexing, "DEFERRED_STEP_VISITS", 1)
+    monkeypatch.setattr(timeout_extension, "MAX_EXTENSION_NS", SECOND_NS)
+    cluster, step_ms = started(4, ThreadedCluster, bounds=NodeLimits(request_deadline_ns=2 * SECOND_NS)), 6000
+    client = Client(cluster)
+    assert client("KEYSPACE CREATE doc REPLICAS 3 NODES 1,2,3") == OK
+    cluster.run(1000)
+    create(client, "abc")
+    shard = cluster.hosts[1].router.tables[0].route_key(b"doc:1")
+    assert client(write(1)) == 1
+    run_until(cluster.finish_tasks, lambda: shard.machine.indexes_are_overdue, "a step")
+    cluster.run(20)
+    searchers, writers = ([Client(cluster, node) for node in cluster.hosts] for _ in range(2))
+    for searcher, writer in zip(searchers, writers, strict=True):
+        searcher.send(COUNT)
+        writer.send("INCR doc:counter")
+    cluster.finish_tasks(step_ms)
+    cluster.finish_tasks(except_on=shard.leader)  # The followers now wait for the leader's step.
+    cluster.run(step_ms)
+    assert [each.receive(within_ms=2) for each in searchers + writers] == [[]] * 8
+    assert [replies_of(each) for each in searchers] == [[[1]]] * 4
+    assert sorted(reply for writer in writers for reply in replies_of(writer)) == [1, 2, 3, 4]
+
+    assert client(write(2)) == 1
+    client.send(COUNT)
+    cluster.kill(2)
+    cluster.kill(3)
+    assert client.receive(within_ms=2 * step_ms) == [NO_QUORUM[1:-2].decode()]
+
+
+@pytest.mark.slow
 def test_backfills_and_restarts_use_the_thread_too(cluster):
     client = Client(cluster, cluster.elect())
     assert client.pipeline(write(1), write(2)) == [1, 1]
@@ -173,3 +214,18 @@ def test_eviction_waits_for_the_memory_that_its_victims_have_in_indexes(cluster,
     run_until(cluster.finish_tasks, lambda: state.weight <= room_bytes, "eviction")
     cluster.settle()
     assert client.pipeline("DBSIZE", COUNT) == [6, [6]]
+
+
+@pytest.mark.slow
+def test_a_backup_and_an_export_have_a_document_that_is_still_being_indexed(cluster, tmp_path):
+    client, backup = Client(cluster), BackupHarness(cluster)
+    create(client, "ab")
+    assert client(write(1)) == 1
+    image = backup.image(backup.moment())
+    assert [*image_contents(image)] == [b"doc:1"]
+    assert any(each.indexes_lag for each in image.machines.values())
+    with take_snapshot(backup.other_reader(), ["1"], tmp_path, lambda: None) as taken:
+        assert b"doc:1" in b"".join(RdbFile(taken, Flavor.REDIS).parts())
+    assert all(each.indexes_lag for each in cluster.machines())
+    client.send(COUNT)
+    assert replies_of(client) == [[1]]

@@ -36,9 +36,13 @@ class BackgroundIndexing:
         context.dirty_groups[replica.key] = None
         return False
 
+    def report_progress(self) -> None:
+        """Restart the deadlines of the replica's requests."""
+        self._replica.deadlines.on_progress(min(self._began_ns, self._replica.oldest_ns()))
+
     def _on_done(self, step: IndexingStep) -> None:
         replica, context = self._replica, self._replica.context
         context.timeout_extension.end_wait(step)
         step.close()
-        replica.deadlines.on_progress(min(self._began_ns, replica.oldest_ns()))
+        self.report_progress()
         context.dirty_groups[replica.key] = None
