@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from itertools import chain
 from operator import attrgetter
-from typing import Any
+from typing import cast
 
 import msgspec
 
@@ -93,7 +93,7 @@ class InflightBatch(msgspec.Struct, eq=False):
     closed_ns: int = 0
     """The time at which the batch got its sequence number."""
     trace: ActiveSpan | None = None
-    released: tuple[tuple[list[Any], int], ...] = ()
+    released: tuple[tuple[list[bytes | memoryview], int], ...] = ()
     """The command and position of each argument that is a view of a log entry for now."""
 
     def release_arguments(self, entry: bytes) -> None:
@@ -106,9 +106,9 @@ class InflightBatch(msgspec.Struct, eq=False):
                 continue  # Another component may still use these commands.
             for args in run.commands:
                 if max(map(len, args)) > RELEASED_ARGUMENT_BYTES:
-                    self._release_from(args, entry)
+                    self._release_from(cast("list[bytes | memoryview]", args), entry)
 
-    def _release_from(self, args: list[Any], entry: bytes) -> None:
+    def _release_from(self, args: list[bytes | memoryview], entry: bytes) -> None:
         for position, word in enumerate(args):
             if len(word) > RELEASED_ARGUMENT_BYTES and type(word) is bytes:
                 length = len(word).to_bytes(4, "big")  # In MessagePack, it precedes the content.
