@@ -11,7 +11,6 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -587,7 +586,8 @@ async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     extension = driver.host.context.timeout_extension
     reclaimer = MemoryReclaimer(clock(), lambda elements: driver.deliver(extension.on_progress, elements))
     governor = CacheGovernor(budget_bytes, driver.host.cache_pool)
-    extension.on_large_request = partial(loop.call_soon, governor.make_room)  # Not in the middle of a turn.
+    # Not in the middle of a turn.
+    extension.on_large_request = lambda count, size: loop.call_soon(governor.make_room, count, size)
     while True:
         await asyncio.sleep(min(governor.poll(), RECLAIM_INTERVAL_S / 4))
         reclaimer.poll(clock(), governor.is_tight)
