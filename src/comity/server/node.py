@@ -587,7 +587,7 @@ async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     reclaimer = MemoryReclaimer(clock(), lambda elements: driver.deliver(extension.on_progress, elements))
     governor = CacheGovernor(budget_bytes, driver.host.cache_pool)
     # Not in the middle of a turn.
-    extension.on_large_request = lambda count, size: loop.call_soon(governor.make_room, count, size)
+    extension.request_listeners.append(lambda count, size: loop.call_soon(governor.make_room, count, size))
     while True:
         await asyncio.sleep(min(governor.poll(), RECLAIM_INTERVAL_S / 4))
         reclaimer.poll(clock(), governor.is_tight)

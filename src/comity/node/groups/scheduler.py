@@ -25,7 +25,7 @@ class GroupScheduler:
         """One more deadline, of the group `_tentative`. Unlike an entry of the heap, it can be postponed."""
         self._tentative: ActiveGroup | None = None
         context.timeout_extension.end_listeners.append(self._schedule_all)
-        context.timeout_extension.on_tick = self._report_long_work
+        context.timeout_extension.tick_listeners.append(self._report_long_work)
 
     def schedule(self, group: ActiveGroup) -> None:
         """Add a heap entry for the group if its deadline is now earlier than its existing entry."""

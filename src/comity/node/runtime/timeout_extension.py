@@ -68,9 +68,9 @@ class TimeoutExtension:
         """Returns the time in the middle of a turn. See `NodeContext.allow_long_turns`."""
         self.end_listeners: list[Callable[[], None]] = []
         """Called when an extension ends or shrinks, which makes the deadlines of requests earlier."""
-        self.on_tick: Callable[[], None] = lambda: None
+        self.tick_listeners: list[Callable[[], None]] = []
         """Called every `STALL_CHECK_NS` during an extension."""
-        self.on_large_request: Callable[[int, int], object] = lambda *_: None
+        self.request_listeners: list[Callable[[int, int], object]] = []
         """Called with the arguments and bytes of a request whenever `expect_request` announces it."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
@@ -81,7 +81,8 @@ class TimeoutExtension:
         The node notifies its peers at the end of this turn, if the cluster format has that message.
         """
         if self._expect(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE):
-            self.on_large_request(arguments, size)
+            for listener in self.request_listeners:
+                listener(arguments, size)
             return True
         return False
 
@@ -157,7 +158,8 @@ class TimeoutExtension:
         if self._waits:
             self._expect(now_ns - min(self._waits.values()))
         if self.ns:
-            self.on_tick()
+            for listener in self.tick_listeners:
+                listener()
         self._schedule_check(now_ns)
 
     def _lower(self, extension_ns: int) -> None:
