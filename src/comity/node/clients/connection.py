@@ -223,7 +223,7 @@ class Connection(msgspec.Struct, eq=False):
     dependents: Callable[[], Iterable[Connection]] | None = None
     """For an internal connection, returns the connections that wait for its replies."""
     is_unwanted: bool = False
-    """Whether nobody waits for the replies to these proxied commands any longer."""
+    """Whether the replies to these proxied commands are no longer awaited."""
     is_held_for_client: bool = False
     """Whether this fork waits for the end of an outage itself, because its siblings may have written."""
     asks_for_errors: bool = False

@@ -1,6 +1,6 @@
 """Makes large requests wait in their sockets while a node holds much undispatched input.
 
-A request frees its memory only once it is complete. So whatever the node holds, it goes on reading one large
+A request frees its memory only once it is complete. So whatever the node holds, it keeps reading one large
 request and a few medium ones. A sender that falls silent loses that turn.
 """
 

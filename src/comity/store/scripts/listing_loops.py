@@ -20,7 +20,7 @@ from comity.store.scripts.listings import Listing, as_read, candidates, listing_
 from comity.store.state.context import CommandContext
 
 MIN_CHUNK_KEYS, MAX_CHUNK_KEYS = 16, 512
-"""How many underlying keys are read at a time. The number doubles while a loop goes on where it has ended."""
+"""How many underlying keys are read at a time. The number doubles while a loop resumes where it ended."""
 MAX_CHUNK_BYTES = 1 << 20
 """A chunk also ends once its values have this size."""
 KEYS_PER_SLICE = 2000

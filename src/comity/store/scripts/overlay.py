@@ -140,7 +140,7 @@ class Overlay(CommandContext):
         self.inspected_keys: set[bytes] = set()
         """The keys that are left out of `touched_keys` until the request ends; see `txn.lua.usage`."""
         self.is_scouting = False
-        """Whether the run only finds out what to fetch. Like scripts, its functions then go on with
+        """Whether the run only finds out what to fetch. Like scripts, its functions then continue with
         placeholders, but in copies of their libraries.
         """
         self.undos: list[Undo] = []

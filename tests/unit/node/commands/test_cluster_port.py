@@ -317,7 +317,7 @@ def test_node_that_has_left_the_slot_map_redirects_reads_of_all_keys_and_still_f
     assert cluster.call(1, change, within_ms=20_000) == cluster.call(1, ("SET", "k", 1)) == OK
     reads: tuple[Args, ...] = (("DBSIZE",), ("KEYS", "*"), ("SCAN", 0))
     assert Client(cluster, 1).all(*reads) == ["MOVED 0 host2:7"] * 3
-    # Node 3 has never told a client that it owns slots, and tools count it as an empty primary.
+    # Node 3 has never been in a client's slot map, and tools count it as an empty primary.
     assert Client(cluster, 3).all(*reads) == [0, [], [b"0", []]]
     assert Client(cluster, 1).all(("RANDOMKEY",), ("FLUSHALL",)) == [b"k", b"OK"]
     assert Client(cluster, 2)("DBSIZE") == 0

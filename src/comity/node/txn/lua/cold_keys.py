@@ -32,7 +32,7 @@ def declared_keys(txns: list[Transaction]) -> list[bytes]:
 
 
 def scout(group: LogReplicaBase, txn: Transaction) -> list[bytes]:
-    """Return the records that a transaction lacks in a run that goes on with placeholders."""
+    """Return the records that a transaction lacks in a run that continues with placeholders."""
     state = group.machine.context
     overlay = Overlay(state)
     overlay.is_scouting = overlay.skips_uncached = overlay.is_caught_up = True
