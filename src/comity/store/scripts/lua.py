@@ -356,31 +356,36 @@ class Lua:
 
     def save_variables(self, program: Program) -> Callable[[], Undo | None]:
         """Save the variables that a function is about to use. Call the result after the run. It returns what
-        to call if the run is discarded, or None if that has nothing to take back, or cannot.
+        to call if the run is discarded, or None if that has nothing to take back.
+
+        A library whose variables cannot be restored is unloaded instead, and the next call loads it again.
         """
         try:
+            if self._loaded(program.text).history.has_remains:
+                del self._libraries[program.text]
             loaded = self._loaded(program.text)
             callback = loaded.functions[program.name][b"callback"]
             has_changed, restore = self._save(callback, loaded.globals_table)
         except (ScriptError, lua51.LuaError):  # The run reports that it cannot start.
             return lambda: None
 
+        def unload() -> None:
+            if self._libraries.get(program.text) is loaded:
+                del self._libraries[program.text]
+
         def undo() -> None:
             try:
                 restore()
             except lua51.LuaError:  # Out of memory.
-                self._libraries.pop(program.text, None)
+                unload()
 
         def after_run() -> Undo | None:
-            if has_changed is not None:
-                try:
-                    return loaded.history.record(undo) if has_changed() else None
-                except lua51.LuaError:
-                    return loaded.history.record(undo)
-            loaded.history.record_final()
-            if restore is True and self.aborted:  # A coroutine that was aborted cannot be resumed.
-                self._libraries.pop(program.text, None)
-            return None
+            if has_changed is None:
+                return loaded.history.record(unload)
+            try:
+                return loaded.history.record(undo) if has_changed() else None
+            except lua51.LuaError:
+                return loaded.history.record(undo)
 
         return after_run
 

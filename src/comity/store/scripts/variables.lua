@@ -33,8 +33,8 @@ local function restore(held, copy, size, meta)
 end
 
 -- `place` is the library's globals, which tell its functions from those of the sandbox. Returns a function that
--- says whether any variable has changed since, and one that restores them all. Returns nil instead if they cannot
--- be saved, and then whether that is because of a coroutine.
+-- says whether any variable has changed since, and one that restores them all. Returns two nils instead if there
+-- are too many, or one is a coroutine.
 return function(callback, place)
   local found, count, seen, left = {callback}, 1, {[callback] = true, [place] = true}, max_values
   local copies, sizes, metas, has_coroutine = {}, {}, {}, false
@@ -72,7 +72,7 @@ return function(callback, place)
       end
     end
     copies[at], sizes[at], left = copy, size, left - size
-    if left < 0 or has_coroutine then return nil, has_coroutine end
+    if left < 0 or has_coroutine then return nil, nil end
   end
   local function has_changed()
     for at = 1, count do

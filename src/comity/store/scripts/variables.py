@@ -23,16 +23,16 @@ class VariableHistory:
         self._discarded: dict[int, tuple[int, Undo]] = {}
         """For each discarded run that lies under a later one: the run before it, and how to return there."""
 
+    @property
+    def has_remains(self) -> bool:
+        """Whether the variables still have the changes of a discarded run, because a later one stands."""
+        return bool(self._discarded)
+
     def record(self, restore: Undo) -> Undo:
         """Add a run whose changes `restore` reverts. Return the function to call if it is discarded."""
         self._count += 1
         before, self._latest = self._latest, self._count
-        self._discarded.clear()
         return partial(self._discard, self._latest, before, restore)
-
-    def record_final(self) -> None:
-        """Add a run that cannot be undone."""
-        self.record(lambda: None)
 
     def _discard(self, run: int, before: int, restore: Undo) -> None:
         self._discarded[run] = before, restore

@@ -1,4 +1,4 @@
-"""A library's variables keep what committed runs have left there, and nothing from a discarded run."""
+"""A library's variables keep nothing from a discarded run, and if possible all that committed runs left."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ redis.register_function('f', function(keys)
   return {cached, #calls}
 end)
 redis.register_function('remember', function()
-  large[#large + 1] = %s
+  large[#large + 1] = 'half set'
+  large[#large] = %s
   return {#large, large[#large]}
 end)"""
 SUM = """(function()
@@ -44,7 +45,7 @@ def load(client, expression):
 @pytest.fixture(scope="module")
 def cluster():
     cluster = started(2)
-    assert Client(cluster)("KEYSPACE CREATE far REPLICAS 1") == OK
+    assert Client(cluster).pipeline("KEYSPACE CREATE far REPLICAS 1", "KEYSPACE CREATE near") == [OK] * 2
     cluster.run(500)
     ones = " ".join(f"far:{at} 1" for at in range(1, 301))
     assert Client(cluster).pipeline(f"MSET far:k v {ones}", "SELECT 1", "SET k v") == [OK] * 3
@@ -80,10 +81,12 @@ def test_function_remembers_only_real_values_of_other_groups(cluster, keys, expr
         "select(2, pcall(coroutine.wrap(redis.call), 'GET', 'far:k'))",
     ],
 )
-def test_function_with_too_many_variables_to_save_stops_at_a_missing_key(cluster, expression):
+def test_library_with_too_many_variables_to_save_is_reloaded_only_after_a_discarded_run(cluster, expression):
     for node in (1, 2):
         client = load(Client(cluster, node), expression)
-        assert client.pipeline("FCALL grow 1 a", "FCALL remember 1 a") == [None, [5001, b"v"]]
+        assert client.pipeline("FCALL grow 1 a", "FCALL remember 1 a") == [None, [1, b"v"]]
+        assert client("FCALL grow 1 a") is None
+        assert [client("FCALL remember 2 a far:k") for _ in range(2)] == [[5001, b"v"], [5002, b"v"]]
 
 
 @pytest.mark.slow
@@ -118,6 +121,24 @@ def test_function_forgets_a_run_that_has_conflicted(cluster, keys):
     cluster.run(100)
     send_together(*[(client, [("FCALL", "f", *keys.split())]) for client in clients])
     assert sorted([client.receive()[0] for client in clients]) == [[1, 1], [2, 1]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("known_ids", [0, 5000])
+def test_conflicted_run_is_forgotten_although_a_later_call_has_changed_the_variables(cluster, known_ids):
+    text = f"""#!lua name=once
+    local seen = {{}}
+    for id = 1, {known_ids} do seen[id] = true end
+    redis.register_function('once', function(keys, args)
+      if seen[args[1]] then return 0 end
+      seen[args[1]] = true
+      return redis.call('INCR', keys[1])
+    end)"""
+    assert Client(cluster).pipeline(("FUNCTION", "LOAD", "REPLACE", text), "SET n 0") == [b"once", OK]
+    cluster.run(100)
+    calls = [(Client(cluster, node), key) for node, key in ((1, "n"), (2, "n"), (1, "near:1"), (2, "near:2"))]
+    send_together(*[(client, [("FCALL", "once", 1, key, key)]) for client, key in calls])
+    assert sorted([client.receive()[0] for client, _ in calls][:2]) == [1, 2]
 
 
 @pytest.mark.slow
