@@ -1,11 +1,15 @@
 """Indexing that a log entry defers runs on a thread. Only its shard waits, and searches miss no write."""
 
+from contextlib import suppress
+from unittest.mock import Mock
+
 import pytest
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
+from comity.node.groups.log import background_indexing
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.runtime import timeout_extension
 from comity.node.runtime.config import NodeLimits
@@ -182,6 +186,30 @@ def test_steps_may_outlast_the_longest_timeout_unless_the_quorum_is_lost(monkeyp
     cluster.kill(2)
     cluster.kill(3)
     assert client.receive(within_ms=2 * step_ms) == [NO_QUORUM[1:-2].decode()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_only_a_step_that_advances_keeps_requests_waiting_and_timeouts_extended(monkeypatch, is_hung):
+    monkeypatch.setattr(indexer, "INLINE_VISITS", 100)
+    monkeypatch.setattr(timeout_extension, "MAX_EXTENSION_NS", SECOND_NS)
+    monkeypatch.setattr(background_indexing, "HUNG_NS", 2 * SECOND_NS)
+    cluster = started(1, ThreadedCluster, bounds=NodeLimits(request_deadline_ns=2 * SECOND_NS))
+    client, extension = Client(cluster), cluster.hosts[1].context.timeout_extension
+    create(client, "a")
+    assert client(write(1)) == 1
+    client.send(COUNT)
+    cluster.run(20)
+    ((_, _, task),) = cluster.tasks
+    for _ in range(8):
+        if not is_hung:
+            with suppress(KeyboardInterrupt):  # Stops the step at its first checkpoint.
+                task.run(Mock(side_effect=KeyboardInterrupt))
+        cluster.run(1000)
+    assert (len(client.receive(within_ms=2)), extension.ns) == ((1, 0) if is_hung else (0, SECOND_NS))
+    if is_hung:
+        client.send(COUNT)
+    assert replies_of(client) == [[1]]
 
 
 @pytest.mark.slow

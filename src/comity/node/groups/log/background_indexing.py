@@ -8,10 +8,10 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.turn import Checkpoint, LongTask
 from comity.replica import NEVER
 from comity.store.machine.deferred_indexing import IndexingStep
+from comity.units import SECOND_NS
 
-
-def _run(step: IndexingStep, checkpoint: Checkpoint) -> None:
-    step.run(lambda _: checkpoint(step.held_bytes, step.held_bytes))
+HUNG_NS = 60 * SECOND_NS
+"""A step that has reached no checkpoint for this long no longer postpones any timeout."""
 
 
 class BackgroundIndexing:
@@ -21,6 +21,10 @@ class BackgroundIndexing:
         self._replica = replica
         self._began_ns = NEVER
         """When the first of the current run of steps began."""
+        self._has_advanced = False
+        """Set by the step's thread at each checkpoint, and cleared by `on_tick`."""
+        self._advanced_ns = 0
+        """When the current step began, or was last seen to advance."""
 
     def advance(self) -> bool:
         """Return whether the step is ready. If not, the group gets a turn once it is."""
@@ -29,14 +33,35 @@ class BackgroundIndexing:
             return step.is_closed
         if not replica.machine.indexes_are_overdue or self._began_ns == NEVER:
             self._began_ns = context.now_ns
-        step = replica.machine.begin_indexing_step()
+        step, self._advanced_ns = replica.machine.begin_indexing_step(), context.now_ns
         context.timeout_extension.begin_wait(step, self._began_ns)
-        task = LongTask(partial(_run, step), is_unwanted=lambda: step.is_cancelled)
+        task = LongTask(partial(self._run, step), is_unwanted=lambda: step.is_cancelled)
         context.offload(task, partial(self._on_done, step))
         context.dirty_groups[replica.key] = None
         return False
 
-    def report_progress(self) -> None:
+    def _run(self, step: IndexingStep, checkpoint: Checkpoint) -> None:
+        def on_progress(_: int) -> None:
+            self._has_advanced = True
+            checkpoint(step.held_bytes, step.held_bytes)
+
+        step.run(on_progress)
+
+    def on_tick(self) -> None:
+        """Let requests wait on, since a step may outlast any timeout extension, here or at the leader.
+
+        Waiting is in vain without a leader, or for a step that hangs.
+        """
+        replica, context = self._replica, self._replica.context
+        if self._has_advanced:
+            self._has_advanced, self._advanced_ns = False, context.now_ns
+        step = replica.machine.indexing_step
+        if step is not None and not step.is_closed and context.now_ns - self._advanced_ns >= HUNG_NS:
+            context.timeout_extension.end_wait(step)
+        elif replica.leader and replica.oldest_ns() != NEVER:
+            self._report_progress()
+
+    def _report_progress(self) -> None:
         """Restart the deadlines of the replica's requests."""
         self._replica.deadlines.on_progress(min(self._began_ns, self._replica.oldest_ns()))
 
@@ -44,5 +69,5 @@ class BackgroundIndexing:
         replica, context = self._replica, self._replica.context
         context.timeout_extension.end_wait(step)
         step.close()
-        self.report_progress()
+        self._report_progress()
         context.dirty_groups[replica.key] = None
