@@ -2,6 +2,7 @@
 
 import random
 import sys
+import tracemalloc
 
 import pytest
 from tests.support.state_machines import SMALL, Log, Replica, words
@@ -13,7 +14,7 @@ from comity.store.execution import INTERNAL_ERROR
 from comity.store.limits import StoreLimits
 from comity.store.types import large_sort, set_algebra
 from comity.store.types.streams import pel
-from comity.store.values import tree, value
+from comity.store.values import rows, tree, value
 
 SIZE = 120
 TEMPLATES = """
@@ -137,6 +138,58 @@ def test_replicas_store_the_same_rows_whenever_they_flush_restart_or_take_a_snap
     assert stored_rows(busy) == stored_rows(quiet)
 
 
+def encode_every_leaf(monkeypatch) -> None:
+    monkeypatch.setattr(rows, "MIN_ENTRIES_TO_ENCODE", 0)
+    monkeypatch.setattr(tree, "CUTS_PER_ENCODING", 2)
+
+
+def history_with_copies(seed: int) -> list[object]:
+    """Return the replies to random commands on fresh copies, and the stored rows from time to time."""
+    chooser, replica = random.Random(seed), Replica(Log(), limits=SMALL)
+    seen: list[object] = [replica.run(*building(chooser))]
+    for _ in range(15):
+        args = drawn(chooser)
+        copied = [key for key in KEYS if key in args]
+        seen += [replica.run([b"COPY", key, b"copy"], [b"RENAME", b"copy", key]) for key in copied]
+        if chooser.random() < 0.3:
+            seen.append(stored_rows(replica))
+        job = replica.machine.begin_flush() if chooser.random() < 0.3 else None
+        seen.append(replica.run(args, drawn(chooser)))
+        if job is not None:
+            job.run()
+            replica.machine.end_flush(job)
+    return [*seen, stored_rows(replica), replica.machine.digest()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spread", [1, tree.MAX_BATCH_SPREAD])
+@pytest.mark.parametrize("seed", range(5))
+def test_encoded_leaves_change_neither_replies_nor_stored_rows(monkeypatch, seed, spread):
+    use_small_steps(monkeypatch)
+    monkeypatch.setattr(tree, "MAX_BATCH_SPREAD", spread)
+    expected = history_with_copies(seed)
+    encode_every_leaf(monkeypatch)
+    assert history_with_copies(seed) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["COPY l other", "LREM l 0 often", "LREM l 0 rare"])
+def test_rewriting_a_long_list_keeps_no_object_for_each_element(monkeypatch, command):
+    encode_every_leaf(monkeypatch)
+    monkeypatch.setattr(tree, "CUTS_PER_ENCODING", 50)
+    count, replica = 10_000, Replica(Log(), limits=StoreLimits(cache_bytes=10_000))
+    replica.run([b"RPUSH", b"l", *[b"rare", b"often", b"often", *[b"other"] * 17] * (count // 20)])
+    replica.flush()
+    replica.log.commands(words(command))
+    tracemalloc.start()
+    try:
+        replica.catch_up()
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < count * sys.getsizeof(b"other") * 0.7
+
+
 def stored_rows(replica: Replica) -> list[tuple[bytes, bytes]]:
     replica.flush()
     family = replica.machine.context.rows.family
@@ -175,8 +228,8 @@ def test_removing_nearly_everything_neither_reads_nor_rewrites_the_removed_rows(
     replica.sync()
     replica.crash()
     replica.run(words(command))
-    rows = replica.machine.context.rows
-    assert (rows.misses <= 2, len(rows.dirty), len(rows.deleted_collections)) == (True, 0, 1)
+    cache = replica.machine.context.rows
+    assert (cache.misses <= 2, len(cache.dirty), len(cache.deleted_collections)) == (True, 0, 1)
 
 
 def test_large_spop_returns_what_it_removes_and_keeps_the_expiry_time():

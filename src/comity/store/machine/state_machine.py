@@ -173,6 +173,8 @@ class StateMachine:
         """Receives the origin and the reads of each COMITY.EFFECTS, and whether they were current."""
         self.on_marker: Callable[[int], None] | None = None
         """Receives the `Proposal.marker` of an entry that has just been applied."""
+        self.decode_batch: Callable[[memoryview], Batch] = decode_batch
+        """Decodes the batches of an entry. A replacement must return equal ones."""
         self.on_feed_change: Callable[[], None] | None = None
         """Called at the end of an entry that has recorded events or configured the feed."""
         self.indexing_step: IndexingStep | None = None
@@ -389,7 +391,7 @@ class StateMachine:
     def _decode_batches(self, batches: Iterable[memoryview]) -> Iterator[Batch]:
         for data in batches:
             try:
-                yield decode_batch(data)
+                yield self.decode_batch(data)
             except msgspec.MsgspecError:
                 self.malformed += 1
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import reduce
+from itertools import chain
 from operator import iadd
 from typing import Annotated
 
@@ -139,6 +140,8 @@ MIN_COMPACT_COMMANDS = 2
 _encode = msgspec.msgpack.Encoder().encode
 
 _decode_batch = msgspec.msgpack.Decoder(Batch).decode
+_decode_fields = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_COMMANDS_FIELD = Batch.__struct_fields__.index("commands")
 
 decode_proposal = msgspec.msgpack.Decoder(Proposal).decode
 """Decodes a `Proposal`. Raises `msgspec.MsgspecError` for malformed input."""
@@ -156,6 +159,19 @@ def decode_batch(data: bytes | memoryview) -> Batch:
         except IndexError:
             raise msgspec.ValidationError("a normalized argument does not exist") from None
     return batch
+
+
+def decode_batch_sharing(data: bytes | memoryview, commands: list[list[bytes]]) -> Batch:
+    """Return the `decode_batch` of a well-formed batch. If it consists of `commands`, it uses their arguments
+    instead of a new object for each.
+    """
+    fields = _decode_fields(data)
+    encoded, fields[_COMMANDS_FIELD] = fields[_COMMANDS_FIELD], msgspec.Raw(_encode(()))
+    batch = _decode_batch(_encode(fields))
+    is_plain = not batch.normalized and set(map(type, chain.from_iterable(commands))) == {bytes}
+    if is_plain and encoded == msgspec.Raw(_encode(commands)):
+        return msgspec.structs.replace(batch, commands=[args.copy() for args in commands])
+    return decode_batch(data)
 
 
 def has_control_command(payload: bytes) -> bool:

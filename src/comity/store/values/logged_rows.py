@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.store.values.node import Node
-from comity.store.values.rows import LAST_ROW, ROW_BITS, Rows, decode, encode, pack_node, unpack_node
+from comity.store.values.rows import LAST_ROW, ROW_BITS, Rows, decode, encode_node, unpack_node
 
 RowName = tuple[int, int]
 """A collection ID, and the number of a row within the collection or `ALL_ROWS`."""
@@ -54,6 +54,9 @@ class LoggedRows(Rows):
         self.dirty[number] = None
         self._cache.drop(number)
 
+    def is_worth_encoding(self, entries: int) -> bool:
+        return False  # `dirty` and the cache must hold the same nodes.
+
     def delete_value(self, value: int) -> None:
         self.dirty[value << ROW_BITS | ALL_ROWS] = None
         self._cache.delete_value(value)
@@ -63,7 +66,7 @@ class LoggedRows(Rows):
         self._cache.dirty_bytes += self.dirty_bytes
         changed, self.dirty, self.dirty_bytes = self.dirty, {}, 0
         return [
-            ((number >> ROW_BITS, number & LAST_ROW), None if node is None else encode(pack_node(node)))
+            ((number >> ROW_BITS, number & LAST_ROW), None if node is None else encode_node(node))
             for number, node in changed.items()
         ]
 

@@ -18,7 +18,7 @@ from comity.store.engines import Engine, EngineView, layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.reader import RecordReader
 from comity.store.values.journal import Journal
-from comity.store.values.node import Node
+from comity.store.values.node import ENTRY_BYTES, Node
 
 ROW_BITS = 32
 """The low bits of a row number, which identify the row within its collection. The rest is the
@@ -37,6 +37,8 @@ STEPS_PER_REPORT = 256
 """A command reports its progress after loading or creating this many nodes; see `Rows.on_progress`."""
 KEPT_ROWS_PER_STEP = 4
 """The factor by which reports are rarer in `Rows.keeping_loaded_rows`."""
+MIN_ENTRIES_TO_ENCODE = 1 << 18
+"""A command that rewrites the leaves of this many entries keeps them in their stored form until the flush."""
 
 Packed = tuple[list[bytes], list[Any], list[int] | None]
 """The stored form of a node: its keys, its values, and its children's entry counts (None in a leaf)."""
@@ -47,6 +49,27 @@ decode = msgspec.msgpack.Decoder(Packed).decode
 
 def ignore_progress(upcoming_elements: int) -> None:
     """The default of `Rows.on_progress`."""
+
+
+class EncodedLeaf(Node):
+    """A leaf in its stored form, which takes a fraction of the memory of one object for each entry.
+
+    It decodes itself when `keys` or `values` is first read, so read one before you assign either. Several
+    threads may do so at once, because a node that they share is not modified.
+    """
+
+    __slots__ = ("record",)
+
+    def __init__(self, leaf: Node) -> None:
+        self.counts, self.subtree_entry_count, self.epoch, self.size = None, 0, leaf.epoch, leaf.size
+        self.record: bytes | None = encode_node(leaf)
+        """The stored form, or None once it is decoded."""
+
+    def __getattr__(self, name: str) -> object:
+        if name in ("keys", "values") and (record := self.record) is not None:
+            self.keys, self.values, _ = decode(record)
+            self.record = None
+        return object.__getattribute__(self, name)
 
 
 class Rows:
@@ -240,6 +263,21 @@ class Rows:
         """Mark a row as deleted."""
         self.dirty[number] = None
 
+    def is_worth_encoding(self, entries: int) -> bool:
+        """Return whether a command that rewrites the leaves of this many entries should `encode_leaves`."""
+        return entries >= MIN_ENTRIES_TO_ENCODE
+
+    def encode_leaves(self, numbers: Iterable[int]) -> None:
+        """Replace the dirty leaves among these rows by `EncodedLeaf`s, unless their entries are large. The
+        caller must not modify the nodes that it has loaded from those rows before.
+        """
+        for number in numbers:
+            node = self.dirty.get(number)
+            if node is None or node.counts is not None or _kept_record(node):
+                continue
+            if node.size <= ENTRY_BYTES * node.own_entry_count:
+                self.dirty[number] = EncodedLeaf(node)
+
     def allocate_value_id(self) -> int:
         """Allocate the ID of a collection that is getting its first row."""
         self.last_collection_id += 1
@@ -400,6 +438,15 @@ def pack_node(node: Node) -> Packed:
     return node.keys, values, node.counts
 
 
+def _kept_record(node: Node) -> bytes | None:
+    return node.record if isinstance(node, EncodedLeaf) else None
+
+
+def encode_node(node: Node) -> bytes:
+    """Return the engine record of a node."""
+    return _kept_record(node) or encode(pack_node(node))
+
+
 def unpack_node(stored: Packed, value: int) -> Node:
     """Build a node of the collection with ID `value` from its stored form.
 
@@ -421,7 +468,7 @@ def engine_writes(
     gone = frozenset(forgotten)
     for number, node in rows.items():
         if number >> ROW_BITS not in gone:
-            data = None if node is None else encode(pack_node(node))
+            data = None if node is None else encode_node(node)
             yield layout.row_key(family, number), data
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, chain, compress, zip_longest
+from itertools import accumulate, chain, compress, islice, zip_longest
 from operator import add
 from typing import Any, TypeVar
 
@@ -45,6 +45,8 @@ MIN_BATCH_ENTRIES = 8
 """Fewer entries than this are handled one by one."""
 MAX_BATCH_SPREAD = 16
 """So are entries that lie further apart than this on average, because few of them share a leaf."""
+CUTS_PER_ENCODING = 1024
+"""A removal of very many scattered entries encodes the leaves that it has changed after this many."""
 
 
 def is_dense(count: int, span: int) -> bool:
@@ -618,6 +620,9 @@ class Tree:
     def remove_at(self, positions: Sequence[int]) -> None:
         """Remove the entries at the sorted, distinct `positions`, which must be in range."""
         if not (self.is_batch(len(positions)) and is_dense(len(positions), positions[-1] - positions[0])):
+            if len(positions) > CUTS_PER_ENCODING:
+                self._remove_in_parts(positions)
+                return
             for position in reversed(positions):
                 self.cut(position, position + 1)
             return
@@ -630,6 +635,16 @@ class Tree:
             return kept
 
         self.filter(keep, positions[0], positions[-1] + 1)
+
+    def _remove_in_parts(self, positions: Sequence[int]) -> None:
+        """Remove entries one by one, from the last, and encode the leaves that are left behind."""
+        rows = self.nodes.rows
+        for start in reversed(range(0, len(positions), CUTS_PER_ENCODING)):
+            known = len(rows.dirty)
+            for position in reversed(positions[start : start + CUTS_PER_ENCODING]):
+                self.cut(position, position + 1)
+            if rows.is_worth_encoding(len(positions) * rows.leaf_entries):
+                rows.encode_leaves(list(islice(reversed(rows.dirty), len(rows.dirty) - known)))
 
     def filter(self, keep: Filter, start: int, stop: int) -> None:
         """Remove what `keep` rejects from the leaves that overlap the positions [start, stop)."""
@@ -660,6 +675,8 @@ class Tree:
             counts[place] = child.entry_count
         node.subtree_entry_count = sum(counts)
         rebalance_children(rows, node, start, stop)
+        if rows.is_worth_encoding(len(span)):
+            rows.encode_leaves(node.values)
 
     def _filter_leaf(self, leaf: Node, first: int, kept: Sequence[int]) -> None:
         if self.nodes.rows.journals:

@@ -243,6 +243,8 @@ def _deep_copy_node(tree: Tree, node: Node, rows: ValueRows) -> Node:
         copied.values = [
             rows.add(_deep_copy_node(tree, rows.rows.load(number), rows)) for number in node.values
         ]
+        if rows.rows.is_worth_encoding(len(tree)):
+            rows.rows.encode_leaves(copied.values)
     return copied
 
 

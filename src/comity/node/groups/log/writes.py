@@ -27,11 +27,20 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.command_table import NORMALIZERS, with_normalized_arguments
 from comity.store.commands.two_phase import DECIDE
-from comity.store.payloads.batches import FROZEN, TicketRecord, encode_batch
+from comity.store.payloads.batches import (
+    FROZEN,
+    Batch,
+    TicketRecord,
+    decode_batch,
+    decode_batch_sharing,
+    encode_batch,
+)
 from comity.units import MILLISECOND_NS
 
 SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
+MIN_SHARED_ARGUMENTS = 1 << 16
+"""A batch with this many arguments is applied at its origin with the objects that were parsed there."""
 RECHECK_NS = 100 * MILLISECOND_NS
 """How soon a resend is considered again while the batches are under way."""
 ROUND_TRIP_STEP_NS, MAX_DISTANCE_FACTOR = 10 * MILLISECOND_NS, 16
@@ -251,8 +260,11 @@ class WritePipeline:
             sequence, next(reversed(inflight)) if inflight else self.applied_sequence, builder
         )
         if len(payload) > COUNTED_BATCH_BYTES:
-            context.timeout_extension.expect_request(sum(map(len, commands)), len(payload))
+            arguments = sum(map(len, commands))
+            context.timeout_extension.expect_request(arguments, len(payload))
             context.memory.note_size(len(payload))
+            if arguments >= MIN_SHARED_ARGUMENTS:  # Until then, no batch pays for the comparison.
+                self.replica.machine.decode_batch = self._decode_batch
         pending = inflight[sequence] = InflightBatch(sequence, builder, payload, closed_ns=context.now_ns)
         if commands[0][0] == DECIDE:
             pending.awaited = awaited_count(commands) > 0
@@ -327,6 +339,15 @@ class WritePipeline:
             normalized,
             self._ticket_records_of(builder) if self.replica.serves_tickets else (),
         )
+
+    def _decode_batch(self, data: memoryview) -> Batch:
+        """Decode a committed batch. If it is in flight from here, avoid a second copy of many arguments."""
+        if len(data) > COUNTED_BATCH_BYTES:
+            for pending in self.inflight_batches.values():
+                commands = pending.builder.commands
+                if sum(map(len, commands)) >= MIN_SHARED_ARGUMENTS and data == pending.payload:
+                    return decode_batch_sharing(data, commands)
+        return decode_batch(data)
 
     def _ticket_records_of(self, builder: BatchBuilder) -> list[TicketRecord]:
         found = TicketRecordBuilder(self.replica.machine.context)
