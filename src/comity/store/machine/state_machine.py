@@ -41,19 +41,17 @@ from comity.store.execution import (
     read_all,
 )
 from comity.store.feed.log import FeedLog
-from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker
 from comity.store.machine.batch_dedup import MAX_RECENT_REPLY_BYTES, OriginRow
 from comity.store.machine.deferred_indexing import IndexingStep
 from comity.store.machine.digest import digest_of
 from comity.store.machine.footprint import Footprint
-from comity.store.machine.indexer import Indexer
 from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.long_read import LongRead, can_read_view
 from comity.store.machine.long_transaction import LongTransaction
 from comity.store.machine.migration_cursor import REPLACED, REWOUND, MigrationCursor
-from comity.store.machine.recorder import Recorder
+from comity.store.machine.relays import Relays
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
 from comity.store.machine.ticket_records import execute_with_tickets, put_with_tickets
@@ -74,7 +72,6 @@ from comity.store.scripts.overlay import speculate
 from comity.store.search.replica import SharedAnalysis
 from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
-from comity.store.state.index_definition import Definition
 from comity.store.state.probe_keys import count_probe_keys
 from comity.store.state.vector_cache import VectorCache
 from comity.store.state.write_back_cache import WriteBackCache
@@ -196,13 +193,10 @@ class StateMachine:
         context.rows.on_progress, context.before_slow_read = self._report_progress, self._check_deadline
         context.rows.reader.measure(self._disk_speed, self._on_disk_wait)
         context.blocked_keys = self.blocked_keys
-        context.configure_feed = self._configure_feed
-        context.configure_indexes = self._configure_indexes
-        self._indexer = self._new_indexer(context) if context.search_indexes else None
         self._cancel_indexing_step()
         self.indexes_lag = bool(context.search_indexes.deferred)
         """Whether the search indexes lack deferred keys. They cannot be read until a later entry."""
-        self._adopt_feed_settings(context)
+        self._relays = Relays(context, self.changes, self._on_command_failure, self._on_relays_changed)
         context.ready_keys = dict.fromkeys(sorted(self.blocked_keys))
         self._last_batch_cache_misses = 0
         self.applied = self.flushed = self.durable = meta.applied
@@ -235,55 +229,11 @@ class StateMachine:
     def watch(self, changes: ChangeFeed) -> None:
         """Report key changes to `changes` from now on."""
         self.changes = changes
-        self._connect_relays(self._context)
+        self._relays.connect(changes)
 
-    def _connect_relays(self, context: CommandContext) -> None:
-        """Have commands report their changes to the node through the indexer and the recorder, if any."""
-        changes = self.changes
-        for relay in filter(None, (self._recorder, self._indexer)):
-            relay.local, changes = changes, relay
-        context.changes = changes
-        self._has_relays = changes is not self.changes
-
-    def _adopt_feed_settings(self, context: CommandContext) -> None:
-        """Have commands report their changes to a recorder if the feed is on, and otherwise to the node."""
-        settings = context.feed.settings
-        self._recorder = Recorder(context, self.changes) if settings.epoch else None
-        self._connect_relays(context)
-        state = settings.state if settings.epoch else FeedState.RECORDING
-        context.keeps_expired_copies = state is FeedState.PAUSED
-        self._reclaimed_per_entry = (
-            self._replicated_limits.reclaimed_per_entry if state is FeedState.RECORDING else 0
-        )
-
-    def _configure_feed(self, settings: FeedSettings) -> None:
-        recorder = self._recorder or Recorder(self._context, self.changes)
-        recorder.configure(settings)
-        if recorder.next_settings is not None:
-            self._recorder, self._has_relays = recorder, True
-
-    def _new_indexer(self, context: CommandContext) -> Indexer:
-        return Indexer(context, self.changes, self._on_command_failure)
-
-    def _configure_indexes(self, version: int, definitions: list[Definition]) -> None:
-        self._indexer = self._indexer or self._new_indexer(self._context)
-        self._indexer.configure(version, definitions)
-        self._has_relays = True
-
-    def _end_relayed_entry(self, context: CommandContext) -> None:
-        """Bring the indexes and the feed up to date, and adopt the settings that the entry has brought."""
-        if indexer := self._indexer:
-            indexer.end_entry(self.last_entry_command_count)
-            self.indexes_lag = bool(context.search_indexes.deferred)
-            if not context.search_indexes:
-                self._indexer = None
-            if context.changes is not indexer or not self._indexer:
-                self._connect_relays(context)
-        if self._recorder and self._recorder.end_entry():
-            if self._recorder.next_settings is not None:
-                self._adopt_feed_settings(context)
-            if self.on_feed_change is not None:
-                self.on_feed_change()
+    def _on_relays_changed(self, has_relays: bool, may_reclaim: bool) -> None:
+        self._has_relays = has_relays
+        self._reclaimed_per_entry = self._replicated_limits.reclaimed_per_entry if may_reclaim else 0
 
     # -- deferred indexing
 
@@ -322,9 +272,9 @@ class StateMachine:
             step = self.begin_indexing_step()
             step.run(self.on_progress)
             step.close()
-        assert self._indexer is not None
+        assert self._relays.indexer is not None
         self.indexing_step = None
-        self._indexer.adopt(step)
+        self._relays.indexer.adopt(step)
         self.indexes_lag = not step.is_last
         self._analysis = step.analysis if self.indexes_lag else None
 
@@ -421,7 +371,10 @@ class StateMachine:
         if ttl_count is not None:
             self._reclaim_for_new_ttls(context.expiry.count - ttl_count, context.field_ttls_set)
         if self._has_relays:
-            self._end_relayed_entry(context)
+            has_feed_changed = self._relays.end_entry(self.last_entry_command_count)
+            self.indexes_lag = bool(context.search_indexes.deferred)
+            if has_feed_changed and self.on_feed_change is not None:
+                self.on_feed_change()
         if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
         return answers
@@ -636,7 +589,8 @@ class StateMachine:
     @property
     def is_indexing(self) -> bool:
         """Whether the group needs more log entries to index deferred keys, or those older than an index."""
-        return self._indexer is not None and (self._indexer.is_indexing or self.indexes_lag)
+        indexer = self._relays.indexer
+        return indexer is not None and (indexer.is_indexing or self.indexes_lag)
 
     @property
     def frozen_version(self) -> int:
@@ -771,8 +725,8 @@ class StateMachine:
             step = self.indexing_step
             if counts_indexing and self.is_indexing and (step is None or step.is_closed):
                 return AT_ONCE_MS
-            if self._recorder:
-                return self._recorder.next_expiry_ms(None if first is None else first[0])
+            if recorder := self._relays.recorder:
+                return recorder.next_expiry_ms(None if first is None else first[0])
         return None if first is None else first[0]
 
     # -- flushing
