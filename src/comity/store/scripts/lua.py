@@ -9,6 +9,8 @@ import re
 import time  # noqa: TID251 - it only decides when to read the CPU clock, which limits scripts
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
+from itertools import chain, takewhile
+from operator import is_not
 from typing import Any, NamedTuple
 
 import hiredis
@@ -77,7 +79,7 @@ MAX_UNPACKED_BYTES = 1024
 MAX_UNSLICED_ELEMENTS, ELEMENTS_PER_SLICE = 5000, 250
 """The most entries of a table that is passed to a script in one step, and of each part of a larger one."""
 RESULT_ELEMENTS_PER_SLICE = 10_000
-"""A slice ends after this many elements of an array that a script returns."""
+"""A slice ends after this many elements of what a script returns, both in copying and in encoding them."""
 ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
 
@@ -103,6 +105,7 @@ _COMMON_REPLIES: dict[bytes, Any] = {
 _COMMON_REPLY_BYTES = max(map(len, _COMMON_REPLIES))
 _REPLY_TOO_LONG = b"ERR this reply is too long for a script: it has more than %d bytes"
 _BAD_ARGUMENTS = b"ERR Command arguments must be strings or integers"
+_is_not_nil = partial(is_not, None)
 
 
 def sha_of(text: bytes) -> bytes:
@@ -209,7 +212,7 @@ class Lua:
         self.overlay: Overlay | None = None
         """What the running script reads."""
         self._protocol = 2
-        self._reply_bytes_left = 0
+        self._reply_bytes_left = self._reply_elements = 0
         self.timeout_ms = DEFAULT_TIMEOUT_MS
         """The time limit of a script."""
         self.aborted = False
@@ -265,6 +268,7 @@ class Lua:
             self._limits.slice_work,
             self._limits.slice_seconds,
             time.monotonic,
+            RESULT_ELEMENTS_PER_SLICE,
         )
         self._save = runtime.execute(_VARIABLES, MAX_SAVED_VALUES)
 
@@ -436,7 +440,7 @@ class Lua:
             if is_encoded:
                 return bytes(found)
             if ok:
-                self._reply_bytes_left = MAX_RESULT_BYTES
+                self._reply_bytes_left, self._reply_elements = MAX_RESULT_BYTES, 0
                 return self._encode_result(found, protocol)
             if found == b"not enough memory":
                 found = _OUT_OF_MEMORY[5:-2]
@@ -637,6 +641,10 @@ class Lua:
     def _encode_result(self, found: Any, protocol: int) -> bytes:
         """Encode a script's return value as a RESP reply."""
         self._charge_reply(len(found) if isinstance(found, bytes) else 0)
+        self._reply_elements += 1
+        if not self._reply_elements % RESULT_ELEMENTS_PER_SLICE and self._on_slice_ended():
+            self.aborted = True
+            raise ScriptError(self._interruption[1:-2])
         if found.__class__ is int:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))
         if isinstance(found, bytes):
@@ -670,17 +678,22 @@ class Lua:
                 self._charge_reply(len(text))
                 return resp.verbatim(text, protocol, kind[:3].ljust(3))
         if (held := found[b"map"]) is not None and lua51.lua_type(held) == "table":
-            pairs = [[self._encode_result(part, protocol) for part in pair] for pair in held.items()]
-            return resp.mapping([(key, value) for key, value in pairs], protocol)
+            count, body = self._encode_elements(chain.from_iterable(held.items()), protocol)
+            return (b"*%d\r\n" % count if protocol == 2 else b"%%%d\r\n" % (count // 2)) + body
         if (held := found[b"set"]) is not None and lua51.lua_type(held) == "table":
-            return resp.members([self._encode_result(key, protocol) for key in held], protocol)
-        parts: list[bytes] = []
-        while (value := found[len(parts) + 1]) is not None:
+            return (b"*%d\r\n%b" if protocol == 2 else b"~%d\r\n%b") % self._encode_elements(held, protocol)
+        values = takewhile(_is_not_nil, map(found.__getitem__, range(1, INTEGER_MAX)))
+        return b"*%d\r\n%b" % self._encode_elements(values, protocol)
+
+    def _encode_elements(self, values: Iterable[Any], protocol: int) -> tuple[int, bytes]:
+        """Return the number of values and their encoding. One join of very many would outlast a slice."""
+        count, joined, parts = 0, [], []
+        for value in values:
             parts.append(self._encode_result(value, protocol))
-            if not len(parts) % RESULT_ELEMENTS_PER_SLICE and self._on_slice_ended():
-                self.aborted = True
-                raise ScriptError(self._interruption[1:-2])
-        return resp.array(parts)
+            if len(parts) == RESULT_ELEMENTS_PER_SLICE:
+                joined.append(b"".join(parts))
+                count, parts = count + len(parts), []
+        return count + len(parts), b"".join(joined + parts)
 
 
 def _deny_attribute_access(held: Any, name: Any, setting: bool) -> Any:

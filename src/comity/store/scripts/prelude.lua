@@ -1,6 +1,6 @@
 -- The script sandbox. Takes Python callbacks, and returns functions that compile and run scripts and load libraries.
 local modules, command, call, sha1hex, log, numbers, instructions, kilobytes, end_slice, slice_work, slice_seconds,
-  monotonic = ...
+  monotonic, slice_elements = ...
 local error, type, pairs, ipairs, select, tostring, tonumber = error, type, pairs, ipairs, select, tostring, tonumber
 local pcall, unpack, setmetatable, getmetatable, setfenv, loadstring = pcall, unpack, setmetatable, getmetatable, setfenv, loadstring
 local sethook, getinfo = debug.sethook, debug.getinfo
@@ -416,8 +416,13 @@ end
 -- Copy a script's result without its metatables, so that none of its code runs after it has ended.
 local SPECIAL = {"err", "ok", "double", "big_number", "verbatim_string", "map", "set", "source", "line"}
 local PARTS, DEPTH = 262144, 64
-local parts
+local parts, copied
 local function plain(held, depth)
+  copied = copied + 1
+  if copied % slice_elements == 0 then
+    local problem = end_slice()
+    if problem then error({err = problem}, 0) end
+  end
   if type(held) ~= "table" then return held end
   parts = parts + 1
   if parts > PARTS then
@@ -530,6 +535,7 @@ function run(script, place, milliseconds, named, ...)
     if last then found, encoded = concat(pieces, "", 1, last), true end
     if not last or last > MAX_KEPT_PIECES then pieces = {} end
     if not last then
+      copied = 0
       local whole, copy = pcall(plain, found, 1)
       ok, found = ok and whole, copy
     end
