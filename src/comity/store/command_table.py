@@ -163,7 +163,9 @@ COMMANDS_READING_UNDECLARED_KEYS = frozenset(
 INTERNAL_READS_OF_ANY_KEY = frozenset(
     name for name, entry in INTERNAL.items() if "reads_any_key" in entry.flags
 )
-"""The searches. Each is sent alone and depends on no other read, so it may finish later, on a view."""
+"""The searches and COMITY.LIST. Each is sent alone and depends on no other read, so it may finish later, on a
+view.
+"""
 
 
 def nested_command(args: list[bytes]) -> list[bytes]:

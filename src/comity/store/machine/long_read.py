@@ -46,7 +46,7 @@ class LongRead:
         self._view = view = KeysView(source, None if reads_any_key else keys, indexes=indexes_read_by(args))
         view.set_protocol(protocol)
         view.random_counter = draw << 32
-        self._is_search = args[0].upper() in INTERNAL_READS_OF_ANY_KEY
+        self._counts_memory = args[0].upper() in INTERNAL_READS_OF_ANY_KEY
         self._announced_bytes = 0
         cells = [(key, view.flushing.get(key) or source.load(key)) for key in self._versions]
         self._weight = sum([weight_of(key, cell[0]) for key, cell in cells])
@@ -93,9 +93,9 @@ class LongRead:
         return replies[0]
 
     def _estimate_bytes(self, upcoming_elements: int) -> tuple[int, int]:
-        """A search counts what it keeps. Any other read is taken to keep all that it visits."""
+        """An internal read counts what it keeps. Any other is taken to keep all that it visits."""
         view = self._view
-        if self._is_search:
+        if self._counts_memory:
             return view.held_bytes, view.held_bytes
         held = max(self._announced_bytes, COPIES * min(view.loaded_bytes, self._weight))
         elements = max(upcoming_elements, view.scanned_count)

@@ -16,7 +16,7 @@ from comity.store.compat.cursors import parse_cursor
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError, LimitError
 from comity.store.scripts.effects import Read
-from comity.store.scripts.listings import Listing, as_read, candidates, listing_of, selector
+from comity.store.scripts.listings import Listing, as_read, candidates, listing_of, selector, stamp_of
 from comity.store.state.context import CommandContext
 
 MIN_CHUNK_KEYS, MAX_CHUNK_KEYS = 16, 512
@@ -44,6 +44,8 @@ class Page:
             self.listing = listing_of(args, now_ms)
         self.places: list[bytes] = []
         """The hash and name of each key. The last ones may lie after the page."""
+        self.stamps: set[int] = set()
+        """The `stamp_of` the underlying keys, whenever some of them were read."""
         self.is_complete = True
         """False if the pattern was too expensive for one of the keys."""
 
@@ -59,6 +61,7 @@ class _Chunk:
 
     def __init__(self, below: CommandContext, start: bytes, max_keys: int) -> None:
         self.index, self.start, self.max_keys = below.index, start, max_keys
+        self.key_set = below.key_set()
         self.entries: list[tuple[bytes, Cell]] = []
         self.following = b""
         """Where the next chunk starts, or empty if this is the last."""
@@ -100,8 +103,8 @@ class ListingLoop:
         """The underlying log index and time at which all reads were last found current."""
         self._written = SortedList()
         self._read_count = self._write_count = 0
-        self._unfinished: dict[Listing, tuple[int, Read, xxh3_64]] = {}
-        """By its next page: where an iteration began, and its read and digest so far."""
+        self._unfinished: dict[Listing, tuple[int, Read, xxh3_64, set[int]]] = {}
+        """By its next page: where an iteration began, and its read, digest and stamps so far."""
 
     def new_keys(self, reads: dict[bytes, Read], dirty: dict[bytes, Cell]) -> list[bytes]:
         """Return the keys that were first read or written since the last call."""
@@ -131,6 +134,7 @@ class ListingLoop:
             elif chunk is None or chunk.index != below.index or not chunk.has(start):
                 chunk = _Chunk(below, start, MIN_CHUNK_KEYS)
             self._chunk, entries = chunk, chunk.entries
+            page.stamps.add(stamp_of(chunk.key_set, page.listing))
             if (selected := chunk.selected(page.listing)) is None:
                 page.is_complete = False
             else:
@@ -162,17 +166,20 @@ class ListingLoop:
             self._written.update([xxh3_64_digest(key) + key for key in _after(len(self._written), dirty)])
         return _overlaid(self._written.irange(start), dirty, below)
 
-    def record(self, page: Page, end: int, reads: dict[Read, None]) -> None:
+    def record(self, page: Page, end: int, reads: dict[Read, None], with_stamp: bool) -> None:
         """Add a page to `reads`. Consecutive pages become one read, which a replica validates in one walk."""
-        start, earlier, digest = self._unfinished.pop(page.listing, (page.listing.start, None, xxh3_64()))
+        first = page.listing.start, None, xxh3_64(), page.stamps
+        start, earlier, digest, stamps = self._unfinished.pop(page.listing, first)
+        stamps |= page.stamps
+        stamp = min(stamps) if with_stamp and len(stamps) == 1 else 0
         if earlier is not None:
             reads.pop(earlier, None)
         limit = end.to_bytes(HASH_BYTES, "big")
         digest.update(b"".join(page.places[: bisect_left(page.places, limit)] if end else page.places))
-        read = as_read(replace(page.listing, start=start, end=end), digest.intdigest())
+        read = as_read(replace(page.listing, start=start, end=end), digest.intdigest(), stamp)
         reads[read] = None
         if end:
-            self._unfinished[replace(page.listing, start=end)] = start, read, digest
+            self._unfinished[replace(page.listing, start=end)] = start, read, digest, stamps
 
 
 def _after(count: int, keys: dict[bytes, Read] | dict[bytes, Cell]) -> Iterator[bytes]:

@@ -3,6 +3,9 @@
 A listing has no version to compare. So a run records what it asked for, with a digest of the keys that
 matched, and each replica repeats the listing when it validates the run. Unlike a version of the whole key
 set, this costs other writes nothing, and only a change to the result is a conflict. Since cluster format 10.
+
+From format 12 on, the run also records the stamp of the group's `KeySet`. While that stays the same, so does
+the result, and the listing is not repeated.
 """
 
 from __future__ import annotations
@@ -11,9 +14,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 import msgspec
+from msgspec.structs import astuple
 from xxhash import xxh3_64
 
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_KEY_SET_STAMPS
 from comity.store.command import command
 from comity.store.commands.keys import scan_options, type_of
 from comity.store.commands.migration import MALFORMED, MOVED
@@ -22,7 +26,7 @@ from comity.store.compat.glob import literal_suffix, matcher
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError
-from comity.store.state.context import CommandContext
+from comity.store.state.context import CommandContext, KeySet
 from comity.store.state.probe_keys import count_probe_keys, is_probe_key
 
 LIST_KEYS = b"COMITY.LIST"
@@ -31,6 +35,9 @@ POSITIONS = 1 << 8 * HASH_BYTES
 
 LISTING = -3
 """In place of a `Read`'s last deletion: its key is an encoded `Listing`, and its version is the digest."""
+
+PLACE_OVERHEAD_BYTES = 60
+"""The memory of a listed key beyond its length."""
 
 TOO_MANY_KEYS = (
     b"ERR a script can list at most %d bytes of keys in another shard: nothing was done; scan outside the "
@@ -52,16 +59,26 @@ class Listing(msgspec.Struct, array_like=True, frozen=True):
     """The position after the range, or 0 for the end of the hash order."""
 
 
+class StampedListing(Listing, frozen=True):
+    """A listing in a `Read`."""
+
+    stamp: int = 0
+    """The `stamp_of` the keys that were listed."""
+
+
 class ListedKeys(msgspec.Struct, array_like=True):
     """The reply to COMITY.LIST."""
 
     digest: int
     places: list[bytes]
     """The hash and name of each key, in order."""
+    stamp: int = 0
+    """The `stamp_of` the keys that were listed."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_listing = msgspec.msgpack.Decoder(Listing).decode
+_decode_stamped = msgspec.msgpack.Decoder(StampedListing).decode
 _decode_listed = msgspec.msgpack.Decoder(ListedKeys).decode
 
 
@@ -128,17 +145,30 @@ def digest_of(ctx: CommandContext, listing: Listing) -> int:
         return 0
 
 
-def as_read(listing: Listing, digest: int) -> tuple[bytes, int, int]:
+def stamp_of(key_set: KeySet | None, listing: Listing) -> int:
+    """Return the stamp of a set of keys if their names alone decide a listing's result, and otherwise 0."""
+    if key_set is None or listing.type_name or 0 < key_set.first_expiry_ms <= listing.now_ms:
+        return 0
+    return key_set.stamp
+
+
+def _current_stamp(ctx: CommandContext, listing: Listing) -> int:
+    return stamp_of(ctx.key_set(), listing) if ctx.format >= WITH_KEY_SET_STAMPS else 0
+
+
+def as_read(listing: Listing, digest: int, stamp: int = 0) -> tuple[bytes, int, int]:
     """Return the `Read` that validates a listing."""
-    return _encode(listing), digest, LISTING
+    return _encode((*astuple(listing), stamp) if stamp else listing), digest, LISTING
 
 
 def is_listing_current(ctx: CommandContext, encoded: bytes, digest: int) -> bool:
     """Return whether the listing in a `Read` still has the same result."""
     try:
-        listing = _decode_listing(encoded)
+        listing = _decode_stamped(encoded)
         if listing.pattern is not None:  # The work counts towards the budget of the log entry.
             ctx.scanned_count += ctx.keys * ((listing.end - listing.start - 1) % POSITIONS + 1) // POSITIONS
+        if listing.stamp and listing.stamp == _current_stamp(ctx, listing):
+            return True
         return digest_of(ctx, listing) == digest
     except (msgspec.MsgspecError, OverflowError):
         return False
@@ -154,6 +184,10 @@ def decode_listed_keys(reply: bytes) -> ListedKeys:
     return _decode_listed(reply.partition(b"\r\n")[2][:-2])
 
 
+def _listed_keys_reply(listed: ListedKeys) -> bytes:
+    return bulk(_encode(listed if listed.stamp else (listed.digest, listed.places)))
+
+
 def list_keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.LIST bytes version listing: return a listing's result. Fail if it exceeds `bytes`."""
     if integer(args[2]) < ctx.frozen_version:
@@ -163,21 +197,22 @@ def list_keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
     if listing.pattern is None:
-        return bulk(_encode(ListedKeys(digest_of(ctx, listing), [])))
+        return _listed_keys_reply(ListedKeys(digest_of(ctx, listing), []))
     places, room = [], integer(args[1])
     for place in _places(ctx, listing):
         places.append(place)
         room -= len(place)
+        ctx.hold(PLACE_OVERHEAD_BYTES + 3 * len(place))  # The reply is copied once.
         if room < 0:
             raise CommandError(TOO_MANY_KEYS % integer(args[1]))
-    return bulk(_encode(ListedKeys(_digest(places), places)))
+    return _listed_keys_reply(ListedKeys(_digest(places), places, _current_stamp(ctx, listing)))
 
 
 # fmt: off
 COMMANDS = (
     command(
-        "COMITY.LIST bytes version listing", 4, "readonly internal", list_keys, "comity", "7.0.0",
-        "Return the names of keys to a node that runs a script across shards", min_format=FIRST,
+        "COMITY.LIST bytes version listing", 4, "readonly internal reads_any_key", list_keys, "comity",
+        "7.0.0", "Return the names of keys to a node that runs a script across shards", min_format=FIRST,
     ),
 )
 # fmt: on

@@ -29,7 +29,7 @@ from comity.store.scripts.listing_loops import ListingLoop, Page
 from comity.store.scripts.listings import as_read, digest_of, listing_of
 from comity.store.scripts.variables import Undo
 from comity.store.search.replica import indexing_visits
-from comity.store.state.context import CommandContext
+from comity.store.state.context import CommandContext, KeySet
 from comity.store.values.node import Node
 from comity.store.values.rows import STEPS_PER_REPORT, Rows
 
@@ -128,6 +128,7 @@ class Overlay(CommandContext):
         "script_flushed_all",
         "script_flushes",
         "skips_uncached",
+        "stamps_listings",
         "touched_keys",
         "underlying",
         "undos",
@@ -166,6 +167,8 @@ class Overlay(CommandContext):
 
     def _begin_run(self, below: CommandContext) -> None:
         self.underlying = below
+        self.stamps_listings = False
+        """Whether `listings` carry the stamp of the underlying keys."""
         self.end_slice: Callable[[], bytes] = _outgrow
         """Suspends a long run until its next slice. It returns the error that aborts the run, or b""."""
         self.now_ms = below.now_ms
@@ -352,6 +355,9 @@ class Overlay(CommandContext):
         below = None if self.all_keys_deleted else self.underlying
         return self._listing_loop().walk(self.dirty, below, position, self.end_slice)
 
+    def key_set(self) -> KeySet | None:
+        return None if self.dirty or self.drafts or self.all_keys_deleted else self.underlying.key_set()
+
     def _listing_loop(self) -> ListingLoop:
         if self._loop is None:
             self._loop = ListingLoop()
@@ -462,7 +468,7 @@ class Overlay(CommandContext):
         if self.listings is None or self.all_keys_deleted:
             return
         if page is not None and page.is_complete:
-            self._listing_loop().record(page, page.end(reply), self.listings)
+            self._listing_loop().record(page, page.end(reply), self.listings, self.stamps_listings)
             return
         name, listing, below = args[0].upper(), listing_of(args, self.now_ms), self.underlying
         if name == b"RANDOMKEY" and reply != self.null:

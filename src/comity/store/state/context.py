@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, repeat
-from typing import Any
+from typing import Any, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -35,7 +35,7 @@ from comity.store.limits import (
     REPLY_BYTES_PER_SCANNED_KEY,
 )
 from comity.store.sessions.client_sessions import SessionTable
-from comity.store.state.deletions import Deletions
+from comity.store.state.deletions import Deletions, encode_words
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 from comity.store.state.index_definition import Definition
 from comity.store.state.index_set import IndexSet
@@ -80,6 +80,15 @@ Counters = tuple[int, int, int]
 """The work counters of a `CommandContext`: (random numbers drawn, bytes generated, keys and elements
 scanned).
 """
+
+
+class KeySet(NamedTuple):
+    """Identifies the names of a group's keys, including expired ones. It is the same on all replicas."""
+
+    stamp: int
+    """Changes whenever a key is created or deleted."""
+    first_expiry_ms: int
+    """The earliest expiry time of a key, or 0 if none has one."""
 
 
 class CommandContext(WriteBackCache):
@@ -694,6 +703,15 @@ class CommandContext(WriteBackCache):
         if 0 < cell[2] <= self.now_ms:
             return 0, max(deleted, cell[1] & INDEX_MASK)
         return cell[1], deleted
+
+    def key_set(self) -> KeySet | None:
+        """Return what identifies the present set of keys, or None if that is unknown.
+
+        Every deletion changes `deletions`, and without one, every new key changes the number of keys.
+        """
+        first = self.expiry.first()
+        stamp = xxh3_64_intdigest(encode_words(self.deletions.by_bucket), self.keys)
+        return KeySet(stamp, 0 if first is None else first[0])
 
     def unchanged(self, key: bytes, version: int, deleted: int) -> bool:
         """Return True if a key has not changed since WATCH saw it with this `version` and last deletion

@@ -7,7 +7,8 @@ from collections.abc import Iterator, Sequence
 from comity.store.engines import EngineView
 from comity.store.engines.layout import ABSENT, Cell, cell_key
 from comity.store.engines.memory import MemoryEngine
-from comity.store.state.context import CommandContext
+from comity.store.engines.reader import MAX_SLICE_BYTES, MAX_SLICE_RECORDS
+from comity.store.state.context import CommandContext, KeySet
 from comity.store.values.records import decode_cell
 from comity.store.values.rows import RowsView
 
@@ -17,7 +18,7 @@ class KeysView(CommandContext):
     that context, and may be used on one other thread in between.
     """
 
-    __slots__ = ("_rows_view", "_scanned", "_stored", "held_bytes")
+    __slots__ = ("_key_set", "_rows_view", "_scanned", "_stored", "held_bytes")
 
     def __init__(
         self,
@@ -40,6 +41,7 @@ class KeysView(CommandContext):
             self.search_indexes = source.search_indexes.on_rows(self.rows, indexes)
         else:
             self.flushing = {key: source.dirty.get(key) or source.load(key) for key in keys}
+        self._key_set = source.key_set() if keys is None else None
         self.held_bytes = 0
         """The sum of what was passed to `hold`."""
         self.keys, self.now_ms, self.index = source.keys, source.now_ms, source.index
@@ -57,6 +59,9 @@ class KeysView(CommandContext):
     def hold(self, size: int) -> None:
         self.held_bytes += size
 
+    def key_set(self) -> KeySet | None:
+        return self._key_set
+
     def load(self, key: bytes) -> Cell:
         cell = self.flushing.get(key)
         if cell is None:
@@ -73,7 +78,15 @@ class KeysView(CommandContext):
         return self._scanned.scan(start, end)
 
     def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
-        return ([record] for record in self._scanned.scan(start, end))
+        found, size = [], 0
+        for record in self._scanned.scan(start, end):
+            found.append(record)
+            size += len(record[1])
+            if len(found) >= MAX_SLICE_RECORDS or size >= MAX_SLICE_BYTES:
+                yield found
+                found, size = [], 0
+        if found:
+            yield found
 
     def close(self) -> None:
         """Release what the view pins in the source and its engine."""

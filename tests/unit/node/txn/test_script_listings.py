@@ -12,12 +12,14 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.replies import parse_replies
 from tests.support.scripts import call, clients, evaluate, send_together
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, Formats
+from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, WITH_KEY_SET_STAMPS, Formats
+from comity.store import execution
 from comity.store.compat.glob import matcher
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
+from comity.store.scripts import listings
 from comity.store.scripts.effects import are_current
-from comity.store.scripts.listings import candidates
+from comity.store.scripts.listings import Listing, candidates, decode_listed_keys, encode_list_keys
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
 from comity.store.state.view import KeysView
 
@@ -270,3 +272,90 @@ def test_scan_loop_stops_once_a_key_that_it_has_read_changes():
     overlay.underlying.index += 1
     overlay.underlying.put(b"a", b"w", 0)
     assert overlay.call([b"SCAN", b"0"]) == STALE
+
+
+@pytest.fixture
+def repeated(monkeypatch):
+    """Return a list of the listings that validations have repeated."""
+    found, digest_of = [], listings.digest_of
+    monkeypatch.setattr(listings, "digest_of", lambda ctx, each: found.append(each) or digest_of(ctx, each))
+    return found
+
+
+@pytest.mark.parametrize("database", [0, SHARDED, REMOTE])
+@pytest.mark.parametrize("ending", ["", "redis.call('DEL', 'key1')"])
+def test_listing_of_unchanged_keys_is_not_repeated(cluster, repeated, database, ending):
+    client = Client(cluster, 2, database)
+    client.pipeline(*[f"SET key{number} 1 EX 1000" for number in range(20)])
+    cluster.run(50)
+    scan_all = SCAN_ALL.replace(", 'TYPE', 'string'", "")
+    assert evaluate(client, f"local count = {scan_all} {ending} return count") == 20
+    cluster.run(50)
+    assert not repeated
+
+
+@pytest.mark.slow
+def test_other_shard_lists_many_keys_in_slices(cluster, monkeypatch):
+    client, long_reads, begin = Client(cluster, 2, REMOTE), [], StateMachine.begin_long_read
+    monkeypatch.setattr(
+        StateMachine, "begin_long_read", lambda *args: long_reads.append(args[1][0]) or begin(*args)
+    )
+    assert call(client, ("MSET", *[word for number in range(9000) for word in (number, 1)])) == OK
+    assert call(client, ("SELECT", 0)) == OK
+    text = f"redis.call('SELECT', {REMOTE}) return #redis.call('KEYS', '*7')"
+    assert evaluate(client, text) == 900
+    assert long_reads == [b"COMITY.LIST"]
+
+
+WRITES = (
+    "SET {} w", "SET {} w KEEPTTL", "SET {} w PXAT 1005", "PEXPIREAT {} 1005", "PEXPIREAT {} 2000",
+    "PERSIST {}", "PEXPIREAT {} 1", "DEL {}", "RENAME {} {}", "SADD {} m", "SREM {} m", "SUNIONSTORE {} {}",
+)  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), (b"TYPE", b"string")])
+def test_stamp_never_changes_the_outcome_of_a_validation(options, repeated):
+    def write(state, random):
+        state.index += 1
+        command = random.choice(WRITES).format(random.randrange(45), random.randrange(45))
+        execution.execute(state, command.encode().split())
+
+    spared = 0
+    for seed in range(300):
+        random, overlay = Random(seed), overlay_above(b"%d" % number for number in range(40))
+        state, overlay.now_ms, overlay.stamps_listings = overlay.underlying, 1010, True
+        for _ in range(random.randrange(4)):
+            write(state, random)
+        for _ in scan_pages(overlay, b"COUNT", b"12", *options):
+            for _ in range(random.choice((0, 0, 1, 2))):
+                write(state, random)
+        repeated.clear()
+        is_current = are_current(state, overlay.listings, 1010)
+        spared += not repeated
+        state.format = WITH_KEY_SET_STAMPS - 1
+        repeated.clear()
+        assert is_current == are_current(state, overlay.listings, 1010), seed
+        assert repeated
+    assert (spared > 30) == (not options)
+
+
+def test_key_that_seemed_expired_only_during_a_scan_is_a_conflict():
+    overlay = overlay_above(names := [b"%d" % number for number in range(100)])
+    state, overlay.now_ms, overlay.stamps_listings = overlay.underlying, 1010, True
+    pages = scan_pages(overlay, b"COUNT", b"3")
+    key = min(set(names) - set(next(pages)))
+    state.index += 1
+    state.put(key, b"v", 1005)
+    assert not any(key in keys for keys in pages)
+    state.index += 1
+    state.put(key, b"v", 0)
+    assert not are_current(state, overlay.listings, 1010)
+
+
+def test_listed_keys_have_a_stamp_only_from_its_format_on():
+    state, command = overlay_above([b"a"]).underlying, encode_list_keys(100, 0, Listing(b"*", 1000))
+    view = KeysView(state, None)
+    assert decode_listed_keys(listings.list_keys(view, command)).stamp == state.key_set().stamp
+    state.format = WITH_KEY_SET_STAMPS - 1
+    assert listings.list_keys(state, command).endswith(b"a\r\n")

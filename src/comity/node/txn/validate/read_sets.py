@@ -71,7 +71,7 @@ def of_fetched_keys(
         for listing, results in keys.listings.items():
             for number, result in results.items():
                 part = parts.of(router.serving_handle(number))
-                part.watches.append(as_read(listing, result.digest))
+                part.watches.append(as_read(listing, result.digest, result.stamp))
                 part.commands.append([b"DBSIZE"])  # It locks the whole group until the commit.
     parts.add_receipt(router, txn)
     for part in parts.values():
