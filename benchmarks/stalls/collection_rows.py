@@ -48,6 +48,10 @@ def _build_lists(server: Server, size: Size) -> None:
     load(server, size.of(MAX_ELEMENTS), lambda part: _rpush("longest", part))
 
 
+def _copy_longest(server: Server, size: Size) -> None:
+    server.admin("COPY", "longest", "moved")
+
+
 def _group(server: Server, size: Size) -> None:
     server.admin("XGROUP", "DESTROY", "big", "group")
     server.admin("XGROUP", "CREATE", "big", "group", 0)
@@ -96,6 +100,7 @@ SET = DataSet(
         write("SUNIONSTORE other big"),
         write("SPOP other {half}", before=copy),
         write("SADD of every member", lambda size: [("SADD", "other", *members(size.elements))]),
+        write("SADD of 2,100,000 members", lambda size: [("SADD", "other", *members(size.of(ARGUMENTS)))]),
     ],
 )
 LIST = DataSet(
@@ -114,7 +119,9 @@ LIST = DataSet(
         write("LINSERT longest BEFORE absent 0"),
         write("LREM longest 1 absent"),
         write("COPY longest other"),
+        write("SORT longest STORE other"),
         write("RPUSH of 2,100,000 elements", lambda size: _rpush("other", range(size.of(ARGUMENTS)))),
+        write("MOVE moved 1", before=_copy_longest),
     ],
 )
 SORTED_SET = DataSet(
@@ -129,6 +136,7 @@ SORTED_SET = DataSet(
         write("ZREMRANGEBYSCORE other 0 {half}", before=copy),
         write("ZPOPMIN other {half}", before=copy),
         write("ZADD of every member", lambda size: _zadd("other", range(size.elements))),
+        write("ZADD of 1,050,000 members", lambda size: _zadd("other", range(size.of(ARGUMENTS // 2)))),
     ],
 )
 GEO = DataSet(
