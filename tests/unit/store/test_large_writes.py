@@ -8,17 +8,13 @@ import pytest
 from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.formats.versions import WITH_LARGE_COLLECTIONS
-from comity.store.commands import migration
-from comity.store.commands.excerpts import encode_fetch, fetch
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
 from comity.store.execution import INTERNAL_ERROR
 from comity.store.limits import StoreLimits
-from comity.store.scripts.fetched_keys import FetchedKeys
 from comity.store.types import large_sort, set_algebra
-from comity.store.types.sets import commands as set_commands
 from comity.store.types.streams import pel
-from comity.store.values import packed_strings, rows, tree, value
+from comity.store.values import rows, tree, value
 
 SIZE = 120
 TEMPLATES = """
@@ -145,9 +141,6 @@ def test_replicas_store_the_same_rows_whenever_they_flush_restart_or_take_a_snap
 def encode_every_leaf(monkeypatch) -> None:
     monkeypatch.setattr(rows, "MIN_ENTRIES_TO_ENCODE", 0)
     monkeypatch.setattr(tree, "CUTS_PER_ENCODING", 2)
-    monkeypatch.setattr(packed_strings, "CHUNK_STRINGS", 16)
-    monkeypatch.setattr(rows, "INSERTIONS_PER_ENCODING", 5)
-    monkeypatch.setattr(set_commands, "ARGUMENTS_PER_STEP", 7)
 
 
 def history_with_copies(seed: int) -> list[object]:
@@ -195,78 +188,6 @@ def test_rewriting_a_long_list_keeps_no_object_for_each_element(monkeypatch, com
     finally:
         tracemalloc.stop()
     assert held_bytes < count * sys.getsizeof(b"other") * 0.7
-
-
-def payload_of(replica: Replica, key: bytes) -> bytes:
-    return replica.run([b"DUMP", key])[0].partition(b"\r\n")[2][:-2]
-
-
-def moved(replica: Replica, key: bytes, target: bytes) -> list[list[bytes]]:
-    """Return the commands that store a key as `target`, made as by the node that runs a MOVE."""
-    context = replica.machine.context
-    fetched = FetchedKeys(context.now_ms, 0)
-    context.reply_budget = 1 << 30
-    reply = fetch(context, encode_fetch(1 << 30, 0, {key: None}))
-    fetched.add([key], reply.partition(b"\r\n")[2][:-2])
-    return copy_commands(target, fetched.cell(key))
-
-
-def history_of_whole_collections(seed: int) -> list[object]:
-    """Return the replies to commands that build whole collections, and the stored rows after each."""
-    chooser, replica = random.Random(seed), Replica(Log(), limits=SMALL)
-    forms = [b"7", b"7", b"-0", b"%d", b"-%d.5", b"%de1", b"0" * chooser.choice([1, 300]) + b"%d"]
-    elements = [chooser.choice(forms).replace(b"%d", b"%d" % chooser.randrange(99)) for _ in range(SIZE)]
-    replica.run(*building(chooser), [b"RPUSH", b"n", *elements], [b"RPUSH", b"bad", *elements, b"x"])
-    steps = [
-        [words(f"SORT {key} {order} LIMIT {start} {count} STORE {chooser.choice(['out', 'other'])}")]
-        for key in ("n", "bad")
-        for order in ("ASC", "DESC", "ALPHA", "ALPHA DESC")
-        for start, count in ((-1, -1), (chooser.randrange(SIZE), chooser.randrange(SIZE)), (0, 0), (2**62, 1))
-    ]
-    steps += [[words("SORT n DESC STORE n")], [[b"SADD", b"new", *elements], words("SMEMBERS new")]]
-    steps += [[[b"SADD", b"many", *[b"m%d" % chooser.randrange(2000) for _ in range(900)]]]]
-    for options in ("", "GT CH"):
-        pairs = " ".join(f"{chooser.randrange(-3, 9)} {chooser.randrange(2 * SIZE)}" for _ in range(SIZE))
-        steps += [[words(f"ZADD z {options} {pairs}")]]
-    for key in (*KEYS, b"n"):
-        steps += [[[b"RESTORE", b"out", b"0", payload_of(replica, key), b"REPLACE"]]]
-        steps += [moved(replica, key, b"out")]
-    seen = [(step, replica.run(*step, words("MEMORY USAGE out")), stored_rows(replica)) for step in steps]
-    assert INTERNAL_ERROR[:30].decode() not in repr(seen)
-    return [*seen, replica.machine.digest()]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
-def test_packed_elements_change_neither_replies_nor_stored_rows(monkeypatch, seed):
-    use_small_steps(monkeypatch)
-    monkeypatch.setattr(migration, "PART_BYTES", 2000)
-    expected = history_of_whole_collections(seed)
-    encode_every_leaf(monkeypatch)
-    assert history_of_whole_collections(seed) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("command", ["SORT", "RESTORE", "MOVE"])
-def test_building_a_long_list_never_holds_an_object_for_each_element(monkeypatch, command):
-    encode_every_leaf(monkeypatch)
-    monkeypatch.setattr(large_sort, "RUN_ITEMS", 1024)
-    monkeypatch.setattr(migration, "PART_BYTES", 40_000)
-    chooser, count, replica = random.Random(0), 20_000, Replica(Log(), limits=StoreLimits(cache_bytes=10_000))
-    replica.run([b"RPUSH", b"l", *[b"%d" % max(10, chooser.randrange(-99, 99)) for _ in range(count)]])
-    replica.flush()
-    steps = {
-        "SORT": words("SORT l STORE out"),
-        "RESTORE": [b"RESTORE", b"out", b"0", payload_of(replica, b"l")],
-    }
-    tracemalloc.start()
-    try:
-        replica.run(*(moved(replica, b"l", b"out") if command == "MOVE" else [steps[command]]))
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert replica.run(words("LLEN out")) == [b":%d\r\n" % count]
-    assert peak_bytes < count * (sys.getsizeof(b"10") + 8)
 
 
 def stored_rows(replica: Replica) -> list[tuple[bytes, bytes]]:

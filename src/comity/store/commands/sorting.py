@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from itertools import chain, islice, pairwise
+from collections.abc import Sequence
+from itertools import pairwise
 
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
@@ -19,15 +19,12 @@ from comity.store.types.elements import (
     stepwise,
 )
 from comity.store.types.hashes.transfer import field_of
-from comity.store.types.large_sort import first_sorted, large_sorted, packed_sorted
-from comity.store.types.lists.transfer import new_list, new_long_list
+from comity.store.types.large_sort import first_sorted, large_sorted
+from comity.store.types.lists.transfer import new_list
 from comity.store.types.registry import type_of
 from comity.store.types.sorted_sets.order import SCORE_BYTES, sortable_score
 from comity.store.values.node import ENTRY_BYTES
-from comity.store.values.packed_strings import PackedStrings
 from comity.store.values.paged_string import PagedString, as_string
-from comity.store.values.tree import Tree
-from comity.store.values.value import LIST, Value
 
 NOT_A_NUMBER = b"ERR One or more scores can't be converted into double"
 
@@ -129,40 +126,9 @@ def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[
     return [place[SCORE_BYTES:] for place in first_sorted(places, count or 1, len(found), options.reverse)]
 
 
-def _long_list(ctx: CommandContext, key: bytes) -> Tree | None:
-    """Return the tree of a list that has too many elements to hold them all as objects."""
-    cell = ctx.cell(key)
-    if cell is None or not isinstance(value := cell[0], Value) or value.kind is not LIST:
-        return None
-    return value.trees[0] if ctx.rows.is_worth_encoding(len(value.trees[0])) else None
-
-
-def _store_packed(ctx: CommandContext, options: _Options, tree: Tree, key: bytes) -> bytes:
-    """Sort a list by its own elements and store it, with the results and the charges of `sort`."""
-    ctx.charge_visits(check_count(ctx, len(tree)))
-    found: Iterable[bytes] = chain.from_iterable(values for _, values in tree.spans())
-    if options.alphabetic:
-        found = packed_sorted(found, options.reverse)
-    else:
-        places = (sortable_score(parse_score(ctx, each, NOT_A_NUMBER)) + each for each in found)
-        found = (place[SCORE_BYTES:] for place in packed_sorted(places, options.reverse))
-    shown = PackedStrings(islice(found, min(max(0, options.start), len(tree)), None))
-    if 0 <= options.count < len(shown):
-        shown = PackedStrings(islice(shown, options.count))
-    ctx.charge_visits(check_count(ctx, len(shown)))
-    ctx.charge_bytes(sum(map(len, shown)), ENTRY_BYTES * len(shown))
-    ctx.delete(key)
-    if shown:
-        ctx.put(key, new_long_list(ctx, shown))
-    return number(len(shown))
-
-
 def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SORT and SORT_RO: sort a list, a set or a sorted set."""
     options = _Options(args[2:], stores=args[0].upper() == b"SORT")
-    is_plain = options.by_pattern == b"#" and not (options.keeps_order or options.get_patterns)
-    if is_plain and options.store_key is not None and (tree := _long_list(ctx, args[1])) is not None:
-        return _store_packed(ctx, options, tree, options.store_key)
     found, ordered, ranked = _elements(ctx, args[1])
     is_corrected = ctx.format >= WITH_CORRECTED_REPLIES
     if not options.keeps_order or (

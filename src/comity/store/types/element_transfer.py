@@ -24,7 +24,6 @@ from comity.store.types.data_type import (
 from comity.store.types.elements import check_count, check_decoded, members_of
 from comity.store.types.small_order import inserted
 from comity.store.values.node import ENTRY_BYTES
-from comity.store.values.packed_strings import PackedStrings
 from comity.store.values.value import Value
 
 CHUNK_ELEMENTS = 2000
@@ -43,8 +42,6 @@ class Elements(NamedTuple):
     """Returns the command that adds elements to a key."""
     build: Callable[[CommandContext, list[bytes]], Value]
     """Returns a new value with the elements, or raises `FormatError`."""
-    build_packed: Callable[[CommandContext, PackedStrings], Value] | None = None
-    """Replaces `build` in RESTORE, if the type does not need all its elements at once."""
 
     def commands(self, key: bytes, elements: Iterable[bytes]) -> Iterator[Words]:
         """Yield commands of bounded size that add elements to a key."""
@@ -94,11 +91,6 @@ class _Codec(NamedTuple):
     route: Literal["either"] = "either"
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value:
-        if self.elements.build_packed is not None:
-            packed = PackedStrings()
-            _read_into(packed, reader, self.decode, self.elements.width, ctx)
-            charge_elements(ctx, packed, self.elements.width)
-            return self.elements.build_packed(ctx, packed)
         found = read_payload(reader, self.decode, self.elements.width, ctx)
         charge_elements(ctx, found, self.elements.width)
         return self.elements.build(ctx, found)
@@ -112,29 +104,19 @@ def read_payload(
 ) -> list[bytes]:
     """Return all elements of a payload, or raise `FormatError`. With `ctx`, stop at a command's limits."""
     found: list[bytes] = []
-    _read_into(found, reader, decode, width, ctx)
-    return found
-
-
-def _read_into(
-    found: list[bytes] | PackedStrings,
-    reader: Reader,
-    decode: Decoder,
-    width: int,
-    ctx: CommandContext | None,
-) -> None:
     size = 0
     for chunk in chunks(chain.from_iterable(decode(reader)), width):
-        found.extend(chunk)
+        found += chunk
         if ctx is not None:
             size += sum(map(len, chunk))
             check_decoded(ctx, len(found) // width, size)
     reader.expect_end()
     if not found:
         raise FormatError("the value is empty")
+    return found
 
 
-def charge_elements(ctx: CommandContext, found: list[bytes] | PackedStrings, width: int) -> None:
+def charge_elements(ctx: CommandContext, found: list[bytes], width: int) -> None:
     """Count the work of restoring items that have `width` elements each."""
     items = len(found) // width
     ctx.charge_visits(

@@ -6,13 +6,11 @@ at nearly every comparison.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from heapq import nlargest, nsmallest
-from itertools import chain, islice, pairwise
+from itertools import chain, islice
 from typing import Any, TypeVar
-
-from comity.store.values.packed_strings import Chunk, pack, unpack
 
 Item = TypeVar("Item", bound=Any)
 
@@ -35,28 +33,6 @@ def first_sorted(items: Iterable[Item], count: int, total: int, reverse: bool = 
 def large_sorted(items: list[Item]) -> list[Item]:
     """Return `sorted(items)`."""
     return sorted(items) if len(items) <= RUN_ITEMS else list(chain.from_iterable(_sorted_pieces(items)))
-
-
-def packed_sorted(strings: Iterable[bytes], reverse: bool) -> Iterator[bytes]:
-    """Yield strings in sort order, by the method of `_sorted_pieces`, and keep those that wait packed."""
-    rest, step = iter(strings), max(1, RUN_ITEMS // SAMPLES_PER_RUN)
-    runs: list[Chunk] = []
-    samples: list[bytes] = []
-    while run := sorted(islice(rest, RUN_ITEMS)):
-        samples += run[len(runs) % step :: step]
-        runs.append(pack(run))
-    pivots = sorted(set(sorted(samples)[SAMPLES_PER_RUN::SAMPLES_PER_RUN]))
-    # The strings that equal a pivot may be most of all. They get the odd pieces, which need no sorting.
-    pieces: list[list[Chunk]] = [[] for _ in range(2 * len(pivots) + 1)]
-    while runs:
-        run = unpack(runs.pop())
-        cuts = [cut(run, pivot) for pivot in pivots for cut in (bisect_left, bisect_right)]
-        for parts, (start, stop) in zip(pieces, pairwise([0, *cuts, len(run)]), strict=True):
-            if start < stop:
-                parts.append(pack(run[start:stop]))
-    for at in reversed(range(len(pieces))) if reverse else range(len(pieces)):
-        piece, pieces[at] = chain.from_iterable(map(unpack, pieces[at])), []
-        yield from piece if at % 2 else sorted(piece, reverse=reverse)
 
 
 def _sorted_pieces(items: list[Item]) -> Iterator[list[Item]]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Any
 
 from comity.store.values.node import Node
-from comity.store.values.packed_strings import PackedStrings
-from comity.store.values.rows import Rows, ValueRows, compact
+from comity.store.values.rows import Rows, ValueRows
 
 MAX_LEAF_BYTES = 8 << 10
 """The size limit of a leaf that has more than one entry. It does not apply if splitting is disabled."""
@@ -141,35 +140,14 @@ def build(nodes: ValueRows, keys: list[bytes], values: list[Any]) -> Node:
     nodes.content_bytes += root.size
     if _fits(root, rows.max_inline_entries):
         return root
-    step = _entries_per_built_leaf(rows)
+    step = rows.leaf_entries - rows.leaf_entries // 4
     parts = [
         Node(keys[at : at + step], values[at : at + step], None, rows.epoch)
         for at in range(0, root.own_entry_count, step)
     ]
-    return _build_above(nodes, [leaf for part in parts for leaf in _split_by_size(part)], has_keys=bool(keys))
-
-
-def build_sequence(nodes: ValueRows, values: PackedStrings) -> Node:
-    """Like `build` for a sequence. If it is long, each leaf is encoded as soon as it is complete."""
-    rows, rest = nodes.rows, iter(values)
-    if not (0 < rows.max_inline_entries < len(values) and rows.is_worth_encoding(len(values))):
-        return build(nodes, [], list(rest))
-    step = _entries_per_built_leaf(rows)
-    parts = (Node([], list(islice(rest, step)), None, rows.epoch) for _ in range(0, len(values), step))
-    leaves = [compact(leaf) for part in parts for leaf in _split_by_size(part)]
-    nodes.content_bytes += sum([leaf.size for leaf in leaves])
-    return _build_above(nodes, leaves, has_keys=False)
-
-
-def _entries_per_built_leaf(rows: Rows) -> int:
-    return rows.leaf_entries - rows.leaf_entries // 4
-
-
-def _build_above(nodes: ValueRows, level: list[Node], *, has_keys: bool) -> Node:
-    """Return the root of a new tree with the leaves `level`."""
-    rows, separators = nodes.rows, [b""]
-    if has_keys:
-        separators += [separator_key(left.keys[-1], right.keys[0]) for left, right in pairwise(level)]
+    level = [leaf for part in parts for leaf in _split_by_size(part)]
+    separators = [b""]
+    separators += [separator_key(left.keys[-1], right.keys[0]) for left, right in pairwise(level) if keys]
     step = rows.inner_entries - rows.inner_entries // 4
     while len(level) > 1:
         starts = range(0, len(level), step)
@@ -177,7 +155,7 @@ def _build_above(nodes: ValueRows, level: list[Node], *, has_keys: bool) -> Node
         separators = [group[0][0] for group in groups if group[0]]
         level = [
             Node(
-                [b"", *below[1:]] if has_keys else [],
+                [b"", *below[1:]] if keys else [],
                 [nodes.add(node) for node in children],
                 [node.entry_count for node in children],
                 rows.epoch,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import islice
 from typing import Any
 
 import msgspec
@@ -40,7 +39,6 @@ KEPT_ROWS_PER_STEP = 4
 """The factor by which reports are rarer in `Rows.keeping_loaded_rows`."""
 MIN_ENTRIES_TO_ENCODE = 1 << 18
 """A command that rewrites the leaves of this many entries keeps them in their stored form until the flush."""
-INSERTIONS_PER_ENCODING = 1024
 
 Packed = tuple[list[bytes], list[Any], list[int] | None]
 """The stored form of a node: its keys, its values, and its children's entry counts (None in a leaf)."""
@@ -60,11 +58,10 @@ class EncodedLeaf(Node):
     threads may do so at once, because a node that they share is not modified.
     """
 
-    __slots__ = ("_count", "record")
+    __slots__ = ("record",)
 
     def __init__(self, leaf: Node) -> None:
         self.counts, self.subtree_entry_count, self.epoch, self.size = None, 0, leaf.epoch, leaf.size
-        self._count = leaf.own_entry_count
         self.record: bytes | None = encode_node(leaf)
         """The stored form, or None once it is decoded."""
 
@@ -73,32 +70,6 @@ class EncodedLeaf(Node):
             self.keys, self.values, _ = decode(record)
             self.record = None
         return object.__getattribute__(self, name)
-
-    @property
-    def own_entry_count(self) -> int:
-        return super().own_entry_count if self.record is None else self._count
-
-    @property
-    def entry_count(self) -> int:
-        return self.own_entry_count
-
-    @property
-    def weight(self) -> int:
-        return self.size + ENTRY_BYTES * self.own_entry_count
-
-    def peek(self) -> Node:
-        """Return an equal leaf for one read, so that this one stays encoded."""
-        if (record := self.record) is None:
-            return self
-        keys, values, _ = decode(record)
-        return Node(keys, values, None, SHARED_EPOCH, self.size)
-
-
-def compact(node: Node) -> Node:
-    """Return an `EncodedLeaf` in place of a leaf with small entries, and any other node as it is."""
-    if node.counts is not None or _kept_record(node) or node.size > ENTRY_BYTES * node.own_entry_count:
-        return node
-    return EncodedLeaf(node)
 
 
 class Rows:
@@ -301,21 +272,11 @@ class Rows:
         caller must not modify the nodes that it has loaded from those rows before.
         """
         for number in numbers:
-            if (node := self.dirty.get(number)) is not None:
-                self.dirty[number] = compact(node)
-
-    def encode_leaves_after(self, known: int) -> None:
-        """Call `encode_leaves` for the rows that have become dirty since `known` rows were."""
-        self.encode_leaves(list(islice(reversed(self.dirty), max(0, len(self.dirty) - known))))
-
-    def encoding_between(self, items: Iterator[bytes]) -> Iterator[bytes]:
-        """Yield the items of a long series of insertions, and now and then encode the new leaves. Those that
-        get no further entry stay encoded, as all do if the keys ascend.
-        """
-        while step := list(islice(items, INSERTIONS_PER_ENCODING)):
-            known = len(self.dirty)
-            yield from step
-            self.encode_leaves_after(known)
+            node = self.dirty.get(number)
+            if node is None or node.counts is not None or _kept_record(node):
+                continue
+            if node.size <= ENTRY_BYTES * node.own_entry_count:
+                self.dirty[number] = EncodedLeaf(node)
 
     def allocate_value_id(self) -> int:
         """Allocate the ID of a collection that is getting its first row."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, chain, compress, zip_longest
+from itertools import accumulate, chain, compress, islice, zip_longest
 from operator import add
 from typing import Any, TypeVar
 
@@ -34,7 +34,7 @@ from comity.store.values.balance import (
 )
 from comity.store.values.journal import Action
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
-from comity.store.values.rows import EncodedLeaf, ValueRows
+from comity.store.values.rows import ValueRows
 
 Context = TypeVar("Context")
 Filter = Callable[[int, list[bytes], list[Any]], Sequence[int]]
@@ -485,8 +485,6 @@ class Tree:
 
     def _spans(self, node: Node, start: int, stop: int) -> Iterator[tuple[list[bytes], list[Any]]]:
         if node.counts is None:
-            if isinstance(node, EncodedLeaf):
-                node = node.peek()
             yield node.keys[start:stop], node.values[start:stop]
             return
         place, below = node.child_at(start)
@@ -646,7 +644,7 @@ class Tree:
             for position in reversed(positions[start : start + CUTS_PER_ENCODING]):
                 self.cut(position, position + 1)
             if rows.is_worth_encoding(len(positions) * rows.leaf_entries):
-                rows.encode_leaves_after(known)
+                rows.encode_leaves(list(islice(reversed(rows.dirty), len(rows.dirty) - known)))
 
     def filter(self, keep: Filter, start: int, stop: int) -> None:
         """Remove what `keep` rejects from the leaves that overlap the positions [start, stop)."""

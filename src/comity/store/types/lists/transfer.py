@@ -24,8 +24,6 @@ from comity.store.types.data_type import (
 from comity.store.types.digests import elements_in, sum_of
 from comity.store.types.element_transfer import Elements
 from comity.store.types.previews import indexed_page, position, shown
-from comity.store.values.balance import build_sequence
-from comity.store.values.packed_strings import PackedStrings
 from comity.store.values.value import LIST, Value, new_value
 
 LISTPACK_BYTES_BY_SETTING = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
@@ -78,13 +76,6 @@ def new_list(ctx: CommandContext, found: list[bytes]) -> Value:
     return new_value(LIST, ctx.rows).fill(([], found))
 
 
-def new_long_list(ctx: CommandContext, found: PackedStrings) -> Value:
-    """Like `new_list`, but without an object for each element."""
-    value = new_value(LIST, ctx.rows)
-    value.trees[0].root = build_sequence(value.rows, found)
-    return value.fill()  # This recomputes the sizes.
-
-
 def _range(key: bytes, start: int, size: int = PAGE_ELEMENTS) -> Words:
     return b"LRANGE", key, b"%d" % start, b"%d" % (start + size - 1)
 
@@ -108,9 +99,7 @@ async def _read_page(call: Call, key: bytes, cursor: bytes, size: int) -> Page:
     return indexed_page([{"value": shown(element)} for element in found], start, size)
 
 
-ELEMENTS = Elements(
-    1, lambda _, values: values, lambda key, found: [b"RPUSH", key, *found], new_list, new_long_list
-)
+ELEMENTS = Elements(1, lambda _, values: values, lambda key, found: [b"RPUSH", key, *found], new_list)
 RDB_CODECS = ELEMENTS.codecs(
     {
         1: counted(lambda reader: [reader.string()]),

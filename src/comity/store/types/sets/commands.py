@@ -55,8 +55,6 @@ from comity.store.values.value import SET, Value, new_value
 SLOW_ON_LARGE_SET = "the set is large"
 REBUILD_THRESHOLD_MEMBERS = 1000
 """An SPOP of more members than this removes them together."""
-ARGUMENTS_PER_STEP = 1 << 14
-"""SADD takes this many arguments at a time, so that it holds no further list of them all."""
 
 
 def _members_reply(ctx: CommandContext, value: Value, head: bytes) -> bytes:
@@ -84,18 +82,12 @@ def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.save(args[1], value)
         return ONE
     value = ctx.for_update(args[1], SET)
-    added = list(filterfalse(value.trees[0].put, member_keys(args[2:ARGUMENTS_PER_STEP])))
-    count = len(added)
-    for at in range(ARGUMENTS_PER_STEP, len(args), ARGUMENTS_PER_STEP):
-        more = list(filterfalse(value.trees[0].put, member_keys(args[at : at + ARGUMENTS_PER_STEP])))
-        count += len(more)
-        if len(added) <= SMALL_COLLECTION_ELEMENTS:  # A larger set has no order of insertion.
-            added += more
+    added = list(filterfalse(value.trees[0].put, member_keys(args[2:])))
     if not added:
         return ZERO
     note_inserted(ctx, value, added)
     ctx.save(args[1], value)
-    return b":%d\r\n" % count
+    return b":%d\r\n" % len(added)
 
 
 def srem(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
-from itertools import islice
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -85,15 +83,11 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
         return ONE if old is None else ZERO
     options, pairs = parse_zadd_options(args)
     scores = [parse_score(ctx, text) for text in pairs[::2]]
-    members: Iterator[bytes] = islice(args, len(args) - len(pairs) + 1, None, 2)
-    del pairs  # It may be millions of references.
-    if ctx.rows.is_worth_encoding(len(scores)):
-        members = ctx.rows.encoding_between(members)
     value = ctx.for_update(args[1], SORTED_SET)
     added = changed = 0
     if not options:
         zeros: dict[bytes, float | None] = {}
-        for member, score in zip(members, scores, strict=True):
+        for member, score in zip(pairs[1::2], scores, strict=True):
             old = put(value, member, score)
             added += old is None
             changed += old != score
@@ -107,7 +101,7 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
                 restore_zero(value, member, old)
         return number(added)
     reply = ctx.null
-    for member, given in zip(members, scores, strict=True):
+    for member, given in zip(pairs[1::2], scores, strict=True):
         score = given
         old = value.trees[0].get(member_key(member))
         if (old is None and b"XX" in options) or (old is not None and b"NX" in options):
