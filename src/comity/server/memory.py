@@ -25,6 +25,8 @@ RECLAIM_INTERVAL_S = 20.0
 """The shortest time between two passes of `MemoryReclaimer`."""
 RECLAIM_TIME_SHARE = 0.002
 """The largest share of the time that those passes may take."""
+MAX_POSTPONEMENT_S = 60.0
+"""How long a full collection waits for large requests to end. It would visit all their objects."""
 URGENCY = 20
 """The factor by which passes are more frequent while memory is short."""
 RECLAIM_GROWTH = 1.05
@@ -118,27 +120,32 @@ class MemoryReclaimer:
 
     def __init__(self, now_s: float, announce: Callable[[int], object] = lambda _: None) -> None:
         self._announce = announce
-        self._urgent_due_s = now_s
+        self._urgent_due_s = self._checked_s = now_s
         self._due_s = now_s + RECLAIM_INTERVAL_S
         self._allocated = _allocated()
         """The result of `_allocated` after the last collection."""
         self._resident_bytes = resident_bytes()
         """The size of the process after the heap was last trimmed."""
 
-    def poll(self, now_s: float, is_urgent: bool = False) -> None:
+    def poll(self, now_s: float, is_urgent: bool = False, has_large_requests: bool = False) -> None:
         """If a pass is due at this monotonic time, collect garbage and trim the heap as far as needed."""
         if now_s < (self._urgent_due_s if is_urgent else self._due_s):
             return
         began_s = time.thread_time()
-        if any(now > RECLAIM_GROWTH * then for now, then in zip(_allocated(), self._allocated, strict=True)):
-            self._announce(_allocated()[0] // BLOCKS_PER_ELEMENT)
-            gc.collect()
-            self._allocated = _allocated()
+        if not has_large_requests or now_s - self._checked_s >= MAX_POSTPONEMENT_S:
+            self._checked_s = now_s
+            self._collect_if_grown()
         if is_urgent or resident_bytes() > RECLAIM_GROWTH * self._resident_bytes:
             trim_heap()
             self._resident_bytes = resident_bytes()
         self._due_s = now_s + max(RECLAIM_INTERVAL_S, (time.thread_time() - began_s) / RECLAIM_TIME_SHARE)
         self._urgent_due_s = now_s + (self._due_s - now_s) / URGENCY
+
+    def _collect_if_grown(self) -> None:
+        if any(now > RECLAIM_GROWTH * then for now, then in zip(_allocated(), self._allocated, strict=True)):
+            self._announce(_allocated()[0] // BLOCKS_PER_ELEMENT)
+            gc.collect()
+            self._allocated = _allocated()
 
 
 def _allocated() -> tuple[int, int]:

@@ -590,4 +590,4 @@ async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     extension.request_listeners.append(lambda count, size: loop.call_soon(governor.make_room, count, size))
     while True:
         await asyncio.sleep(min(governor.poll(), RECLAIM_INTERVAL_S / 4))
-        reclaimer.poll(clock(), governor.is_tight)
+        reclaimer.poll(clock(), governor.is_tight, driver.host.context.memory.has_large_requests)

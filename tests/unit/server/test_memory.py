@@ -47,6 +47,20 @@ def test_full_collection_is_announced_first(monkeypatch: pytest.MonkeyPatch) -> 
     assert [call[0] for call in calls.mock_calls] == ["announce", "collect"]
 
 
+@pytest.mark.parametrize(("now_s", "has_large_requests"), [(50, False), (memory.MAX_POSTPONEMENT_S, True)])
+def test_full_collection_waits_a_while_for_large_requests(
+    monkeypatch: pytest.MonkeyPatch, now_s: float, has_large_requests: bool
+) -> None:
+    reclaimer, collect = MemoryReclaimer(0.0), Mock()
+    monkeypatch.setattr(gc, "collect", collect)
+    monkeypatch.setattr(memory, "_allocated", lambda: (10**9, 0))
+    monkeypatch.setattr(memory, "trim_heap", Mock())
+    reclaimer.poll(1.0, is_urgent=True, has_large_requests=True)
+    assert not collect.called
+    reclaimer.poll(now_s, is_urgent=True, has_large_requests=has_large_requests)
+    assert collect.called
+
+
 def test_caches_shrink_near_the_budget_and_grow_back(monkeypatch: pytest.MonkeyPatch) -> None:
     pool = CachePool(800, list)
     governor = memory.CacheGovernor(1000, pool)

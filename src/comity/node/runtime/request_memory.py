@@ -55,6 +55,11 @@ class RequestMemory:
         """The least `share` of any use."""
         return self.limit_bytes // FLOOR_DIVISOR
 
+    @property
+    def has_large_requests(self) -> bool:
+        """Whether the requests in progress hold more than `MEDIUM_BYTES`."""
+        return sum([held_bytes() for _, held_bytes in self._counts]) > MEDIUM_BYTES
+
     def share(self, use: Use) -> int:
         """Return how many bytes a use may hold now: what the others leave."""
         others = sum([held_bytes() for each, held_bytes in self._counts if each is not use])

@@ -157,7 +157,7 @@ class Work:
 class Document:
     """A command's decoded copy of a document."""
 
-    __slots__ = ("_holder", "work")
+    __slots__ = ("_holder", "_text_bytes", "work")
 
     def __init__(self, work: Work, text: bytes) -> None:
         work.decode(len(text))
@@ -165,6 +165,7 @@ class Document:
         rows = work.ctx.rows
         is_long_read = isinstance(rows, RowsView)  # Nothing else lets the node work in between.
         self._holder = [decode_in_pieces(text, rows.report_progress) if is_long_read else stored.decode(text)]
+        self._text_bytes = len(text) if is_long_read else 0  # A write may change the length.
 
     @property
     def root(self) -> Any:
@@ -175,7 +176,7 @@ class Document:
         """Return the matches of a path. The root has a parent too, so that it is replaced like any value."""
         if path.is_root:
             return Matches([self._holder], [0], [self.root], [0])
-        return path.find(self.root, self.work.visit)
+        return path.find(self.root, self.work.visit, self._text_bytes)
 
     def places(self, matches: Matches) -> Iterator[tuple[Any, Any]]:
         """Iterate over the parent and the step of each match, and report the progress."""

@@ -42,9 +42,9 @@ class Path:
         self.may_overlap = any(segment.descends or len(segment.selectors) > 1 for segment in segments)
         """Whether a match may repeat another, or lie inside another."""
 
-    def find(self, document: Any, charge: Charge) -> Matches:
-        """Return the matches in the order of RFC 9535, or raise `CommandError`."""
-        walk = Walk(document, charge)
+    def find(self, document: Any, charge: Charge, text_bytes: int = 0) -> Matches:
+        """Return the matches in the order of RFC 9535, or raise `CommandError`. See also `Walk`."""
+        walk = Walk(document, charge, text_bytes)
         try:
             return selectors.select(self.segments, document, walk)
         finally:

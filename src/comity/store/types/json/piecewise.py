@@ -1,45 +1,70 @@
-"""Decodes a large stored document in pieces. One call into C would keep all other threads waiting."""
+"""Decodes a large stored document in pieces. One call into C would keep all other threads waiting.
+
+The text is cut at commas. Each piece becomes a document of its own: it is preceded by the arrays and objects
+that are open at its start, and followed by the ends of those that are open at its end.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
-import msgspec
-
+from comity.store.types.json.rendering import compact
 from comity.store.types.json.stored import decode
+from comity.store.types.json.text_errors import CLOSING, structure_of, without_escaped_quotes
 
 PIECE_BYTES = 256 << 10
-MIN_CONTAINERS = 32_768
-"""Arrays and objects take most of the time. A text with fewer is decoded at once."""
-MAX_LEVELS = 8
-"""Each level skims its text again, so deeper values are decoded at once."""
-
-_elements = msgspec.json.Decoder(list[msgspec.Raw]).decode
-_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def decode_in_pieces(text: bytes, report: Callable[[], None], levels: int = MAX_LEVELS) -> Any:
+def decode_in_pieces(text: bytes, report: Callable[[], None]) -> Any:
     """Return the result of `stored.decode`, and call `report` between the pieces."""
-    if len(text) <= PIECE_BYTES or not levels or text[0] not in b"[{":
+    if len(text) <= PIECE_BYTES:
         return decode(text)
-    if text.count(b"[") + text.count(b"{") < MIN_CONTAINERS:
-        return decode(text)
-    if text.startswith(b"["):
-        return [value for piece in _pieces(_elements(text), report, levels) for value in piece]
-    members = _members(text)
-    values = (value for piece in _pieces(list(members.values()), report, levels) for value in piece)
-    return dict(zip(members, values, strict=True))
+    holder: list[Any] = []
+    plain, opened, start = without_escaped_quotes(text), b"[", 0
+    while start < len(text):
+        end = _end_of_piece(plain, start)
+        containers: list[Any] = [holder]
+        for _ in opened[1:]:
+            containers.append(containers[-1][_last_step(containers[-1])])
+        prefix = b"".join(map(_reopening, containers[:-1])) + opened[-1:]
+        opened = _unclosed(opened + structure_of(plain[start:end]))
+        _merge(containers, decode(prefix + text[start:end] + opened[::-1].translate(CLOSING)))
+        start = end + 1
+        report()
+    return holder[0]
 
 
-def _pieces(texts: list[msgspec.Raw], report: Callable[[], None], levels: int) -> Iterator[list[Any]]:
-    """Yield the values of the texts in order, several short ones at a time."""
-    start = size = 0
-    for at, text in enumerate(texts):
-        size += len(text)
-        if size > PIECE_BYTES:
-            yield decode(b"[%b]" % b",".join(texts[start:at]))
-            yield [decode_in_pieces(bytes(text), report, levels - 1)]
-            start, size = at + 1, 0
-            report()
-    yield decode(b"[%b]" % b",".join(texts[start:]))
+def _end_of_piece(plain: bytes, start: int) -> int:
+    """Return the position of the first comma outside strings after a full piece, or the end of the text."""
+    end, quotes = plain.find(b",", start + PIECE_BYTES), 0
+    while end >= 0 and (quotes := quotes + plain.count(b'"', start, end)) % 2:
+        start, end = end, plain.find(b",", plain.index(b'"', end))
+    return len(plain) if end < 0 else end
+
+
+def _last_step(container: Any) -> Any:
+    return next(reversed(container)) if isinstance(container, dict) else -1
+
+
+def _reopening(container: Any) -> bytes:
+    """Return the text that leads into a copy of a container's last child."""
+    return b"{%b:" % compact(_last_step(container)) if isinstance(container, dict) else b"["
+
+
+def _unclosed(structure: bytes) -> bytes:
+    """Return the brackets and braces of a structure that nothing closes."""
+    marks = structure.replace(b",", b"")
+    while len(fewer := marks.replace(b"[]", b"").replace(b"{}", b"")) < len(marks):
+        marks = fewer
+    return marks
+
+
+def _merge(containers: list[Any], piece: Any) -> None:
+    """Add a piece's values to the containers that were open at its start, outermost first."""
+    for container in containers:
+        is_object, inner = isinstance(container, dict), None
+        if container is not containers[-1]:
+            inner = piece.pop(_last_step(container) if is_object else 0)
+        (container.update if is_object else container.extend)(piece)
+        piece = inner

@@ -54,10 +54,11 @@ class Matches(NamedTuple):
 class Walk:
     """The evaluation of a path on one document."""
 
-    __slots__ = ("_charge", "_charged", "_limit", "matchers", "root", "visits")
+    __slots__ = ("_charge", "_charged", "_limit", "_text_bytes", "matchers", "root", "visits")
 
-    def __init__(self, root: Any, charge: Callable[[int], None]) -> None:
-        self.root = root
+    def __init__(self, root: Any, charge: Callable[[int], None], text_bytes: int = 0) -> None:
+        """`text_bytes` is the length of the document's compact text, if the caller knows it."""
+        self.root, self._text_bytes = root, text_bytes
         self.visits = self._charged = 0
         self._charge = charge
         self._limit = FREE_VISITS
@@ -66,8 +67,9 @@ class Walk:
 
     def visit(self, count: int) -> None:
         """Count work that is about to be done, or raise `LimitError`."""
-        if self.visits + count > self._limit:  # Few paths get here, so the size is not known before.
-            self._limit = min(FREE_VISITS + VISITS_PER_BYTE * len(rendering.compact(self.root)), MAX_VISITS)
+        if self.visits + count > self._limit:  # Few paths get here, so the size is not computed before.
+            text_bytes = self._text_bytes or len(rendering.compact(self.root))
+            self._limit = min(FREE_VISITS + VISITS_PER_BYTE * text_bytes, MAX_VISITS)
             if self.visits + count > self._limit:
                 raise LimitError(TOO_MANY_VISITS % self._limit)
         self.visits += count

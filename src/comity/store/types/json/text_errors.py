@@ -26,18 +26,18 @@ _CHARACTERS = re.compile(
 )
 """The bound saves memory. A possessive repeat would too, but ends at a wrong position in Python 3.11.2."""
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
-_CLOSING = bytes.maketrans(b"[{", b"]}")
+CLOSING = bytes.maketrans(b"[{", b"]}")
 _NESTING = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 
-def _without_escaped_quotes(text: bytes) -> bytes:
+def without_escaped_quotes(text: bytes) -> bytes:
     """Return a text of the same length in which every quote starts or ends a string."""
     return text.replace(b"\\\\", b"__").replace(b'\\"', b"__") if b"\\" in text else text
 
 
 def structure_of(text: bytes) -> bytes:
     """Return the brackets, braces and commas outside strings. This is exact up to a text's first error."""
-    marks = _without_escaped_quotes(text).translate(None, _NOT_STRUCTURE).replace(b'""', b"")
+    marks = without_escaped_quotes(text).translate(None, _NOT_STRUCTURE).replace(b'""', b"")
     return b"".join(marks.split(b'"')[::2])
 
 
@@ -75,13 +75,13 @@ class _Reader:
         next_skip = 0
         while True:
             if not self.read_value_or_opening():
-                while self.open and self.peek() == self.open[-1:].translate(_CLOSING):
+                while self.open and self.peek() == self.open[-1:].translate(CLOSING):
                     self.open = self.open[:-1]
                     self.position += 1
                 if not self.open:
                     break
                 if self.peek() != b",":
-                    raise _MalformedError(b"expected ',' or '%b'" % self.open[-1:].translate(_CLOSING))
+                    raise _MalformedError(b"expected ',' or '%b'" % self.open[-1:].translate(CLOSING))
                 if self.position >= next_skip:
                     for size in STRETCH_BYTES:
                         while self.skip_stretch(size):
@@ -100,7 +100,7 @@ class _Reader:
             if len(self.open) == MAX_DEPTH:
                 raise _MalformedError(b"recursion limit exceeded (%d levels)" % MAX_DEPTH)
             self.position += 1
-            if self.peek() != first.translate(_CLOSING):
+            if self.peek() != first.translate(CLOSING):
                 self.open += first
                 return True
             self.position += 1
@@ -140,7 +140,7 @@ class _Reader:
 
     def skip_stretch(self, size: int) -> bool:
         """Move from a comma to another within `size` bytes, if the parser finds no error between them."""
-        stretch = _without_escaped_quotes(self.text[self.position : self.position + size])
+        stretch = without_escaped_quotes(self.text[self.position : self.position + size])
         length = stretch.rfind(b",")
         quotes = stretch.count(b'"', 0, length)
         while quotes % 2:  # That comma is inside a string.
@@ -156,7 +156,7 @@ class _Reader:
         if not (still_open := bytes(brackets[depths.rfind(depth)] for depth in range(depths[-1]))):
             return False
         opening = self.open.replace(b"{", b'{"":') + b"null"
-        closing = (b",0" if still_open.endswith(b"[") else b',"":0') + still_open[::-1].translate(_CLOSING)
+        closing = (b",0" if still_open.endswith(b"[") else b',"":0') + still_open[::-1].translate(CLOSING)
         try:
             self.parse(opening + self.text[self.position : self.position + length] + closing)
         except ValueError:
