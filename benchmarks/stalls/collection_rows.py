@@ -149,6 +149,8 @@ GEO = DataSet(
         write("GEOSEARCHSTORE other big FROMLONLAT 13.5 52.5 BYRADIUS 100 km"),
     ],
 )
+_SET, _XRANGE = ("SET", "other", 1), ("XRANGE", "big", "-", "+")
+_XINFO = ("XINFO", "STREAM", "big", "FULL", "COUNT", 0)
 STREAM = DataSet(
     "stream",
     _builder(_xadd),
@@ -156,6 +158,8 @@ STREAM = DataSet(
         read("XRANGE big - +"),
         read("XREAD STREAMS big 0"),
         read("XINFO STREAM big FULL COUNT 0"),
+        read("XINFO and XRANGE between writes", lambda _: [_SET, _XINFO, _SET, _XRANGE, _SET]),
+        read("MULTI with XINFO and XRANGE", lambda _: [("MULTI",), _XINFO, _XRANGE, ("EXEC",)]),
         write("XREADGROUP GROUP group reader STREAMS big >", before=_group),
         write("XTRIM other MAXLEN 100", before=copy),
     ],

@@ -60,6 +60,9 @@ KEYS = DataSet(
             lambda size: [("SET", key, 1) for key in members(size.elements)],
         ),
         read("MULTI of 250,000 GETs", lambda size: _transaction("GET", size)),
+        read(
+            "MULTI of 250,000 TTLs, with WATCH", lambda size: [("WATCH", "other"), *_transaction("TTL", size)]
+        ),
         read("MULTI with KEYS *", lambda _: [("MULTI",), ("KEYS", "*"), ("EXEC",)]),
         write("MULTI of 250,000 INCRs", lambda size: _transaction("INCR", size)),
         read("EVAL that computes", lambda size: [("EVAL", COMPUTE_LOOP, 0, size.of(30_000_000))]),

@@ -11,6 +11,7 @@ from comity.formats import resp
 from comity.node.clients.pacing import SLICE_NS
 from comity.node.groups.log import replica
 from comity.node.groups.log.read_slices import SLICES_PER_TURN
+from comity.store.machine import trial_reads
 from comity.store.types.lists import commands as list_commands
 from comity.store.values import rows
 
@@ -60,6 +61,48 @@ def test_other_clients_write_during_a_full_description_of_a_stream(cluster, monk
     assert OK + cluster.received(1, connection) + OK == logged
 
 
+@pytest.mark.parametrize("copies", [1, 4])
+@pytest.mark.parametrize(
+    ("before", "read"),
+    [
+        ([("SET", "k", 1)], READ),
+        ([("RPUSH", "big", 1000), ("LLEN", "big")], READ),
+        ([], ("sort", "big")),
+        ([("RPUSH", "big", 1000)], ("sort", "big")),
+        ([], ("XINFO", "STREAM", "s", "FULL", "COUNT", 0)),
+        ([("XDEL", "s", 7)], ("XINFO", "STREAM", "s", "FULL", "COUNT", 0)),
+    ],
+)
+def test_long_read_leaves_the_batch_of_its_pipeline(cluster, monkeypatch, read, before, copies):
+    monkeypatch.setattr(replica, "LARGE_STREAM_ELEMENTS", 100)
+    send(cluster, *[("XADD", "s", n, "f", n) for n in range(1, 200)])
+    after = [("RPUSH", "big", 5), ("XADD", "s", 200, "f", 1), ("LLEN", "big")] * (copies == 1)
+    pipeline = [*before, *[read] * copies, *after]
+    undo = [("LTRIM", "big", 0, 999), ("DEL", "s"), *[("XADD", "s", n, "f", n) for n in range(1, 200)]]
+    counts = cluster.hosts[1].clients.command_index.total_calls
+    first = counts()
+    logged = cluster.received(1, send(cluster, *pipeline, ("SET", "k", 2)))
+    assert (counts() - first, cluster.held) == (len(pipeline) + 1, ())
+    send(cluster, *undo)
+    monkeypatch.setattr(trial_reads, "LARGE_ELEMENTS", 100)
+    first = counts()
+    connection = send(cluster, *pipeline, ("SET", "k", 3))
+    for _ in range(copies):
+        assert cluster.call(2, ("GET", "k")) != b"$1\r\n3\r\n"
+        cluster.finish_read()
+    assert counts() - first == len(pipeline) + 1
+    assert cluster.received(1, connection) == logged
+
+
+def test_short_reads_of_a_large_key_stay_in_one_batch(cluster, monkeypatch):
+    monkeypatch.setattr(trial_reads, "LARGE_ELEMENTS", 100)
+    metrics = cluster.hosts[1].context.metrics
+    batches = metrics.batches
+    connection = send(cluster, *[("LPOP", "big"), ("LRANGE", "big", 0, 0)] * 10)
+    assert cluster.received(1, connection).endswith(resp.array([resp.bulk(b"10")]))
+    assert metrics.batches == batches + 1
+
+
 def test_sort_sees_the_write_before_it_in_a_pipeline(cluster):
     connection = send(cluster, ("LPOP", "big"), ("SORT", "big", "LIMIT", 0, 1))
     assert cluster.received(1, connection) == b"$1\r\n0\r\n*1\r\n$1\r\n1\r\n"
@@ -97,6 +140,16 @@ def distant_node(cluster):
     node = next(node for node, host in cluster.hosts.items() if host.router.proxies)
     assert cluster.call(node, ("RPUSH", "far:big", *range(1000)), within_ms=2000) == b":1000\r\n"
     return node
+
+
+@pytest.mark.slow
+def test_long_read_leaves_the_batch_of_a_proxied_pipeline(cluster, monkeypatch):
+    monkeypatch.setattr(trial_reads, "LARGE_ELEMENTS", 100)
+    connection = cluster.connect(node := distant_node(cluster))
+    cluster.send(node, connection, ("SET", "far:k", 1), ("LRANGE", "far:big", 0, -1), ("DEL", "far:big"))
+    cluster.run(50)
+    cluster.finish_read()
+    assert cluster.received(node, connection) == OK + REPLY + b":1\r\n"
 
 
 @pytest.mark.slow

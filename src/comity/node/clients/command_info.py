@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from operator import attrgetter
 from typing import TypeVar, cast
 
@@ -197,6 +197,10 @@ class CommandIndex:
         }
         self.by_spelling = self.by_name | {name.lower(): info for name, info in self.by_name.items()}
         """The commands by upper-case and lower-case name, so that most lookups need no case conversion."""
+
+    def of_any_format(self, names: Collection[bytes]) -> frozenset[CommandInfo]:
+        """Return the commands with these names, whether they are enabled or not."""
+        return frozenset(info for name, info in self._all_commands.items() if name in names)
 
     def total_calls(self) -> int:
         """Return how many commands clients have sent since the statistics were reset, without the probe's."""

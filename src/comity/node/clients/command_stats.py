@@ -146,12 +146,17 @@ class CommandStats:
             return
         for (info, args), result in zip(queued, results, strict=False):
             if isinstance(result, hiredis.ReplyError):
-                error = b"-" + str(result).encode(errors="replace")
-                self.metrics.error(error)
-                self.failures.add(connection, args, error)
-                info.failed += 1
+                self.count_nested_error(connection, info, args, b"-" + str(result).encode(errors="replace"))
             elif info.looks_up_keys:
                 self._count_lookup(connection.database, info, args, result)
+
+    def count_nested_error(
+        self, connection: Connection, info: CommandInfo, args: list[bytes], error: bytes
+    ) -> None:
+        """Count the failure of one command of a transaction."""
+        self.metrics.error(error)
+        self.failures.add(connection, args, error)
+        info.failed += 1
 
     def _count_lookup(self, database: int, info: CommandInfo, args: list[bytes], result: object) -> None:
         """Count the keys of one read. If its decoded reply does not tell whether a key exists, as when HGET

@@ -342,7 +342,9 @@ class Dispatcher:
     ) -> Outcome:
         """Make a request for `group` from the first command and as many of the next as can join it."""
         if connection.outstanding and not (
-            connection.can_pipeline(group.number, info.kind) and group.can_pipeline(info.kind)
+            connection.can_pipeline(group.number, info.kind)
+            and group.can_pipeline(info.kind)
+            and (not info.may_skip_log or group.count_before_long_read([args]))
         ):
             return None
 
@@ -388,9 +390,9 @@ class Dispatcher:
     def _extend_request(self, request: ClientRequest, group: GroupHandle, limit: int) -> None:
         """Dequeue the request's first command, and add the following ones that can be executed with it.
 
-        Reads between two writes go through the log with them. Reads after the last write stay queued as
-        `covered_reads`: once that write is applied here, so is everything acknowledged before they arrived,
-        and they need no ReadIndex round. A request has at most `limit` commands.
+        Reads between two writes go through the log with them, unless they are long. Reads after the last
+        write stay queued as `covered_reads`: once that write is applied here, so is everything acknowledged
+        before they arrived, and they need no ReadIndex round. A request has at most `limit` commands.
         """
         connection, commands, info = request.connection, request.commands, request.info
         queue = connection.queue
@@ -424,12 +426,30 @@ class Dispatcher:
                 following.calls += 1
                 commands.append(args)
                 reads = reads + 1 if following.kind == READ else 0
+            if (
+                request.mode == LOG
+                and not group.validates_commands
+                and self._end_at_long_read(request, group, reads)
+            ):
+                reads = 0
             connection.take_many(len(commands))
             if reads and request.mode == LOG and not group.validates_commands:
                 connection.cover_reads(commands[-reads:], self.clients.cover_epoch)
                 del commands[-reads:]
         request.count = len(commands)
         connection.on_dequeued(request, total)
+
+    def _end_at_long_read(self, request: ClientRequest, group: GroupHandle, last_reads: int) -> bool:
+        """End a request before its first long read, or after it if it comes first. Such a read then runs by
+        itself, and outside the log. Return whether there is one before the `last_reads`.
+        """
+        commands = request.commands
+        logged = commands[: len(commands) - last_reads]
+        if (count := group.count_before_long_read(logged)) == len(logged):
+            return False
+        self.clients.stats.add_calls(commands[count or 1 :], -1)
+        del commands[count or 1 :]
+        return True
 
     def _joinable_command(
         self, connection: Connection, group: GroupHandle, args: list[bytes]
@@ -504,7 +524,8 @@ class Dispatcher:
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
     """Return whether all queued commands have one name, which allows a batch, and a valid arity."""
     names = list(map(_name, queue))
-    if info.node_subcommands or info.may_name_database or info.is_flush or names.count(names[0]) < len(names):
+    is_special = info.node_subcommands or info.may_name_database or info.is_flush or info.may_skip_log
+    if is_special or names.count(names[0]) < len(names):
         return False
     lengths = set(map(len, queue))
     return info.min_args <= min(lengths) and max(lengths) <= info.max_args

@@ -175,6 +175,10 @@ class GroupHandle:
         """Return whether a command must wait because a transaction has locked one of its keys."""
         return False
 
+    def count_before_long_read(self, commands: Sequence[list[bytes]]) -> int:
+        """Return how many commands precede the first read that is too long for a log entry, if any."""
+        return len(commands)
+
     def is_paced(self, kind: int, level: str) -> bool:
         """Return whether pipelined commands of this kind and consistency level need room in the group's
         `AdmissionWindow`. Reads of a log do not, because they take only time on the event loop.

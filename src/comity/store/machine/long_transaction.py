@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from comity.formats.resp import array
+from comity.store.command_table import Command, keys_of
 from comity.store.commands.transactions import aborted_reply
 from comity.store.execution import FailureHandler
 from comity.store.machine.long_read import LongRead
@@ -21,6 +22,11 @@ class LongTransaction(LongRead):
         super().__init__(source, [b"EXEC"], protocol, draw, is_wide=True)
         self._commands = commands
         self._overlay: Overlay | None = None
+        self.counted: Mapping[bytes, Command] = {}
+        """The commands whose keys count as `hits` and `misses`, by name. Set it before `run`."""
+        self.hits = self.misses = 0
+        self.errors: dict[int, bytes] = {}
+        """The replies of the commands that have failed, by position."""
 
     def _execute(self, failed: FailureHandler) -> bytes:
         view, replies = self._view, []
@@ -32,11 +38,23 @@ class LongTransaction(LongRead):
                 replies.append(overlay.execute_in_transaction(args))
                 if overlay.abort_reason:
                     return aborted_reply(overlay.abort_reason)
+                if replies[-1][:1] == b"-":
+                    self.errors[len(replies) - 1] = replies[-1]
+                elif command := self.counted.get(args[0].upper()):
+                    self._count_lookups(overlay, keys_of(command, args))
                 view.hold(len(replies[-1]))
                 view.rows.step()
         except Exception as error:  # noqa: BLE001 - one client's read is no reason to stop
             return failed(self._args, error)
         return array(replies)
+
+    def _count_lookups(self, overlay: Overlay, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            read = overlay.reads.get(key)  # Its version saves a second lookup.
+            if (read and read[1]) or self._view.cell(key) is not None:
+                self.hits += 1
+            else:
+                self.misses += 1
 
     def _estimate_bytes(self, upcoming_elements: int) -> tuple[int, int]:
         """Add the replies so far."""

@@ -679,11 +679,11 @@ class StateMachine:
         self._long_reads.append(LongRead(self.context, args, protocol, self._read_counter))
         return self._long_reads[-1]
 
-    def begin_long_transaction(self, commands: Sequence[list[bytes]], protocol: int) -> LongRead:
+    def begin_long_transaction(self, commands: Sequence[list[bytes]], protocol: int) -> LongTransaction:
         """Like `begin_long_read`, for the commands of a transaction that only reads."""
         self._read_counter += 1
-        self._long_reads.append(LongTransaction(self.context, commands, protocol, self._read_counter))
-        return self._long_reads[-1]
+        self._long_reads.append(read := LongTransaction(self.context, commands, protocol, self._read_counter))
+        return read
 
     def end_long_read(self, read: LongRead) -> None:
         """Release the view of a read that has run."""

@@ -152,7 +152,12 @@ class ExecRouter(Stage):
             # A client with other watches retries after a null. Any other might take that for success.
             return CHANGED if watched else WATCH_FAILED
         connection.begin_exec(commands)
-        if not watched and self.views.begin(txn, commands, size):
+        if watched:
+            txn.watches = [
+                (self.router.database_of(number), (key, version, WATCHED if version else deleted))
+                for (number, key), (version, deleted) in watched.items()
+            ]
+        if self.views.begin(txn, commands, size):
             return None
         self.node_commands.run_after_commit(connection, commands)
         placed = [
@@ -187,10 +192,6 @@ class ExecRouter(Stage):
             return rejection
         groups = [group_of_queued(self, *each) for each in placed]
         if watched:
-            txn.watches = [
-                (router.database_of(number), (key, version, WATCHED if version else deleted))
-                for (number, key), (version, deleted) in watched.items()
-            ]
             if has_swapped_watches(router, txn):
                 return CHANGED
             groups += [router.tables[database].route_key(read[0]) for database, read in txn.watches]
