@@ -15,12 +15,18 @@ from comity.simulator.shrinking.shrinker import shrink
 
 DEFAULT = Plan(generated="also", crowd="also", bystanders="also", load="also")
 SEEDS = 2 * len(TROUBLES)
+SEEDS_WITH_RARE_CASES = (139, 149)
+"""A gateway reads at a replica that waits for its snapshot; a link drops a write and the read behind it."""
 DEFAULT_SEEDS = 100
 """The number of seeds that `comity simulate` runs."""
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(SEEDS), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(SEEDS, 200))]
+    "seed",
+    [
+        seed if seed < SEEDS or seed in SEEDS_WITH_RARE_CASES else pytest.param(seed, marks=pytest.mark.soak)
+        for seed in range(200)
+    ],
 )
 def test_bystanders_are_served_and_transactions_are_whole(seed):
     result = run_case(DEFAULT.bystander_case(seed))

@@ -482,7 +482,8 @@ class GroupProxy(RemoteGroup):
         run, replies = inflight.client_request, inflight.checked_replies(replies)
         self.waiting_bytes -= run.size
         if not replies[-1].startswith(TIMEOUT_PREFIXES):
-            self.deadlines.on_progress(run.arrived_ns)
+            if not inflight.is_overdue:  # The link may have dropped it, and the requests behind it too.
+                self.deadlines.on_progress(run.arrived_ns)
         elif (
             replies[-1] != MOVED
             and self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns
