@@ -46,6 +46,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Secure": {
         "init": ("comity.cli.init", "Create the secrets and installers of a cluster."),
+        "login": ("comity.cli.login", "Save a cluster and a login for later commands."),
+        "logout": ("comity.cli.login", "Delete the saved login."),
         "certs": ("comity.cli.certs", "Issue, renew, list or revoke TLS certificates."),
         "user": ("comity.cli.user", "Manage ACL users and their passwords."),
         "token": ("comity.cli.token", "Issue or revoke expiring access tokens."),
@@ -210,7 +212,7 @@ def application(wanted: Collection[str]) -> typer.Typer:
     )
     root.callback(
         epilog="Run 'comity COMMAND --help' for options and examples. Commands connect to the local cluster "
-        "unless you pass --url or set COMITY_URL."
+        "unless you pass --url, set COMITY_URL or run 'comity login'."
     )(_root)
     for name, (path, text) in COMMANDS.items():
         if name not in wanted:

@@ -58,7 +58,7 @@ Url = Annotated[
         show_envvar=True,
         metavar="redis://HOST:PORT",
         help="Redis address of a node, or several comma-separated addresses for failover. "
-        "Defaults to the local cluster of `comity up`.",
+        "Defaults to the local cluster of `comity up`, or else that of `comity login`.",
     ),
 ]
 KeyspaceName = Annotated[

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import json
-import sys
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from typing import Annotated
 
 import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
+from comity.cli.password_input import ask_password
 from comity.observe.tables import format_table
-
-MAX_PIPED_BYTES = 64 << 10
 
 app = typer.Typer(add_completion=False, help="Manage users and their passwords.")
 Name = Annotated[str, typer.Argument(help="The user name.")]
@@ -68,27 +65,8 @@ def password(name: Name, url: Url = "") -> None:
 def _set_password(name: str, url: str, rules: list[str]) -> None:
     from comity.security.passwords import argon2_hash
 
-    if sys.stdin is not None and sys.stdin.isatty():
-        given = typer.prompt("password", hide_input=True, confirmation_prompt=True, err=True)
-    else:
-        given = _piped_password()
+    given = ask_password("user", "comity user add NAME", twice=True)
     execute_or_exit("user", url, "ACL", "SETUSER", name, *rules, argon2_hash(given))
-
-
-def _piped_password() -> str:
-    """Read a password from standard input. It is one line, which may be repeated as the prompt requires."""
-    data = sys.stdin.buffer.read(MAX_PIPED_BYTES + 1) if sys.stdin is not None else b""
-    if len(data) > MAX_PIPED_BYTES:
-        fail("user", f"standard input has more than {MAX_PIPED_BYTES:,} bytes; pass only the password", 2)
-    try:
-        text = data.decode("utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
-    except UnicodeDecodeError:
-        fail("user", "the password on standard input is not UTF-8 text", 2)
-    lines = {line.removesuffix("\r") for line in text.split("\n")} - {""}
-    if len(lines) != 1:
-        problem = "several different lines" if lines else "no password"
-        fail("user", f"standard input has {problem}; pass one line, as in `comity user add NAME < FILE`", 2)
-    return lines.pop()
 
 
 @app.command("list")

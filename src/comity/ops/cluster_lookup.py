@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from comity.ops.login import Login, login_in, parse_url_option
+from comity.ops.profile import has_profile, profile_path, read_profile
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 """The default Redis addresses of `comity up`."""
@@ -20,23 +22,61 @@ class FoundCluster(NamedTuple):
     addresses: list[str]
     login: Login | None = None
     database: int = 0
+    notice: str = ""
+    """What a command tells its user about this choice, or "" if the choice is obvious."""
 
 
 def find_cluster(url: str, source: str = "--url") -> FoundCluster:
-    """Return the cluster at `url`. Without one, return the cluster that `comity up` is running in the default
-    data directory, or else the default addresses.
+    """Return the cluster at `url`. Without one, return the first of: the cluster of `comity up` in the
+    default data directory; the profile's cluster; the default addresses.
 
-    This makes no connection, and changes nothing in the process. Raise `ValueError` for an invalid URL, which
-    the message calls `source`.
+    This makes no connection, and changes nothing in the process. Raise `ValueError` for an unusable profile,
+    and for an invalid URL, which the message calls `source`.
     """
-    url, ca = url.strip(), ""
-    if not url and os.path.exists(DEFAULT_DATA_DIR):
-        from comity.ops.local.data_dir import supervisor_pid, url_and_ca_of
+    if url := url.strip():
+        return _with_saved_login(_cluster_at(url, source), has_scheme="://" in url)
+    if local := _cluster_of_up(source):
+        return local
+    if saved := read_profile():
+        login, addresses = saved
+        return FoundCluster(addresses, login, 0, f"using {','.join(addresses)} from {profile_path()}")
+    return FoundCluster(list(DEFAULT_NODES))
 
-        if supervisor_pid(DEFAULT_DATA_DIR):
-            url, ca = url_and_ca_of(DEFAULT_DATA_DIR)
-    if not url:
-        return FoundCluster(list(DEFAULT_NODES))
+
+def is_profile_hidden() -> bool:
+    """Return whether a cluster of `comity up` in this directory takes precedence over the profile."""
+    return _cluster_of_up("") is not None
+
+
+def _cluster_at(url: str, source: str, ca: str = "") -> FoundCluster:
     database = parse_url_option(url, source).database
     login, hosts = login_in(url, ca)
     return FoundCluster(hosts.split(","), login, database)
+
+
+def _cluster_of_up(source: str) -> FoundCluster | None:
+    """A stopped cluster counts too. Otherwise a command that was meant for it would go to the profile's."""
+    if not os.path.exists(DEFAULT_DATA_DIR):
+        return None
+    from comity.ops.local.data_dir import URL, supervisor_pid, url_and_ca_of
+
+    url, ca = url_and_ca_of(DEFAULT_DATA_DIR) if supervisor_pid(DEFAULT_DATA_DIR) else ("", "")
+    if url:
+        return _cluster_at(url, source, ca)
+    if not os.path.exists(DEFAULT_DATA_DIR / URL):
+        return None
+    notice = f"ignoring {profile_path()}, because ./{DEFAULT_DATA_DIR} holds a cluster of `comity up`"
+    return FoundCluster(list(DEFAULT_NODES), notice=notice if has_profile() else "")
+
+
+def _with_saved_login(found: FoundCluster, *, has_scheme: bool) -> FoundCluster:
+    """Add the profile's login to a URL that has nothing but addresses from the profile."""
+    given = found.login
+    if given is None or given.password or given.options:
+        return found
+    with suppress(ValueError):  # The profile may be that of another cluster.
+        if saved := read_profile():
+            login, addresses = saved
+            if set(found.addresses) <= set(addresses) and (given.secure == login.secure or not has_scheme):
+                return found._replace(login=login)
+    return found

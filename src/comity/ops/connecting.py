@@ -18,11 +18,13 @@ def connect(url: str | None = None, **given: Any) -> Client:
     """Return a `Client` for the cluster that the `comity` command would use.
 
     That is the first of: `url`, which is written like --url; COMITY_URL; the cluster that `comity up` is
-    running in ./comity-data, with its admin login if it is secure; ports 7001 to 7003 of 127.0.0.1.
+    running in ./comity-data, with its admin login if it is secure; the profile that `comity login` saved;
+    ports 7001 to 7003 of 127.0.0.1.
+
     COMITY_CA names the CA certificate for a `rediss://` URL. The client connects at its first command.
 
     Other keywords go to `Client`, and override the database, login and options that were found. Raises
-    `ValueError` for an invalid URL, and for a keyword that sets the address or TLS.
+    `ValueError` for an invalid URL or profile, and for a keyword that sets the address or TLS.
     """
     return Client(**_keywords(url, given))
 

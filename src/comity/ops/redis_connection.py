@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 from comity.ops import admin_http
@@ -43,22 +45,30 @@ def url_argument(url: str) -> str:
     return f" --url {redact_url(url)}" if url and url != os.environ.get("COMITY_URL") else ""
 
 
-def resolve_url(url: str) -> list[str]:
+def resolve_url(url: str, *, quiet: bool = False) -> list[str]:
     """Return the HOST:PORT addresses in a --url, and use its credentials for later connections.
 
     `find_cluster` says what an empty URL means. A URL that begins with `ADMIN_SCHEME` lists admin
     ports, which are asked for their nodes' Redis addresses. Raise `ValueError` if the URL is invalid, or if
-    those ports yield no address.
+    those ports yield no address. Unless `quiet`, a cluster from the profile is named on standard error.
     """
     url = url.strip()
     if url.startswith(ADMIN_SCHEME):
         return _resolve_admin_addresses(url.removeprefix(ADMIN_SCHEME))
-    addresses, login, _ = find_cluster(url)
+    addresses, login, _, notice = find_cluster(url)
+    if notice and not quiet:
+        _say_once(notice)
     if login is not None:
         use(login)
-        if not url and login.secure:  # For the URLs that commands derive, and for their child processes.
+        if login.secure and not (url and login_in(url)[0] == login):
+            # For the URLs that commands derive, and for their child processes.
             os.environ["COMITY_CA"] = login.ca
     return addresses
+
+
+@cache
+def _say_once(notice: str) -> None:
+    print(f"comity: {notice}", file=sys.stderr)  # noqa: T201
 
 
 def database_in(url: str) -> int:
@@ -224,7 +234,7 @@ def keyspace_names(url: str) -> list[str]:
     import redis
 
     try:
-        with connect(resolve_url(url)[0], COMPLETION_TIMEOUT_S) as client:
+        with connect(resolve_url(url, quiet=True)[0], COMPLETION_TIMEOUT_S) as client:
             return [row[0] for row in client.execute_command("KEYSPACE", "LIST")]
     except (ValueError, redis.RedisError, OSError):
         return []

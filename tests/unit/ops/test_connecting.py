@@ -9,6 +9,7 @@ import comity
 from comity.ops import login
 from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.ops.local.data_dir import register_supervisor
+from comity.ops.profile import save_profile
 from comity.ops.redis_connection import resolve_url
 from comity.server import pki_dir, tls
 
@@ -39,6 +40,59 @@ def test_url_comes_before_the_variable_the_local_cluster_and_the_default(connect
         monkeypatch.setenv("COMITY_URL", "redis://variable:1")
         assert seeds(connect()) == ["variable:1"]
         assert seeds(connect("given:1")) == ["given:1"]
+
+
+def test_profile_comes_after_a_local_cluster_even_if_that_has_stopped(connect, capsys):
+    Path("ca.crt").touch()
+    save_profile("rediss://ada:s%2F@saved:1,saved:2", Path("ca.crt"))
+    assert seeds(connect()) == ["saved:1", "saved:2"]
+    assert settings(connect(), "username", "password", "ssl_ca_certs") == [
+        "ada",
+        "s/",
+        os.path.abspath("ca.crt"),
+    ]
+    assert capsys.readouterr().err == ""
+    with register_supervisor(DEFAULT_DATA_DIR, "redis://local:1"):
+        assert (seeds(connect()), settings(connect(), "password")) == (["local:1"], [None])
+    assert (seeds(connect()), settings(connect(), "password")) == (list(DEFAULT_NODES), [None])
+
+
+def test_command_names_the_profiles_cluster_once(connect, capsys):
+    path = save_profile(f"redis://ada:secret@{(address := f'{connect.__name__}:1')}")
+    assert resolve_url("") == resolve_url("") == [address]
+    assert capsys.readouterr().err == f"comity: using {address} from {path}\n"
+
+
+@pytest.mark.parametrize(
+    ("url", "password"),
+    [
+        ("saved:2", "secret"),
+        ("rediss://saved:2,saved:1", "secret"),
+        ("redis://saved:1", None),
+        ("rediss://saved:3", None),
+        ("rediss://saved:1,other:1", None),
+        ("rediss://saved:1?ssl_cert_reqs=none", None),
+        ("rediss://bob:own@saved:1", "own"),
+    ],
+)
+def test_profiles_login_goes_only_to_its_own_addresses(connect, url, password):
+    save_profile("rediss://ada:secret@saved:1,saved:2")
+    assert settings(connect(url), "password") == [password]
+
+
+def test_profile_is_private_and_refused_otherwise(connect):
+    path = save_profile("redis://ada:secret@saved:1")
+    assert path.stat().st_mode & 0o777 == 0o600
+    path.chmod(0o640)
+    with pytest.raises(ValueError, match="chmod 600"):
+        connect()
+    assert settings(connect("saved:1"), "password") == [None]
+    assert save_profile("redis://saved:1").stat().st_mode & 0o777 == 0o600
+    for damage in ("", "[]", '{"url": "http://ada:secret@saved"}', '{"url": "saved", "ca": "/gone"}'):
+        path.write_text(damage)
+        with pytest.raises(ValueError, match="comity login") as raised:
+            connect()
+        assert "secret" not in str(raised.value)
 
 
 def test_secure_local_cluster_is_found_without_changing_the_process(connect, tmp_path):

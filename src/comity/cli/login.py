@@ -1,0 +1,132 @@
+"""`comity login` and `comity logout`: save and delete the profile."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.cli.errors import fail
+from comity.cli.password_input import ask_password
+from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, is_profile_hidden
+from comity.ops.errors import CommandError
+from comity.ops.login import Login, login_in, parse_url_option, use
+from comity.ops.node_status import NoNodeReachableError, query_addresses
+from comity.ops.profile import delete_profile, profile_path, save_profile
+from comity.ops.redis_connection import connect, explain_error
+
+DEFAULT_CA = Path("comity-secrets/ca.crt")
+
+
+def login(
+    url: Annotated[
+        str,
+        typer.Argument(help="Redis address of a node, or several. Uses TLS unless it starts with redis://."),
+    ],
+    user: Annotated[str, typer.Option(help="User name. Defaults to admin.")] = "",
+    ca: Annotated[
+        Path | None,
+        typer.Option(
+            exists=True, dir_okay=False, help=f"CA certificate. Defaults to COMITY_CA, or else {DEFAULT_CA}."
+        ),
+    ] = None,
+    cert: Annotated[
+        Path | None,
+        typer.Option(
+            exists=True,
+            dir_okay=False,
+            help="Log in with this client certificate, NAME.crt. Its key is NAME.key, or in the same file.",
+        ),
+    ] = None,
+) -> None:
+    """Save a cluster and a login in your profile, for later commands and `comity.connect()`.
+
+    Prompts for the password, or reads it from standard input if that is not a terminal. The profile is
+    saved only if the cluster accepts the login, and only you can read it.
+
+    \b
+    Example:
+      comity login 10.0.0.1
+      comity login 10.0.0.1 --user analyst --ca ca.crt
+    """
+    try:
+        given, addresses = _parse(url if "://" in url else f"rediss://{url}", ca, cert)
+        if given.password or (not user and "ssl_certfile" in dict(given.options)):
+            is_accepted = _is_accepted(given, addresses)
+        elif not (is_accepted := _is_accepted(given, addresses) and not user):
+            user = user or "admin"
+            password = ask_password("login", "comity login URL", f"password of {user}")
+            given = given._replace(user=user, password=password)
+            is_accepted = _is_accepted(given, addresses)
+        if not is_accepted:
+            wrong = "user name or password" if given.password else "certificate"
+            fail("login", f"the cluster does not accept this {wrong}. Nothing was saved", 1)
+        with suppress(NoNodeReachableError):  # The user may not be allowed to list the members.
+            addresses += [each.redis for each in query_addresses(addresses) if each.status]
+        hosts = ",".join(dict.fromkeys(addresses))
+        path = save_profile(given.url(hosts), Path(given.ca) if given.ca else None)
+    except CommandError as error:
+        fail("login", str(error), error.exit_code)
+    except ValueError as error:
+        fail("login", str(error), 2)
+    except OSError as error:
+        fail("login", f"cannot write the profile {profile_path()}: {error.strerror}", 1)
+    typer.echo(f"saved in {path}: {hosts}" + f" as {given.user}" * bool(given.user))
+    if os.environ.get("COMITY_URL"):
+        typer.echo("warning: commands use COMITY_URL instead, until you unset it", err=True)
+    elif is_profile_hidden():
+        typer.echo(f"warning: in this directory, commands use ./{DEFAULT_DATA_DIR} instead", err=True)
+
+
+def logout() -> None:
+    """Delete your profile. The password stays valid.
+
+    \b
+    Example:
+      comity logout
+    """
+    try:
+        typer.echo(f"deleted: {profile_path()}" if delete_profile() else "there is no profile")
+    except OSError as error:
+        fail("logout", f"cannot delete the profile {profile_path()}: {error.strerror}", 1)
+
+
+def _parse(url: str, ca: Path | None, cert: Path | None) -> tuple[Login, list[str]]:
+    """Return the login and the addresses that the arguments give. Raises `ValueError`."""
+    if parse_url_option(url, "the URL").database:
+        raise ValueError("a profile cannot select a database; remove the number from the URL")
+    given, hosts = login_in(url, str(ca or ""))
+    if not given.secure and (ca or cert):
+        raise ValueError("--ca and --cert need TLS; use rediss://")
+    if given.secure and not given.ca and DEFAULT_CA.is_file():
+        given = given._replace(ca=str(DEFAULT_CA))
+    if cert:
+        key = cert.with_suffix(".key")
+        files = ("ssl_certfile", str(cert)), ("ssl_keyfile", str(key if key.exists() else cert))
+        given = given._replace(options=(*given.options, *files))
+        parse_url_option(given.url(hosts), "the URL")
+    return given, hosts.split(",")
+
+
+def _is_accepted(given: Login, addresses: list[str]) -> bool:
+    """Return whether the first node that responds accepts the login. Raises `CommandError`."""
+    import redis
+
+    use(given)
+    errors = []
+    for address in addresses:
+        try:
+            with connect(address) as client:
+                client.ping()
+        except redis.AuthenticationError:
+            return False
+        except redis.exceptions.NoPermissionError:
+            return True
+        except (redis.RedisError, OSError) as error:
+            errors.append(f"{address}: {explain_error(error)}")
+        else:
+            return True
+    raise CommandError(f"{'; '.join(errors)}. Nothing was saved", 1)
