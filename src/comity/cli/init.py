@@ -61,7 +61,8 @@ def init(
 def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: str) -> None:
     from comity.node.runtime.config import check_cluster_name
     from comity.ops.hosts import backup
-    from comity.ops.hosts.nodes import REDIS_PORT, current_hosts, have_own_hosts, write_initial_folders
+    from comity.ops.hosts.layout import PORTS
+    from comity.ops.hosts.nodes import current_hosts, have_own_hosts, write_initial_folders
     from comity.ops.hosts.rendering import install_command
     from comity.server.pki_dir import ADMIN, PkiDirectory, create_pki_directory
 
@@ -84,12 +85,12 @@ def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: 
     first = next(iter(nodes))
     if installable:
         hosts = current_hosts(pki)
-        address = ",".join(join_address(host, REDIS_PORT) for host in hosts.values())
+        address = ",".join(join_address(host, PORTS.redis) for host in hosts.values())
         steps = [install_command(directory / f"node-{node}", host) for node, host in hosts.items()]
         if target:
             steps.append(install_command(directory / backup.FOLDER, "BACKUP_HOST"))
     else:
-        address = join_address(nodes[first][0], REDIS_PORT)
+        address = join_address(nodes[first][0], PORTS.redis)
         options = ["--secrets", f"{directory}/node-{first}", "--redis", address]
         steps = [
             f"copy only {directory}/node-N to node N (installers need a different host for each node)",

@@ -7,7 +7,7 @@ import urllib.error
 from http.client import HTTPException
 from typing import Any
 
-from comity.ops.login import current
+from comity.ops.login import Login, current
 from comity.parsing.addresses import with_brackets
 from comity.server.http_client import open_url
 
@@ -16,6 +16,13 @@ _FAILURES = OSError, ValueError, HTTPException
 
 ADMIN_SCHEME = "admin://"
 """The `--url` scheme for giving admin-port addresses instead of Redis addresses."""
+
+_token_header: dict[str, str] = {}
+
+
+def use_token(user: str, token: str) -> None:
+    """Send this access token whenever the login has no password. An admin port takes no certificate."""
+    _token_header.update(Login(user=user, password=token).for_http)
 
 
 def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | None:
@@ -32,7 +39,9 @@ def _open(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
     """Send a request with this process's credentials and return the open response."""
     login = current()
     timeout_s = login.connection_options.get("socket_timeout", timeout_s)
-    headers = {**login.for_http, **({"Content-Type": "application/json"} if body is not None else {})}
+    headers = _token_header | login.for_http
+    if body is not None:
+        headers["Content-Type"] = "application/json"
     return open_url(
         f"http{'s' * login.secure}://{with_brackets(address)}{path}", body, headers, timeout_s, login.context
     )

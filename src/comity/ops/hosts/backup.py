@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 from comity.backup.targets import local_path_of
-from comity.ops.hosts.nodes import REDIS_PORT, create_secret, current_hosts
+from comity.ops.hosts.layout import BACKUP_SERVICE, PORTS
+from comity.ops.hosts.nodes import create_secret, current_hosts
 from comity.ops.hosts.rendering import environment_value, template, unit_path, write_installer
 from comity.parsing.addresses import join_address
 from comity.security.passwords import argon2_hash
@@ -38,6 +40,13 @@ def archive_directory(target: str) -> str:
             f"the backup service cannot use {path}; name an absolute directory outside {', '.join(_HIDDEN)}"
         )
     return str(path)
+
+
+def target_of(directory: Path) -> str:
+    """Return the target in a PKI directory's backup folder, or "" if it has no such folder."""
+    file = directory / FOLDER / "backup.env"
+    found = re.search(r'^BACKUP_URL="(.*)"$', file.read_text(), re.MULTILINE) if file.exists() else None
+    return re.sub(r"\\(.)", r"\1", found[1]) if found else ""
 
 
 def password_file(directory: Path) -> Path:
@@ -73,14 +82,14 @@ def _revisions(file: Path, contents: str) -> str:
 def write_backup_folder(pki: PkiDirectory, target: str) -> None:
     """Write the folder for this target and the present nodes. An existing one keeps its key and password."""
     archive, folder = archive_directory(target), pki.path / FOLDER
-    nodes = ",".join(join_address(host, REDIS_PORT) for host in current_hosts(pki).values())
+    nodes = ",".join(join_address(host, PORTS.redis) for host in current_hosts(pki).values())
     if not nodes:
         raise ValueError(f"no node certificate in {pki.path} names an address that the backup can connect to")
     variables = {
         "COMITY_URL": f"rediss://{USER}:{quote(_password(pki.path), safe='')}@{nodes}",
-        "COMITY_CA": f"/etc/comity-backup/{CA_CERTIFICATE_FILE}",
+        "COMITY_CA": f"{BACKUP_SERVICE.secrets}/{CA_CERTIFICATE_FILE}",
         "BACKUP_URL": target,
-        "BACKUP_KEY_OPTION": "--encryption-key=file:/etc/comity-backup/backup.key",
+        "BACKUP_KEY_OPTION": f"--encryption-key=file:{BACKUP_SERVICE.secrets}/backup.key",
     }
     settings = "".join(f"{name}={environment_value(value)}\n" for name, value in variables.items())
     unit = template("comity-backup.service")
@@ -90,6 +99,6 @@ def write_backup_folder(pki: PkiDirectory, target: str) -> None:
     create_secret(folder / "backup.key")
     replace_file(folder / CA_CERTIFICATE_FILE, pki.authority.certificate)
     replace_file(folder / "comity-backup.service", unit.encode())
-    write_installer(folder, "backup", archive=archive)
+    write_installer(folder, BACKUP_SERVICE, "backup", archive=archive)
     file = folder / "backup.env"  # Last, so that only a complete folder has the new revision.
     replace_file(file, (settings + _revisions(file, settings + unit)).encode())

@@ -36,7 +36,7 @@ put_stopped() {
 # The copy goes to /run, so that a power cut leaves none on a disk. The installer is sent last, so that it
 # never runs on a partial copy. The token stays out of the arguments, which ps shows and sudo logs.
 install_over_ssh() {
-    { say "$token"; tar -cf - $files install.sh; } | ssh "$destination" "sh -ec '
+    { say "$token"; tar -cf - $files install.sh; } | ssh ${COMITY_SSH_OPTIONS-} "$destination" "sh -ec '
         read -r token
         sudo=; [ \$(id -u) = 0 ] || sudo=\"sudo -n\"
         copy=\$(\$sudo mktemp -d /run/comity-install.XXXXXX </dev/null)
@@ -55,8 +55,46 @@ valid_from() {
 outdated() { fail "$1; nothing was changed; use the current folder, or if it is lost, move aside $secrets/$2"; }
 unusable() { fail "this folder's certificate $1; nothing was changed; use the current folder, or run comity certs issue"; }
 
+# setting NAME FILE prints a simple value.
+setting() { sed -n "s/^ *$1 *= *[\"']\{0,1\}\([^\"' #]*\).*/\1/p" "$2" 2>/dev/null | head -n 1; }
+
+# on_address ADDRESS CODE runs Python with the host and the port of an address.
+on_address() {
+    PATH=${program%/*}:$PATH python3 -I -S -c "import socket, sys
+host, _, port = sys.argv[1].rpartition(':')
+host = host.strip('[]')
+$2" "$1" "$secrets/ca.crt" 2>/dev/null
+}
+
+# A node takes its ID from the settings, unless a rebuild has left another in the data directory.
+check_node_id() {
+    rebuilt=$(sed -n 's/.*"node": *\([0-9]*\).*/\1/p' "$data/successor.json" 2>/dev/null || true)
+    if [ -n "$rebuilt" ] && [ "$rebuilt" -gt "$id" ]; then
+        fail "this host is node $rebuilt, not node $id; nothing was changed; use the folder node-$rebuilt"
+    fi
+    first=${lineage%% *}
+    if [ -z "$rebuilt$no_start" ] && [ "$id" != "$first" ] && [ "$(setting node "$settings")" != "$id" ]; then
+        advice="if its data is lost, run comity deploy rebuild $first"
+        advice="$advice; if it was restored, run comity certs issue $first=HOST and that folder's installer"
+        fail "without the data of its rebuild, this host starts as node $first; nothing was changed; $advice"
+    fi
+}
+
+check_address() {
+    peer=$(setting peer comity.toml)
+    status=0
+    on_address "$peer" 'try:
+    family, kind, _, _, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+    socket.socket(family, kind).bind(where)
+except OSError:
+    sys.exit(3)' || status=$?
+    [ $status != 3 ] || fail "node $id is at ${peer%:*}, which is not an address of this host; nothing was changed"
+}
+
 check_node_folder() {
     command -v openssl >/dev/null || fail "install openssl first"
+    [ -e "$settings" ] || check_address
+    check_node_id
     revoked=$(revoked_in revoked.crl)
     for serial in $(revoked_in "$secrets/revoked.crl"); do
         case $revoked in
@@ -89,7 +127,7 @@ check_host() {
         fail "this host has the keys of another cluster; $advice"
     elif [ -e "$secrets/installed-id" ]; then
         installed=$(cat "$secrets/installed-id")
-        case " $id $earlier_ids " in
+        case " $id $lineage " in
             *" $installed "*) ;;
             *) fail "this host is node $installed, not node $id; $advice" ;;
         esac
@@ -135,6 +173,33 @@ install_backup() {
     sed -n "s/^BACKUP_URL=/the backup's target is /p" backup.env
 }
 
+# Readiness needs the other nodes. But a node answers HTTP only once it has opened its keys and its data.
+node_has_started() {
+    admin=$(setting admin "$settings")
+    if [ -z "$admin" ] || ! on_address "$admin" pass; then [ "$waited" -ge 10 ]; return; fi
+    on_address "$admin" 'import ssl
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.check_hostname = False
+context.load_verify_locations(sys.argv[2])
+with context.wrap_socket(socket.create_connection((host or "localhost", int(port)), 5)) as connection:
+    connection.sendall(b"GET /readyz HTTP/1.1\r\nHost: comity\r\n\r\n")
+    sys.exit(not connection.recv(5).startswith(b"HTTP"))'
+}
+
+# The backup reports its process to the cluster once it has opened its target.
+backup_has_started() {
+    [ "$waited" -ge 2 ] || return
+    process=$(set -a && . "$secrets/backup.env" && "$program" cli COMITY.BACKUP 2>/dev/null |
+        sed -n 's/.*process[^0-9a-z]*\([0-9][0-9]*\) on .*/\1/p')
+    [ -n "$process" ] && [ "$(stat -c %U "/proc/$process" 2>/dev/null)" = "$service" ]
+}
+
+require_active() {
+    systemctl is-active --quiet "$service" && return
+    journalctl -qu "$service" -n 5 -o cat >&2 2>/dev/null || true
+    fail "$service is installed, but has exited; see journalctl -u $service"
+}
+
 token='' no_start='' destination=''
 while [ $# -gt 0 ]; do
     case $1 in
@@ -153,13 +218,11 @@ done
 
 CDPATH='' cd -- "$(dirname -- "$0")"
 if [ "$id" = backup ]; then
-    role=backup service=comity-backup secrets=/etc/comity-backup settings=''
-    files='backup.env backup.key'
+    role=backup files='backup.env backup.key'
 else
-    role=node service=comity secrets=/etc/comity-secrets settings=/etc/comity.toml
-    files='comity.toml master.key cluster.key users.acl node.crt node.key'
+    role=node files='comity.toml master.key cluster.key users.acl node.crt node.key'
 fi
-files="$files ca.crt $service.service" unit=/etc/systemd/system/$service.service data=/var/lib/$service
+files="$files ca.crt $service.service"
 if [ -e revoked.crl ]; then files="$files revoked.crl"; fi
 for name in $files; do [ -r "$name" ] || fail "cannot read $PWD/$name"; done
 [ ! -e node.crt.pending ] || fail "this folder's certificate is incomplete; repeat the last comity certs command"
@@ -189,9 +252,12 @@ if [ -n "$no_start" ]; then
     exit
 fi
 systemctl enable --now "$service"
-# Readiness needs the other nodes, so this only catches a service that exits at once.
-for _ in 1 2 3; do
+began=$(date +%s) waited=0
+until "${role}_has_started"; do
+    require_active
+    [ "$waited" -lt 300 ] || fail "$service is installed, but is still starting; see journalctl -u $service"
     sleep 1
-    systemctl is-active --quiet "$service" || fail "$service is installed, but has exited; see journalctl -u $service"
+    waited=$(($(date +%s) - began))
 done
+require_active
 say "$service is installed and running"

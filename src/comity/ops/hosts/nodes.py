@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from comity.ops.hosts.layout import NODE_SERVICE, PORTS
 from comity.ops.hosts.rendering import template, toml_string, write_installer
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.parsing import MAX_LIST_FILE_BYTES, read_json
@@ -20,7 +21,6 @@ from comity.server.certificates import NODE
 from comity.server.pki_dir import PkiDirectory
 from comity.system.files import replace_file
 
-REDIS_PORT, PEER_PORT, ADMIN_PORT = 6379, 6479, 6579
 MASTER_KEY_FILE = "master.key"
 """Operators keep keys of their own in encryption.key, which a copy of a node's folder must not overwrite."""
 INITIAL_NODES_FILE = "initial-nodes.json"
@@ -67,33 +67,48 @@ def write_initial_folders(pki: PkiDirectory) -> None:
         write_node_folder(pki, node)
 
 
+def initial_nodes(pki: PkiDirectory) -> list[int]:
+    """Return the IDs of the nodes that form the cluster. Raises `OSError` or `ValueError`."""
+    return msgspec.json.decode(read_json(pki.path / INITIAL_NODES_FILE, MAX_LIST_FILE_BYTES), type=list[int])
+
+
+def all_hosts(pki: PkiDirectory) -> dict[int, str]:
+    """Return the host of each node ID that has ever had a certificate."""
+    return {int(each.name): address_of(each.hosts) for each in pki.issued if each.kind == NODE}
+
+
+def lineage_of(pki: PkiDirectory, node: int) -> list[int]:
+    """Return the IDs that rebuilds have given a node on its host, in order. Its settings keep the first."""
+    hosts = all_hosts(pki)
+    return sorted(
+        each for each in hosts if (node - each) % REBUILD_ID_STEP == 0 and hosts[each] == hosts[node]
+    )
+
+
+def members_setting(hosts: Mapping[int, str]) -> str:
+    """Return the setting `members` for these hosts by node ID."""
+    return ",".join(
+        f"{node}={join_address(host, PORTS.peer)}/{join_address(host, PORTS.redis)}"
+        for node, host in hosts.items()
+    )
+
+
 def write_node_folder(pki: PkiDirectory, node: int) -> str:
     """Complete the folder of a node that has a certificate. Return the command that adds it to the cluster,
     or "" for an initial or a rebuilt node. Raises `OSError` or `ValueError`.
     """
-    listed = read_json(pki.path / INITIAL_NODES_FILE, MAX_LIST_FILE_BYTES)
-    initial = msgspec.json.decode(listed, type=list[int])
-    hosts = {int(each.name): address_of(each.hosts) for each in pki.issued if each.kind == NODE}
+    initial, hosts, configured = initial_nodes(pki), all_hosts(pki), lineage_of(pki, node)[0]
     host = hosts[node]
-    earlier_ids = [
-        each
-        for each, its_host in hosts.items()
-        if each < node and (node - each) % REBUILD_ID_STEP == 0 and its_host == host
-    ]
-    configured = min(earlier_ids, default=node)  # The settings of a rebuilt node keep its first ID.
     members = initial if configured in initial else [n for n, at in current_hosts(pki).items() if at != host]
     settings = {
         "cluster": pki.cluster,
-        "redis": join_address(host, REDIS_PORT),
-        "peer": join_address(host, PEER_PORT),
-        "admin": join_address(host, ADMIN_PORT),
-        "members": ",".join(
-            f"{each}={join_address(hosts[each], PEER_PORT)}/{join_address(hosts[each], REDIS_PORT)}"
-            for each in members
-        ),
-        "data": "/var/lib/comity",
-        "secrets": "/etc/comity-secrets",
-        "encryption_key": f"file:/etc/comity-secrets/{MASTER_KEY_FILE}",
+        "redis": join_address(host, PORTS.redis),
+        "peer": join_address(host, PORTS.peer),
+        "admin": join_address(host, PORTS.admin),
+        "members": members_setting({each: hosts[each] for each in members}),
+        "data": NODE_SERVICE.data,
+        "secrets": NODE_SERVICE.secrets,
+        "encryption_key": f"file:{NODE_SERVICE.secrets}/{MASTER_KEY_FILE}",
     }
     lines = [f"node = {configured}", *(f"{name} = {toml_string(text)}" for name, text in settings.items())]
     folder = pki.path / f"node-{node}"
@@ -101,8 +116,15 @@ def write_node_folder(pki: PkiDirectory, node: int) -> str:
     if not (folder / MASTER_KEY_FILE).exists():
         replace_file(folder / MASTER_KEY_FILE, f"{create_secret(pki.path / MASTER_KEY_FILE)}\n".encode())
     replace_file(folder / "comity.service", template("comity.service").encode())
-    add_command = ""
-    if node not in initial and not earlier_ids:
-        add_command = shlex.join(["comity", "member", "add", str(node), settings["peer"], settings["redis"]])
-    write_installer(folder, str(node), earlier_ids=earlier_ids, add_command=add_command)
+    return write_node_installer(pki, node)
+
+
+def write_node_installer(pki: PkiDirectory, node: int) -> str:
+    """Write only the installer of a node's folder. The result is that of `write_node_folder`."""
+    lineage, host, add_command = lineage_of(pki, node), all_hosts(pki)[node], ""
+    if node == lineage[0] and node not in initial_nodes(pki):
+        addresses = join_address(host, PORTS.peer), join_address(host, PORTS.redis)
+        add_command = shlex.join(["comity", "member", "add", str(node), *addresses])
+    folder = pki.path / f"node-{node}"
+    write_installer(folder, NODE_SERVICE, str(node), lineage=lineage, add_command=add_command)
     return add_command

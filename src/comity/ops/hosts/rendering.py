@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from importlib.resources import files
 from pathlib import Path
 
+from comity.ops.hosts.layout import Service
 from comity.system.files import replace_file
 
 INSTALLER = "install.sh"
@@ -18,16 +19,27 @@ def template(name: str) -> str:
 
 
 def write_installer(
-    folder: Path, own_id: str, *, earlier_ids: Iterable[int] = (), add_command: str = "", archive: str = ""
+    folder: Path,
+    service: Service,
+    own_id: str,
+    *,
+    lineage: Iterable[int] = (),
+    add_command: str = "",
+    archive: str = "",
 ) -> None:
     """Write the installer for a node ID or for "backup".
 
-    It may take over a host from `earlier_ids`. `add_command` prints the join token, if the node needs one.
-    `archive` is a directory that the service must be able to write to.
+    `lineage` has the node's IDs before and after rebuilds. `add_command` prints the join token, if the node
+    needs one. `archive` is a directory that the service must be able to write to.
     """
     values = {
         "id": own_id,
-        "earlier_ids": " ".join(map(str, earlier_ids)),
+        "service": service.name,
+        "unit": service.unit,
+        "secrets": service.secrets,
+        "settings": service.settings,
+        "data": service.data,
+        "lineage": " ".join(map(str, lineage)),
         "add_command": add_command,
         "archive": archive,
     }

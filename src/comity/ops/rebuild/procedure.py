@@ -134,7 +134,7 @@ def _check_cluster(state: ClusterState, lineage: list[int], addresses: list[str]
         _reject(f"node {lineage[0]} is healthy; pass --force to rebuild it anyway")
 
 
-def _cluster_state(url: str) -> ClusterState | str:
+def query_cluster_state(url: str) -> ClusterState | str:
     """Return the cluster's state, or an error message if it is unavailable."""
     try:
         seen = query_members(url)
@@ -152,7 +152,7 @@ def _cluster_state(url: str) -> ClusterState | str:
 
 def _wait_for_cluster_state(url: str) -> ClusterState:
     deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
-    while isinstance(state := _cluster_state(url), str):
+    while isinstance(state := query_cluster_state(url), str):
         if time.monotonic() > deadline_s:
             _reject(
                 f"{state}. A rebuild needs a majority of the members: start them, or see `comity "
@@ -165,7 +165,21 @@ def _wait_for_cluster_state(url: str) -> ClusterState:
 def _add_replacement(
     state: ClusterState, place: int, where: dict[str, str], directory: Path, secrets: Path, report: Report
 ) -> Replacement:
-    """Add a learner with a new node ID at the old node's addresses, and record it in the data directory."""
+    """Add the replacement to the cluster, and record it in the data directory."""
+    successor = invite_replacement(state, place, where)
+    report(f"node {successor.node} replaces node {state.lineage(place)[0]} at {where['redis']}")
+    for warning in state.warnings():
+        report(warning)
+    if current().secure:
+        _issue_certificate(secrets, successor.node, host_in(where["redis"]), report)
+    directory.mkdir(0o750, exist_ok=True)
+    make_durable(directory)
+    successor.write(directory)
+    return successor
+
+
+def invite_replacement(state: ClusterState, place: int, where: dict[str, str]) -> Replacement:
+    """Add a learner with a new node ID at the old node's "peer" and "redis" addresses."""
     leader, lineage = state.leader, state.lineage(place)
     node = lineage[-1] + REBUILD_ID_STEP
     while node in leader.addresses:
@@ -176,20 +190,11 @@ def _add_replacement(
     # `comity up` may have changed its ports while the node was down.
     moved = [each for each in lineage if leader.addresses[each]["peer"] != where["peer"]]
     for each in (*moved, node):
-        if error := _change_members(leader, {"action": "add", "node": each, **where}):
+        if error := change_members(leader, {"action": "add", "node": each, **where}):
             raise CommandError(f"could not add node {each} at {where['peer']}: {error}", 1)
-    report(f"node {node} replaces node {lineage[0]} at {where['redis']}")
-    for warning in state.warnings():
-        report(warning)
-    if current().secure:
-        _issue_certificate(secrets, node, host_in(where["redis"]), report)
     members = {each: at for each, at in leader.addresses.items() if each not in lineage} | {node: where}
     text = ",".join(f"{each}={at['peer']}/{at['redis']}" for each, at in members.items())
-    successor = Replacement(place=place, node=node, replaces=lineage[-1], members=text, invitation=invitation)
-    directory.mkdir(0o750, exist_ok=True)
-    make_durable(directory)
-    successor.write(directory)
-    return successor
+    return Replacement(place=place, node=node, replaces=lineage[-1], members=text, invitation=invitation)
 
 
 def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> None:
@@ -219,7 +224,7 @@ def _stop_predecessor(directory: Path, process: int, report: Report) -> None:
         report(f"stopped process {process}, which ran with the old node ID")
 
 
-def _change_members(leader: NodeStatus, body: dict[str, Any]) -> str:
+def change_members(leader: NodeStatus, body: dict[str, Any]) -> str:
     """Send a membership change to the leader. Return an error message, or "" on success."""
     found = admin_http.ask(leader.admin, "/status") if leader.admin else None
     if found is None or found["node"] != leader.node:
@@ -231,7 +236,7 @@ def _change_members(leader: NodeStatus, body: dict[str, Any]) -> str:
 def _run_to_completion(url: str, successor: Replacement, timeout_s: int, report: Report) -> None:
     began_s = reported_s = time.monotonic()
     reported = ""
-    while waiting := _step(url, successor):
+    while waiting := advance_rebuild(url, successor.place, successor.node):
         now_s = time.monotonic()
         if now_s - began_s >= timeout_s:
             raise CommandError(
@@ -244,11 +249,11 @@ def _run_to_completion(url: str, successor: Replacement, timeout_s: int, report:
         time.sleep(POLL_S)
 
 
-def _step(url: str, successor: Replacement) -> str:
+def advance_rebuild(url: str, place: int, node: int) -> str:
     """Perform the next step. Return a description of what the rebuild is waiting for, or "" when it is
     complete.
     """
-    state, place, node = _cluster_state(url), successor.place, successor.node
+    state = query_cluster_state(url)
     if isinstance(state, str):
         return state
     if node not in state.responding or node not in state.leader.addresses:
@@ -257,7 +262,7 @@ def _step(url: str, successor: Replacement) -> str:
         step = state.next_change(log, place, node)
         if not isinstance(step, str):
             return (
-                _change_members(step[0], {**step[1], "keyspace": log})
+                change_members(step[0], {**step[1], "keyspace": log})
                 or f"the members of {log!r} are changing"
             )
         if step:

@@ -1,0 +1,16 @@
+"""`comity deploy`: the tasks of a cluster's life, done over SSH from the administration machine.
+
+| Module | Job |
+|---|---|
+| `host`, `probe` | run a script on a host as root, and read the host's facts |
+| `deployment` | the PKI directory, its nodes and their hosts |
+| `cluster` | query the running cluster, guard its majority, wait for it and test it |
+| `checks` | refuse a host that is the wrong one, or is not ready |
+| `plan` | show the steps, ask, and run them |
+
+A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own, and a command in
+`comity.cli.deploy`. The function only reads. It checks everything, raises `CommandError` to refuse, and adds
+the steps that remain. It derives them from the hosts and the cluster, so that an interrupted task can be
+repeated. A step that takes a node away calls `Cluster.require_majority_without` again just before it does,
+and the last step is `Cluster.verify`.
+"""

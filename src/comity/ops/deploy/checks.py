@@ -1,0 +1,93 @@
+"""The checks before a task changes a host. Each raises `CommandError`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+from comity.ops.deploy import probe
+from comity.ops.deploy.deployment import Deployment, Node
+from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
+from comity.ops.deploy.plan import refuse
+from comity.ops.hosts.layout import Service
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
+from comity.parsing.addresses import join_address
+
+MIN_FREE_BYTES = 256 << 20
+"""The free space that a host needs beyond the data that it will receive."""
+
+
+def check_host(deployment: Deployment, node: Node, *, may_be_blank: bool = False) -> HostFacts:
+    """Check that the host has the node's address, and is this node or one of its rebuilds. Return its facts.
+
+    With `may_be_blank`, a host without any node passes too.
+    """
+    facts = deployment.facts(node)
+    found = facts.node
+    if facts.address_error and not found.installed_id:  # Otherwise its settings may have another.
+        refuse(f"the host at {node.host.destination} {facts.address_error}; name it by an address of its own")
+    check_service(deployment, node.host, facts, found, node.service)
+    if not found.installed_id:
+        if not may_be_blank:
+            refuse(f"{node.address} has no node; if it was reinstalled, run comity deploy rebuild {node.id}")
+        if found.data_entries and (not found.data_id or (found.data_id - node.id) % REBUILD_ID_STEP):
+            refuse(f"{node.service.data} on {node.address} is not empty; move its contents aside")
+    elif not found.installed_id.isdecimal() or (int(found.installed_id) - node.id) % REBUILD_ID_STEP:
+        refuse(f"{node.address} is node {found.installed_id}, not node {node.id}")
+    if facts.busy_ports and not found.is_active and not found.has_unit:
+        refuse(f"port {facts.busy_ports[0]} is in use on {node.address}; stop the program that listens on it")
+    return facts
+
+
+def check_service(
+    deployment: Deployment, host: Host, facts: HostFacts, found: ServiceFacts, service: Service
+) -> None:
+    """Check that the host can run a service, and does not run it for anyone else."""
+    if facts.missing:
+        refuse(f"{host} lacks {' and '.join(facts.missing)}")
+    if found.authority and not deployment.is_ours(found.authority):
+        refuse(
+            f"{host} has the keys of another cluster in {service.secrets}; pass that cluster's directory "
+            "as --secrets, or uninstall it first"
+        )
+    if found.has_files and not found.installed_id:
+        refuse(f"{service.name} was set up on {host} by hand; manage it by hand, or move its files aside")
+
+
+def check_space(node: Node, facts: HostFacts, incoming_bytes: int = 0) -> None:
+    """Check that the node's disk has room for this much more data."""
+    needed = incoming_bytes + MIN_FREE_BYTES
+    if facts.node.free_bytes < needed:
+        refuse(
+            f"{node.service.data} on {node.address} has {facts.node.free_bytes >> 20:,} MiB free, and needs "
+            f"{needed >> 20:,} MiB"
+        )
+
+
+def check_network(deployment: Deployment, new: Sequence[Node], running: Sequence[Node] = ()) -> None:
+    """Check that the `new` nodes and the `running` ones reach each other's peer ports, and that this machine
+    reaches the Redis and admin ports of the `new` ones.
+    """
+    with ExitStack() as listeners:
+        tested = {}
+        for node in new:
+            facts = deployment.facts(node)
+            if facts.node.is_active:  # Leave the ports to a node that is starting.
+                tested[node] = facts.busy_ports
+            else:
+                tested[node] = node.ports
+                if free := [port for port in node.ports if port not in facts.busy_ports]:
+                    listeners.enter_context(node.host.listening(node.address, free))
+        own = [(each.address, port) for each in new for port in tested[each] if port != each.ports.peer]
+        _require_reached("this machine", own, probe.connect(own))
+        listening = [each for each in new if each.ports.peer in tested[each]]
+        for node in (*new, *running):
+            others = (*listening, *running) if node in new else listening
+            if peers := [(each.address, each.ports.peer) for each in others if each != node]:
+                _require_reached(node.address, peers, node.host.connect_errors(peers))
+
+
+def _require_reached(source: str, targets: Sequence[tuple[str, int]], errors: Sequence[str]) -> None:
+    for target, error in zip(targets, errors, strict=True):
+        if error:
+            refuse(f"{source} cannot reach {join_address(*target)}: {error}; open that port in the firewall")

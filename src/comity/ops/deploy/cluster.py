@@ -1,0 +1,159 @@
+"""The running cluster of a deployment: its state, the guard for its majority, and the waits."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+import redis
+
+from comity.keyspaces.catalogue import DEFAULT
+from comity.observe.availability import parse_availability
+from comity.ops import admin_http
+from comity.ops.backup_control import EarlierWrites, backup_progress
+from comity.ops.deploy.plan import Report, refuse
+from comity.ops.errors import CommandError
+from comity.ops.login import Login
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.rebuild.cluster_state import ClusterState
+from comity.ops.rebuild.procedure import query_cluster_state
+from comity.ops.redis_connection import connect, execute, explain_error
+from comity.ops.settled import statuses_of, unsettled_reasons
+from comity.server.pki_dir import ADMIN
+
+POLL_S = 0.5
+ELECTION_TIMEOUT_S = 15.0
+REPORT_INTERVAL_S = 5.0
+"""How often a wait reports its reason, and checks that the services run."""
+TOKEN_LIFETIME_S = 86_400
+
+
+class Cluster:
+    """Talks to the nodes as the user `admin`. Its methods raise `CommandError`."""
+
+    def __init__(
+        self, login: Login, addresses: Callable[[], Iterable[str]], report: Report, timeout_s: float
+    ) -> None:
+        """`addresses` returns the nodes' Redis addresses. `timeout_s` limits each wait."""
+        self._login, self._addresses = login, addresses
+        self.report, self.timeout_s = report, timeout_s
+
+    @property
+    def url(self) -> str:
+        """The --url for the functions of `comity.ops`. It works only on this machine, and has no password."""
+        return self._login.url(",".join(self._addresses()))
+
+    def execute(self, *words: str) -> Any:
+        """Send a command to the first reachable node."""
+        return execute(self.url, *words)
+
+    def statuses(self) -> list[NodeStatus]:
+        """Return the status of each member, or [] if none responds."""
+        try:
+            return query_members(self.url)
+        except NoNodeReachableError:
+            return []
+
+    def state(self) -> ClusterState:
+        """Return the leader's view of the cluster. This outlasts an election."""
+        deadline_s = time.monotonic() + min(ELECTION_TIMEOUT_S, self.timeout_s)
+        while isinstance(state := query_cluster_state(self.url), str):
+            if time.monotonic() >= deadline_s:
+                refuse(f"this task needs a majority of the nodes, but {state}; see comity status")
+            time.sleep(POLL_S)
+        return state
+
+    def require_majority_without(self, nodes: Collection[int]) -> None:
+        """Refuse if the cluster or any shard needs these nodes, given those that are down already."""
+        if blockers := list(dict.fromkeys(self.state().removal_blockers(nodes))):
+            refuse(
+                f"the cluster needs node {', '.join(map(str, sorted(nodes)))}: {'; '.join(blockers[:5])}; "
+                "start the nodes that are down, or give the keyspace more replicas"
+            )
+
+    def open_admin_ports(self) -> None:
+        """Let `admin_http` log in. An admin port takes no client certificate, so this issues a token."""
+        token, _ = self.execute("COMITY.TOKEN", "ISSUE", ADMIN, str(TOKEN_LIFETIME_S))
+        admin_http.use_token(ADMIN, token)
+
+    def wait(self, pending: Callable[[], str], watch: Callable[[], str] = str) -> None:
+        """Call `pending` until it returns "" instead of what it waits for.
+
+        `watch` returns why waiting is in vain, such as `Host.failure_of`. The second such answer ends the
+        wait, because systemd may be about to restart a service.
+        """
+        began_s = reported_s = time.monotonic()
+        reported, has_failed = "", False
+        while reason := pending():
+            now_s = time.monotonic()
+            if now_s - began_s >= self.timeout_s:
+                raise CommandError(f"not finished after {self.timeout_s:g} s: {reason}", 1)
+            if now_s - reported_s >= REPORT_INTERVAL_S:
+                failure = watch()
+                if failure and has_failed:
+                    raise CommandError(failure, 1)
+                if reason != reported:
+                    self.report(f"  waiting: {reason}")
+                reported, reported_s, has_failed = reason, time.monotonic(), has_failed or bool(failure)
+            time.sleep(POLL_S)
+
+    def unsettled(self, down: Collection[int] = ()) -> str:
+        """Return what the cluster is still doing, or "". The nodes in `down` need not respond."""
+        try:
+            seen = query_members(self.url)
+        except NoNodeReachableError as error:
+            return str(error)
+        expected = [each for each in seen if each.status or each.node not in down]
+        return "; ".join(unsettled_reasons(statuses_of(expected))[:3])
+
+    def wait_until_settled(self, down: Collection[int] = (), watch: Callable[[], str] = str) -> None:
+        """Wait until `unsettled` has nothing to report. See `wait` for `watch`."""
+        self.wait(lambda: self.unsettled(down), watch)
+
+    def verify(self, down: Collection[int] = (), watch: Callable[[], str] = str) -> None:
+        """Wait until the cluster has settled, and a write and a read have worked through each node."""
+
+        def pending() -> str:
+            if reason := self.unsettled(down):
+                return reason
+            seen = self.statuses()
+            errors = (_round_trip_error(each) for each in seen if each.status or each.node not in down)
+            return next(filter(None, errors), "") if seen else "no node responds"
+
+        self.wait(pending, watch)
+
+    def wait_for_recovery_point(self, watch: Callable[[], str] = str) -> None:
+        """Wait until the backup has everything that has been written so far."""
+        writes = EarlierWrites()
+
+        def pending() -> str:
+            try:
+                progress = backup_progress(self.url)
+            except CommandError as error:
+                return str(error)
+            if progress is None:
+                return "the backup has not connected"
+            if progress.newest_ms and writes.are_uploaded(progress):
+                return ""
+            return f"the backup has no new recovery point{progress.trouble and ': '}{progress.trouble}"
+
+        self.wait(pending, watch)
+
+
+def _round_trip_error(node: NodeStatus) -> str:
+    """Write, read and delete a key of its own. Only read where writes are blocked on purpose."""
+    key, value = f"comity-deploy-check-{secrets.token_hex(8)}", secrets.token_hex(8)
+    availability = parse_availability(node.status).get(DEFAULT)
+    try:
+        with connect(node.redis) as client:
+            if availability is not None and availability.is_intended:
+                client.get(key)
+                return ""
+            client.set(key, value, ex=60)
+            found = client.get(key)
+            client.delete(key)
+    except (redis.RedisError, OSError) as error:
+        return f"a write and a read through node {node.node} failed: {explain_error(error)}"
+    return "" if found == value else f"node {node.node} did not return what was written"

@@ -1,0 +1,226 @@
+"""A cluster that the installers have set up: its PKI directory, its nodes and their hosts."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property
+from pathlib import Path
+
+import msgspec
+
+from comity.ops.deploy.cluster import Cluster
+from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError
+from comity.ops.deploy.plan import Report, refuse
+from comity.ops.hosts import backup
+from comity.ops.hosts.layout import BACKUP_SERVICE, NODE_SERVICE, PORTS, Ports, Service
+from comity.ops.hosts.nodes import all_hosts, current_hosts, has_installers, write_node_installer
+from comity.ops.login import Login
+from comity.parsing.addresses import host_in, join_address
+from comity.server import certificates
+from comity.server.certificates import USER, Identity
+from comity.server.errors import SettingsError
+from comity.server.pki_dir import ADMIN, PkiDirectory
+from comity.server.tls import CA_CERTIFICATE_FILE
+from comity.system.files import replace_file
+
+LOGINS_FILE = "ssh.json"
+LOGIN_CERTIFICATE_FILE = "deploy-login.pem"
+"""The client certificate and key of a running task."""
+LOGIN_VALIDITY_DAYS = 7
+
+
+class Logins(msgspec.Struct):
+    """The contents of `LOGINS_FILE`. A directory of `comity init` has none."""
+
+    nodes: dict[str, str] = {}
+    """The SSH destination for each node's address."""
+    backup: str = ""
+    """The SSH destination of the backup's host."""
+    user: str = "root"
+    """The user for any other host."""
+
+
+@dataclass(frozen=True)
+class Node:
+    """A node and where it runs. `address` is the name or IP address that it listens on."""
+
+    id: int
+    address: str
+    host: Host
+    service: Service = NODE_SERVICE
+    ports: Ports = PORTS
+
+    def __str__(self) -> str:
+        return f"node {self.id} on {self.address}"
+
+    @property
+    def redis(self) -> str:
+        """The Redis address, as HOST:PORT."""
+        return join_address(self.address, self.ports.redis)
+
+    @property
+    def peer(self) -> str:
+        """The peer address, as HOST:PORT."""
+        return join_address(self.address, self.ports.peer)
+
+    def facts(self) -> HostFacts:
+        """Read the state of the node's host. Raises `HostError`."""
+        return self.host.facts(self.address, self.service, self.ports)
+
+
+class Deployment:
+    """Everything that a task works on. Use it within `locked`."""
+
+    def __init__(
+        self, path: Path, report: Report, timeout_s: float, ssh_user: str = "", backup_host: str = ""
+    ) -> None:
+        """`ssh_user` and `backup_host` override what the directory records, and `save_logins` keeps them."""
+        self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s
+        self._ssh_user, self._backup_host = ssh_user, backup_host
+        self._lock: int | None = None
+        self._facts: dict[tuple[Host, str], HostFacts] = {}
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other tasks away from the directory. The lock ends with the process."""
+        try:
+            if self.path.is_dir():
+                self.lock()
+            yield
+        finally:
+            if self._lock is not None:
+                (self.path / LOGIN_CERTIFICATE_FILE).unlink(missing_ok=True)
+                os.close(self._lock)
+                self._lock = None
+
+    def lock(self) -> None:
+        """Take the lock of `locked`, on a directory that may have been created since."""
+        if self._lock is None:
+            descriptor = os.open(self.path, os.O_RDONLY)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                os.close(descriptor)
+                refuse(f"another comity deploy is using {self.path}; wait for it")
+            self._lock = descriptor
+
+    @cached_property
+    def pki(self) -> PkiDirectory:
+        """The certificate authority and the folders."""
+        if not (self.path / CA_CERTIFICATE_FILE).exists():
+            refuse(
+                f"{self.path} has no cluster; pass its directory as --secrets, or run comity deploy install",
+                2,
+            )
+        try:
+            pki = PkiDirectory(self.path)
+        except SettingsError as error:
+            refuse(str(error), 2)
+        if not has_installers(pki):
+            refuse(f"{self.path} has no installers, so its nodes were set up by hand; manage them by hand", 2)
+        return pki
+
+    @cached_property
+    def logins(self) -> Logins:
+        """How to reach the hosts."""
+        file = self.path / LOGINS_FILE
+        try:
+            found = msgspec.json.decode(file.read_bytes(), type=Logins) if file.exists() else Logins()
+        except ValueError as error:
+            refuse(f"{file} is damaged: {error}; correct it, or delete it to log in as root", 2)
+        if self._ssh_user:
+            found = Logins({}, found.backup and f"{self._ssh_user}@{Host(found.backup)}", self._ssh_user)
+        found.backup = self._backup_host or found.backup
+        return found
+
+    def save_logins(self) -> None:
+        """Record `logins` for later tasks."""
+        replace_file(self.path / LOGINS_FILE, msgspec.json.format(msgspec.json.encode(self.logins)) + b"\n")
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """The running cluster. The CA signs a certificate for this task, so that it needs no password."""
+        identity = Identity(self.pki.cluster, USER, ADMIN)
+        pair = certificates.issue(
+            self.pki.authority, identity, datetime.now(UTC), LOGIN_VALIDITY_DAYS, (), self.pki.portable_names
+        )
+        file, authority = self.path / LOGIN_CERTIFICATE_FILE, str(self.path / CA_CERTIFICATE_FILE)
+        replace_file(file, pair.certificate + pair.key)
+        options = (("ssl_ca_certs", authority), ("ssl_certfile", str(file)))
+        login = Login(secure=True, ca=authority, options=options)
+        return Cluster(login, lambda: [each.redis for each in self.nodes()], self.report, self.timeout_s)
+
+    def node_at(self, node: int, address: str) -> Node:
+        """Return the node with this ID and address."""
+        return Node(node, address, Host(self.logins.nodes.get(address, f"{self.logins.user}@{address}")))
+
+    def nodes(self) -> list[Node]:
+        """Return the newest node of each host that has a valid certificate. This needs no running cluster,
+        and may include a node that has not been added yet, or that was removed by hand.
+        """
+        return [self.node_at(node, address) for node, address in sorted(current_hosts(self.pki).items())]
+
+    def members(self) -> list[Node]:
+        """Return the members of the running cluster, learners included."""
+        named = all_hosts(self.pki)
+        return [
+            self.node_at(node, named.get(node) or host_in(at["peer"]))
+            for node, at in sorted(self.cluster.state().leader.addresses.items())
+        ]
+
+    def facts(self, where: Node | Host) -> HostFacts:
+        """Return a host's state when this task first asked, for making the plan. Raises `HostError`."""
+        key = (where.host, where.address) if isinstance(where, Node) else (where, "")
+        if key not in self._facts:
+            self._facts[key] = where.facts()
+        return self._facts[key]
+
+    def is_ours(self, authority: str) -> bool:
+        """Return whether the text of a host's ca.crt is this cluster's."""
+        exists = (self.path / CA_CERTIFICATE_FILE).exists()
+        return exists and authority.encode().strip() == self.pki.authority.certificate.strip()
+
+    def folder(self, node: Node) -> Path:
+        """Return the node's folder in the PKI directory."""
+        return self.path / f"node-{node.id}"
+
+    def install(self, node: Node, *, start: bool = True, join_token: str = "") -> None:
+        """Run this release's installer for the node's folder. It restarts a running node only if its ID or
+        its join token changes.
+        """
+        write_node_installer(self.pki, node.id)
+        node.host.install(self.folder(node), start=start, join_token=join_token)
+
+    def backup_target(self) -> str:
+        """Return the backup's URL, or "" if the directory has no folder for a backup."""
+        return backup.target_of(self.path)
+
+    def backup_host(self, nodes: Iterable[Node]) -> Host | None:
+        """Return the backup's host: the recorded one, or else that of `nodes` on which it is installed."""
+        if not self.logins.backup and self.backup_target():
+            found = []
+            for node in nodes:
+                try:
+                    facts = self.facts(node).backup
+                except HostUnreachableError:
+                    continue
+                if facts.installed_id and self.is_ours(facts.authority):
+                    found.append((not facts.is_active, node.host.destination))
+            self.logins.backup = min(found, default=(False, ""))[1]
+        return Host(self.logins.backup) if self.logins.backup else None
+
+    def install_backup(self, host: Host, target: str = "") -> None:
+        """Install the backup for the present nodes, and wait for a recovery point."""
+        backup.write_backup_folder(self.pki, target or self.backup_target())
+        host.install(self.path / backup.FOLDER)
+        self.cluster.wait_for_recovery_point(lambda: host.failure_of(BACKUP_SERVICE))
+
+
+def failure_among(nodes: Iterable[Node]) -> str:
+    """Return why one of the nodes is not running, or "". This is a `watch` for the waits of `Cluster`."""
+    return next(filter(None, (node.host.failure_of(node.service) for node in nodes)), "")

@@ -1,0 +1,62 @@
+"""Shows the steps of a task, asks before one that loses data, and runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple, NoReturn
+
+from comity.ops.errors import CommandError
+
+Report = Callable[[str], None]
+
+
+def refuse(reason: str, exit_code: int = 1) -> NoReturn:
+    """End a task that has not begun."""
+    raise CommandError(reason, exit_code)
+
+
+class Step(NamedTuple):
+    """`text` is imperative, as in "install node 1 on 10.0.0.1"."""
+
+    text: str
+    action: Callable[[], object]
+
+
+@dataclass
+class Plan:
+    """What remains to be done of a task."""
+
+    result: str
+    """What to print after the last step. A step may replace it."""
+    steps: list[Step] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    losses: list[str] = field(default_factory=list)
+    """What the task loses or interrupts. If there is anything, the operator must agree."""
+
+    def add(self, text: str, action: Callable[[], object]) -> None:
+        """Append a step."""
+        self.steps.append(Step(text, action))
+
+    def show(self, report: Report) -> None:
+        """Print the steps, warnings and losses."""
+        if self.steps:
+            report("plan:")
+        for number, step in enumerate(self.steps, 1):
+            report(f"  {number}. {step.text}")
+        for text in (*self.warnings, *self.losses):
+            report(f"warning: {text}")
+
+    def run(self, report: Report, agrees: Callable[[], bool]) -> None:
+        """Run the steps. `agrees` is called first if the task has losses. Raises `CommandError`."""
+        if self.losses and not agrees():
+            raise CommandError("cancelled; nothing was changed", 1)
+        for number, step in enumerate(self.steps, 1):
+            report(f"[{number}/{len(self.steps)}] {step.text}")
+            try:
+                step.action()
+            except (CommandError, OSError) as error:
+                raise CommandError(
+                    f"{error}\nstopped at step {number}; to continue, repeat the command", 1
+                ) from None
+        report(self.result)
