@@ -6,6 +6,7 @@
 | `deployment` | the PKI directory, its nodes and their hosts |
 | `cluster` | query the running cluster, guard its majority, wait for it and test it |
 | `checks` | refuse a host that is the wrong one, or is not ready |
+| `programs` | put a release on a host, and select the one that its services run |
 | `plan` | show the steps, ask, and run them |
 
 A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own, and a command in

@@ -1,0 +1,214 @@
+"""Puts releases of comity on a host, and selects the one that its services run.
+
+/opt/comity-releases/VERSION-DIGEST/   a virtual environment for each wheel
+/opt/comity-releases/previous          the program to which a rollback returns
+/opt/comity/bin/comity                 a link to the selected program; the units and the installers name it
+/usr/local/bin/comity                  a link to that link
+
+A switch replaces only the link. No environment is ever changed or moved, not even one that was created by
+hand in /opt/comity, because a running process imports modules long after its start.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import re
+import tarfile
+import zipfile
+from dataclasses import dataclass
+from importlib.resources import files
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from comity.ops.deploy.host import Host
+from comity.ops.deploy.plan import Report, refuse
+from comity.ops.hosts.layout import BACKUP_SERVICE, NODE_SERVICE, PROGRAM_DIRECTORY, Service
+
+RELEASES_DIRECTORY = "/opt/comity-releases"
+RELEASE_BYTES = 512 << 20
+"""The free space that pip needs for a release and its dependencies."""
+DESCRIBE = """import importlib.metadata as m, importlib.util as u, json, comity
+from comity.formats.versions import SUPPORTED
+plugins = {p.dist.name for g in ("comity.protocols", "comity.engines") for p in m.entry_points(group=g)}
+extras = [extra for extra, name in (("etcd", "aetcd"), ("postgresql", "psycopg")) if u.find_spec(name)]
+print(json.dumps(dict(version=comity.__version__, format=SUPPORTED.newest, extras=extras,
+    plugins=sorted(plugins - {"comity"}))))"""
+"""Prints `Contents`. It runs in other releases, so the names that it imports must stay."""
+
+_WHEEL_NAME = re.compile(r"comity-([0-9][A-Za-z0-9.+_]*)-[A-Za-z0-9._-]+\.whl")
+
+
+class Contents(msgspec.Struct, frozen=True):
+    """What an environment has. `format` is the newest cluster format version that it reads."""
+
+    version: str = ""
+    format: int = 0
+    extras: tuple[str, ...] = ()
+    """The extras for external backends."""
+    plugins: tuple[str, ...] = ()
+    """The packages that add protocols or backends."""
+
+
+UNKNOWN = Contents()
+
+
+@dataclass(frozen=True)
+class Release:
+    """A wheel of comity. With `dependencies`, a host needs no package index."""
+
+    wheel: Path
+    version: str
+    digest: str
+    dependencies: tuple[Path, ...] = ()
+
+    @classmethod
+    def at(cls, path: Path) -> Release:
+        """Read a wheel, or a folder with it and those of its dependencies. Raises `CommandError`."""
+        if not path.exists():
+            refuse(f"{path} does not exist; build a wheel with make dist", 2)
+        wheels = sorted(path.glob("*.whl")) if path.is_dir() else [path]
+        own = [(each, found[1]) for each in wheels if (found := _WHEEL_NAME.fullmatch(each.name))]
+        if len(own) != 1:
+            refuse(f"{path} must be a wheel named comity-VERSION-*.whl, or a folder with exactly one", 2)
+        for each in wheels:
+            if not zipfile.is_zipfile(each):
+                refuse(f"{each} is damaged, or is not a wheel", 2)
+        (wheel, version), *_ = own
+        digest = hashlib.sha256(wheel.read_bytes()).hexdigest()[:12]
+        return cls(wheel, version, digest, tuple(each for each in wheels if each != wheel))
+
+    def __str__(self) -> str:
+        return f"comity {self.version}"
+
+    @property
+    def folder(self) -> str:
+        """Its virtual environment on a host."""
+        return f"{RELEASES_DIRECTORY}/{self.version}-{self.digest}"
+
+    @property
+    def program(self) -> str:
+        """Its `comity` on a host."""
+        return f"{self.folder}/bin/comity"
+
+
+class Previous(NamedTuple):
+    """The program that was selected before an upgrade, and the newest format that it reads."""
+
+    version: str
+    format: int
+    program: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Programs:
+    """The programs of a host."""
+
+    selected: str = ""
+    """The real path of the program that a service would start, or "" if there is none."""
+    contents: Contents = UNKNOWN
+    """The environment of `selected`. It is empty if that cannot be inspected, as with a wrapper script."""
+    previous: Previous | None = None
+    interpreters: tuple[tuple[str, str], ...] = ()
+    """The name and the Python of each running service."""
+    override: str = ""
+    """A drop-in file that makes a service run another program."""
+    has_release: bool = False
+    free_bytes: int = 0
+
+    def is_running(self, service: Service) -> bool:
+        """Return whether a service has a process."""
+        return service.name in dict(self.interpreters)
+
+    def runs(self, service: Service, program: str) -> bool:
+        """Return whether a service runs this program, and would do so after a restart."""
+        python = dict(self.interpreters).get(service.name)
+        return python is not None and _release_of(python) == _release_of(program) and self.selects(program)
+
+    def selects(self, program: str) -> bool:
+        """Return whether a service would start this program."""
+        return self.selected.removesuffix(".original") == program.removesuffix(".original")
+
+
+def _release_of(path: str) -> str:
+    """Return the name of the release that has this file, or "" for a program that was installed by hand."""
+    _, is_release, rest = path.partition(f"{Path(RELEASES_DIRECTORY).name}/")
+    return rest.partition("/")[0] if is_release else ""
+
+
+def survey(host: Host, release: Release | None = None) -> Programs:
+    """Read a host's programs. Raises `HostError`, as do the functions below."""
+    output = _call(host, "survey", release.folder if release else "", DESCRIBE)
+    found = {name: value for name, _, value in (line.partition("=") for line in output.splitlines()) if value}
+    previous = re.fullmatch(r"(\S+) (\d+) (.+)", found.get("previous", ""))
+    services = (NODE_SERVICE.name, BACKUP_SERVICE.name)
+    return Programs(
+        selected=found.get("selected", ""),
+        contents=msgspec.json.decode(found.get("contents", "{}"), type=Contents),
+        previous=Previous(previous[1], int(previous[2]), previous[3]) if previous else None,
+        interpreters=tuple((name, found[name]) for name in services if name in found),
+        override=found.get("override", ""),
+        has_release="has_release" in found,
+        free_bytes=int(found.get("free", 0)) << 10,
+    )
+
+
+def check(host: Host, found: Programs, release: Release | None = None) -> None:
+    """Refuse if a switch would have no effect on the host, or if the release would not fit."""
+    if found.override:
+        refuse(f"{found.override} on {host} names a program; make it start {PROGRAM_DIRECTORY}/comity")
+    if release and not found.has_release and found.free_bytes < RELEASE_BYTES:
+        refuse(
+            f"{RELEASES_DIRECTORY} on {host} has {found.free_bytes >> 20:,} MiB free, and {release} needs "
+            f"{RELEASE_BYTES >> 20:,} MiB"
+        )
+
+
+def put(host: Host, release: Release, like: Contents = UNKNOWN) -> Contents:
+    """Install a release beside the others, with the extras of `like`. Check that the services' accounts can
+    run it, and that it has the plugins of `like`.
+    """
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w", dereference=True) as tar:
+        for each in (release.wheel, *release.dependencies):
+            tar.add(each, each.name)
+    requirement = f"{release.wheel.name}[{','.join(('backup', *like.extras))}]"
+    options = ["--no-index"] if release.dependencies else []
+    _call(host, "put", release.folder, requirement, *options, stdin=archive.getvalue())
+    output = _call(host, "describe", release.program, DESCRIBE)
+    found = msgspec.json.decode(output.splitlines()[-1], type=Contents)
+    if missing := [each for each in like.plugins if each not in found.plugins]:
+        refuse(
+            f"the present program on {host} has the plugins {', '.join(missing)}; install them there with "
+            f"{release.folder}/bin/pip"
+        )
+    return found
+
+
+def check_runnable(host: Host, program: str) -> None:
+    """Check that the services' accounts can run a program."""
+    _call(host, "can_run", program)
+
+
+def remember(host: Host, version: str, newest_format: int) -> None:
+    """Record the selected program as the one to which a rollback returns."""
+    _call(host, "remember", version, str(newest_format))
+
+
+def switch(host: Host, program: str, report: Report = lambda _: None) -> None:
+    """Select a program for the services' next start, and for the `comity` on the PATH."""
+    if "on_path=failed" in _call(host, "switch", program):
+        report(f"  /usr/local/bin on {host} cannot be written; run {PROGRAM_DIRECTORY}/comity there")
+
+
+def install(host: Host, release: Release, report: Report = lambda _: None) -> None:
+    """Put a release on a host and select it. This restarts nothing."""
+    put(host, release)
+    switch(host, release.program, report)
+
+
+def _call(host: Host, function: str, *arguments: str, stdin: bytes = b"") -> str:
+    source = files("comity.ops.deploy").joinpath("programs.sh").read_text()
+    return host.run(f'\n{source}\n"$@"', function, *arguments, stdin=stdin)

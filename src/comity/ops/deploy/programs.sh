@@ -1,0 +1,122 @@
+# The functions that programs.py calls on a host. Each can be interrupted and repeated.
+releases=/opt/comity-releases
+selected=/opt/comity/bin/comity
+on_path=/usr/local/bin/comity
+units=/etc/systemd/system
+
+fail() { printf '%s\n' "$*" >&2; exit 1; }
+program_in() { sed -n 's/^ExecStart=\([^ ]*\).*/\1/p' "$@" 2>/dev/null | tail -n 1; }
+present_program() {
+    program=$(program_in "$units/comity-backup.service" "$units/comity.service")
+    [ -n "$program" ] || program=$(command -v comity) || return 0
+    readlink -f "$program" || :
+}
+python_of() { sed -n '1s/^#! *\(.*python[0-9.]*\).*/\1/p' "$1" 2>/dev/null || :; }
+
+# Before an installer has created the accounts, an account without rights stands in.
+as_each_service() {
+    accounts=$(getent passwd comity comity-backup | cut -d: -f3,4)
+    for account in ${accounts:-65534:65534}; do
+        setpriv --reuid "${account%:*}" --regid "${account#*:}" --clear-groups "$@"
+    done
+}
+
+# survey FOLDER DESCRIBE prints the fields of `Programs`.
+survey() {
+    program=$(present_program)
+    echo "selected=$program"
+    python=$(python_of "$program")
+    [ -z "$python" ] || echo "contents=$($python -I -c "$2" 2>/dev/null)"
+    echo "previous=$(cat $releases/previous 2>/dev/null)"
+    for service in comity comity-backup; do
+        process=$(systemctl show --value --property MainPID $service 2>/dev/null) || process=0
+        echo "$service=$(cat "/proc/$process/cmdline" 2>/dev/null | tr '\0' '\n' | head -n 1)"
+        for file in "$units/$service.service.d"/*.conf; do
+            case $(program_in "$file") in '' | "$selected") ;; *) echo "override=$file" ;; esac
+        done
+    done
+    [ ! -e "$1/complete" ] || echo "has_release=1"
+    echo "free=$(df -Pk "$([ -d $releases ] && echo $releases || echo /opt)" | awk 'NR == 2 { print $4 }')"
+}
+
+# The units hide /home and /root from the services.
+find_python() {
+    for name in $(python_of "$(present_program)") python3 python3.14 python3.13 python3.12 python3.11; do
+        python=$(readlink -f "$(command -v "$name")") || continue
+        case $python in /home/* | /root/* | /tmp/*) continue ;; esac
+        if "$python" -I -S -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then return; fi
+    done
+    fail "install Python 3.11 or later outside /home and /root, with its venv module"
+}
+
+# put FOLDER REQUIREMENT [PIP_OPTION] reads a tar archive of wheels. A virtual environment cannot be moved, so
+# it is built in place, and no link points to it before it is complete.
+put() {
+    if [ -e "$1/complete" ]; then cat >/dev/null; return; fi
+    rm -rf "$1"
+    mkdir -p "$1/wheels"
+    tar -xmof - -C "$1/wheels"
+    find_python
+    "$python" -m venv "$1" >&2
+    "$1/bin/python" -m pip install --quiet --disable-pip-version-check --find-links "$1/wheels" ${3-} \
+        "$1/wheels/$2" >&2
+    rm -r "$1/wheels"
+    sync -f "$1"
+    : >"$1/complete"
+    sync "$1"
+}
+
+# describe PROGRAM DESCRIBE
+describe() {
+    as_each_service "$(python_of "$1")" -I -c "import comity.server.node, comity.backup.service; $2"
+    can_run "$1"
+}
+
+can_run() { as_each_service "$1" --version >/dev/null || fail "the services' accounts cannot run $1"; }
+
+# A program that pip has installed at PATH stays usable as PATH.original.
+keep_original() {
+    if [ -f "$1" ] && [ ! -L "$1" ] && [ ! "$1" -ef "$1.original" ]; then ln -f "$1" "$1.original"; fi
+}
+
+# point LINK TARGET
+point() {
+    [ "$(readlink "$1")" != "$2" ] || return 0
+    mkdir -p "${1%/*}" && keep_original "$1" && ln -sfn "$2" "$1.new" && mv -fT "$1.new" "$1" && sync "${1%/*}"
+}
+
+# Sets $program to a path of the present program that no switch replaces.
+lasting_program() {
+    program=$(present_program)
+    for each in $selected $on_path; do
+        if [ ! -L $each ] && [ "$program" -ef $each ]; then
+            keep_original $each
+            program=$each.original
+        fi
+    done
+}
+
+# remember VERSION FORMAT
+remember() {
+    lasting_program
+    mkdir -p $releases
+    echo "$1 $2 $program" >$releases/previous.new
+    sync $releases/previous.new
+    mv -f $releases/previous.new $releases/previous
+    sync $releases
+}
+
+# switch PROGRAM
+switch() {
+    [ -x "$1" ] || fail "$1 is missing"
+    point $selected "$1"
+    for unit in $units/comity.service $units/comity-backup.service; do
+        case $(program_in $unit) in '' | "$selected") continue ;; esac
+        sed -i "s|^ExecStart=[^ ]*|ExecStart=$selected|" $unit
+        sync $unit $units
+    done
+    for service in comity comity-backup; do
+        if [ "$(systemctl show --value --property NeedDaemonReload $service)" = yes ]; then systemctl daemon-reload; fi
+    done
+    point $on_path $selected 2>/dev/null || echo "on_path=failed"
+}
