@@ -142,7 +142,7 @@ def test_rebuild_changes_nothing_when_node_is_indispensable(tmp_path: Path) -> N
         assert "belongs to node 3" in output_of("rebuild", 2, "--data", third.data, code=2)
         second.stop()
         until("no leader", lambda: not (first.status() or {})["groups"]["default"]["leader"])
-        assert "comity recover" in output_of("rebuild", 3, "--data", third.data, "--force", code=1)
+        assert "needs a majority" in output_of("rebuild", 3, "--data", third.data, "--force", code=1)
         assert sorted(third.data.rglob("*")) == before
         assert list((first.status() or {})["addresses"]) == ["1", "2", "3"]
 

@@ -14,12 +14,14 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Config, Url
 from comity.node import NodeLimits
-from comity.ops.cluster_lookup import DEFAULT_NODES
+from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.ops.doctor import cluster, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.doctor.integrity import check_integrity
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.own_node import own_config, redis_addresses, url_for_node
+from comity.ops.profile import has_profile
 from comity.ops.redis_connection import explain_error, resolve_url
 from comity.server.config import ServerConfig, load
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
@@ -58,10 +60,14 @@ def doctor(
       comity doctor --config /etc/comity/node.toml
     """
     try:
+        is_unspecified = data is None and not DEFAULT_DATA_DIR.exists()
+        config = config or (own_config() if is_unspecified else None)
         settings = load(config, {"data": data})
         configured = bool(config or {"COMITY_CONFIG", "COMITY_REDIS"} & os.environ.keys())
+        if is_unspecified and not (url or configured) and has_profile():
+            url = ",".join(resolve_url(""))
         here, own_url = (
-            _configured_node(settings) if configured else _discover_nodes(Path(settings.data), bool(url))
+            _configured_node(settings, url) if configured else _discover_nodes(Path(settings.data), bool(url))
         )
         resolve_url(url or own_url)
     except (StartError, ValueError) as error:
@@ -79,10 +85,10 @@ def doctor(
     raise typer.Exit(int(any(each.level == PROBLEM for each in findings)))
 
 
-def _configured_node(settings: ServerConfig) -> tuple[list[LocalNode], str]:
+def _configured_node(settings: ServerConfig, url: str) -> tuple[list[LocalNode], str]:
     """Return the local node that these settings describe, and the URL of its cluster."""
     addresses = [settings.redis, settings.peer, settings.admin, settings.cluster_address]
-    url = ",".join([settings.redis, *(member.redis for member in settings.membership())])
+    url = url_for_node(url, redis_addresses(settings), settings)
     return [LocalNode(settings.node, Path(settings.data), list(filter(None, addresses)))], url
 
 

@@ -15,6 +15,7 @@ from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, is_profile_hidden
 from comity.ops.errors import CommandError
 from comity.ops.login import Login, login_in, parse_url_option, use
 from comity.ops.node_status import NoNodeReachableError, query_addresses
+from comity.ops.own_node import ca_of, own_settings
 from comity.ops.profile import delete_profile, profile_path, save_profile
 from comity.ops.redis_connection import connect, explain_error
 
@@ -30,7 +31,9 @@ def login(
     ca: Annotated[
         Path | None,
         typer.Option(
-            exists=True, dir_okay=False, help=f"CA certificate. Defaults to COMITY_CA, or else {DEFAULT_CA}."
+            exists=True,
+            dir_okay=False,
+            help=f"CA certificate. Defaults to COMITY_CA, {DEFAULT_CA}, or that of this machine's node.",
         ),
     ] = None,
     cert: Annotated[
@@ -54,7 +57,7 @@ def login(
     """
     try:
         given, addresses = _parse(url if "://" in url else f"rediss://{url}", ca, cert)
-        if given.password or (not user and "ssl_certfile" in dict(given.options)):
+        if given.password or (given.is_certificate_only and not user):
             is_accepted = _is_accepted(given, addresses)
         elif not (is_accepted := _is_accepted(given, addresses) and not user):
             user = user or "admin"
@@ -101,8 +104,8 @@ def _parse(url: str, ca: Path | None, cert: Path | None) -> tuple[Login, list[st
     given, hosts = login_in(url, str(ca or ""))
     if not given.secure and (ca or cert):
         raise ValueError("--ca and --cert need TLS; use rediss://")
-    if given.secure and not given.ca and DEFAULT_CA.is_file():
-        given = given._replace(ca=str(DEFAULT_CA))
+    if given.secure and not given.ca:
+        given = given._replace(ca=str(DEFAULT_CA) if DEFAULT_CA.is_file() else ca_of(own_settings()))
     if cert:
         key = cert.with_suffix(".key")
         files = ("ssl_certfile", str(cert)), ("ssl_keyfile", str(key if key.exists() else cert))

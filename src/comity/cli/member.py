@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import execute_or_exit, fail
+from comity.cli.errors import execute_or_exit, exit_on_error, fail
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.cli.value_options import duration_option
 from comity.formats.keyspace_names import keyspace_of_group
@@ -17,6 +17,7 @@ from comity.ops.admin_http import ask, post_json
 from comity.ops.keyspace_status import PATIENCE_S
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
+from comity.ops.redis_connection import admin_port_login
 from comity.ops.settled import NotSettledError, narrowed_to, statuses_of, wait_until_settled
 
 ELECTION_WAIT_S = 3.0
@@ -321,8 +322,10 @@ def _request_change(leader: NodeStatus, body: dict[str, Any]) -> tuple[int, str]
             f"the leader, node {leader.node}, has no admin port; restart it with --admin HOST:PORT",
             1,
         )
+    with exit_on_error("member"):
+        login = admin_port_login(leader.redis)
     # Check the node ID: if the leader is remote, its loopback address reaches a different node here.
-    found = ask(leader.admin, "/status")
+    found = ask(leader.admin, "/status", login=login)
     if found is None or found["node"] != leader.node:
         fail(
             "member",
@@ -330,7 +333,7 @@ def _request_change(leader: NodeStatus, body: dict[str, Any]) -> tuple[int, str]
             "this command on its machine, or restart it with a reachable --admin address",
             1,
         )
-    status, answer = post_json(leader.admin, "/members", body)
+    status, answer = post_json(leader.admin, "/members", body, login)
     return status, "" if status == 200 else str(answer.get("error") or answer)
 
 

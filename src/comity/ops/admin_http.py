@@ -25,19 +25,19 @@ def use_token(user: str, token: str) -> None:
     _token_header.update(Login(user=user, password=token).for_http)
 
 
-def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | None:
+def ask(address: str, path: str, timeout_s: float = 2.0, login: Login | None = None) -> dict[str, Any] | None:
     """Send a GET request and return the JSON object in the response, or None on any failure."""
     try:
-        with _open(address, path, None, timeout_s) as answer:
+        with _open(address, path, None, timeout_s, login) as answer:
             found = json.loads(answer.read())
             return found if isinstance(found, dict) else None
     except _FAILURES:
         return None
 
 
-def _open(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
-    """Send a request with this process's credentials and return the open response."""
-    login = current()
+def _open(address: str, path: str, body: bytes | None, timeout_s: float, login: Login | None) -> Any:
+    """Send a request with `login`, or else this process's credentials, and return the open response."""
+    login = login or current()
     timeout_s = login.connection_options.get("socket_timeout", timeout_s)
     headers = _token_header | login.for_http
     if body is not None:
@@ -47,12 +47,14 @@ def _open(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
     )
 
 
-def post_json(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+def post_json(
+    address: str, path: str, body: dict[str, Any], login: Login | None = None
+) -> tuple[int, dict[str, Any]]:
     """POST a JSON body and return the HTTP status and the JSON response. The status is 0 if no valid response
     arrived.
     """
     try:
-        with _open(address, path, json.dumps(body).encode(), TIMEOUT_S) as answer:
+        with _open(address, path, json.dumps(body).encode(), TIMEOUT_S, login) as answer:
             return answer.status, json.loads(answer.read())
     except urllib.error.HTTPError as error:
         try:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comity.ops.login import Login, login_in, parse_url_option
+from comity.ops.own_node import ca_of, own_settings, redis_addresses
 from comity.ops.profile import has_profile, profile_path, read_profile
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
@@ -28,19 +29,21 @@ class FoundCluster(NamedTuple):
 
 def find_cluster(url: str, source: str = "--url") -> FoundCluster:
     """Return the cluster at `url`. Without one, return the first of: the cluster of `comity up` in the
-    default data directory; the profile's cluster; the default addresses.
+    default data directory; the profile's cluster; that of this machine's node, if it requires TLS; the
+    default addresses.
 
     This makes no connection, and changes nothing in the process. Raise `ValueError` for an unusable profile,
     and for an invalid URL, which the message calls `source`.
     """
     if url := url.strip():
-        return _with_saved_login(_cluster_at(url, source), has_scheme="://" in url)
+        has_scheme = "://" in url
+        return _with_own_ca(_with_saved_login(_cluster_at(url, source), has_scheme), has_scheme)
     if local := _cluster_of_up(source):
         return local
     if saved := read_profile():
         login, addresses = saved
         return FoundCluster(addresses, login, 0, f"using {','.join(addresses)} from {profile_path()}")
-    return FoundCluster(list(DEFAULT_NODES))
+    return _cluster_of_own_node() or FoundCluster(list(DEFAULT_NODES))
 
 
 def is_profile_hidden() -> bool:
@@ -69,7 +72,7 @@ def _cluster_of_up(source: str) -> FoundCluster | None:
     return FoundCluster(list(DEFAULT_NODES), notice=notice if has_profile() else "")
 
 
-def _with_saved_login(found: FoundCluster, *, has_scheme: bool) -> FoundCluster:
+def _with_saved_login(found: FoundCluster, has_scheme: bool) -> FoundCluster:
     """Add the profile's login to a URL that has nothing but addresses from the profile."""
     given = found.login
     if given is None or given.password or given.options:
@@ -80,3 +83,20 @@ def _with_saved_login(found: FoundCluster, *, has_scheme: bool) -> FoundCluster:
             if set(found.addresses) <= set(addresses) and (given.secure == login.secure or not has_scheme):
                 return found._replace(login=login)
     return found
+
+
+def _cluster_of_own_node() -> FoundCluster | None:
+    if (settings := own_settings()) and (ca := ca_of(settings)):
+        return FoundCluster(redis_addresses(settings), Login(secure=True, ca=ca))
+    return None
+
+
+def _with_own_ca(found: FoundCluster, has_scheme: bool) -> FoundCluster:
+    """Add the CA of this machine's node to a URL that has none, and names a node of its cluster."""
+    given = found.login
+    if given is None or (given.ca if given.secure else has_scheme):
+        return found
+    own = _cluster_of_own_node()
+    if own is None or own.login is None or not set(found.addresses) & set(own.addresses):
+        return found
+    return found._replace(login=given._replace(secure=True, ca=own.login.ca))

@@ -42,6 +42,11 @@ class Login(NamedTuple):
         return {name: value for name, value in self.options if name in CONNECTION_OPTIONS}
 
     @property
+    def is_certificate_only(self) -> bool:
+        """Whether only a client certificate names the user. Admin ports request none."""
+        return not self.password and "ssl_certfile" in dict(self.options)
+
+    @property
     def has_chosen_checks(self) -> bool:
         """Whether the URL says how to check the server's certificate."""
         options = dict(self.options)

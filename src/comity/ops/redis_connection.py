@@ -13,7 +13,7 @@ from comity.ops import admin_http
 from comity.ops.admin_http import ADMIN_SCHEME
 from comity.ops.cluster_lookup import DEFAULT_NODES, find_cluster
 from comity.ops.errors import CommandError
-from comity.ops.login import current, login_in, parse_url_option, use
+from comity.ops.login import Login, current, login_in, parse_url_option, use
 from comity.parsing.urls import reject_bare_number
 from comity.security.redaction import redact_url
 from comity.version import TOOL_LIBRARY
@@ -22,6 +22,7 @@ CONNECT_TIMEOUT_S = 2.0
 REPLY_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
 """The reply timeout of queries for shell completion."""
+ADMIN_TOKEN_LIFETIME_S = 60
 
 
 def parse_options(options: list[str] | None) -> dict[str, str]:
@@ -184,6 +185,19 @@ def one_node(url: str) -> Iterator[Callable[..., Any]]:
     raise CommandError(unreachable_message(addresses, *errors), 1)
 
 
+def admin_port_login(address: str) -> Login:
+    """Return this process's login in a form that admin ports accept. They request no client certificate, so
+    the node at the Redis `address` exchanges that for a token. Raise `CommandError` if it does not.
+    """
+    login = current()
+    if not login.is_certificate_only:
+        return login
+    with one_node(login.url(address)) as call:
+        user = call("ACL", "WHOAMI")
+        token, _ = call("COMITY.TOKEN", "ISSUE", user, str(ADMIN_TOKEN_LIFETIME_S))
+    return login._replace(user=user, password=token)
+
+
 def explain_error(error: Exception) -> str:
     """Return advice for a known connection or authentication error, or else the error's own message."""
     text = str(error)
@@ -194,11 +208,12 @@ def explain_error(error: Exception) -> str:
     return text
 
 
+LOGIN_REQUIRED = "authentication required; run `comity login HOST:PORT`, or set COMITY_URL"
+_WRONG_LOGIN = "wrong user name or password; run `comity login` again, or check --url and COMITY_URL"
 _ADVICE = {
-    "wrongpass": "wrong user name or password; check --url or COMITY_URL (rediss://USER:PASSWORD@HOST:PORT)",
-    "invalid username-password": "wrong user name or password; check --url or COMITY_URL "
-    "(rediss://USER:PASSWORD@HOST:PORT)",
-    "authentication required": "authentication required; set COMITY_URL=rediss://USER:PASSWORD@HOST:PORT",
+    "wrongpass": _WRONG_LOGIN,
+    "invalid username-password": _WRONG_LOGIN,
+    "authentication required": LOGIN_REQUIRED,
     "cannot reach the cluster to check permissions": "the node is running but has lost its quorum; start "
     "or reconnect the other nodes, or see `comity manual operating/disaster-recovery` if they are lost",
     "no permissions": "the user lacks permission for this command",
@@ -207,7 +222,8 @@ _ADVICE = {
     "wrong_version_number": "the server does not use TLS; use redis:// instead of rediss://",
     "wrong version number": "the server does not use TLS; use redis:// instead of rediss://",
     "record layer failure": "the server does not use TLS; use redis:// instead of rediss://",
-    "connection closed by server": "the server closed the connection; if it uses TLS, use rediss://",
+    "connection closed by server": "the server closed the connection; if it uses TLS, run `comity login "
+    "HOST:PORT`, or use rediss:// in --url or COMITY_URL",
 }
 """Maps a lowercase fragment of an error message to advice for the operator."""
 

@@ -21,10 +21,12 @@ from comity.ops.keyspace_status import query_keyspaces
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
+from comity.ops.own_node import redis_addresses, url_for_node
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState
-from comity.ops.redis_connection import execute, resolve_url
+from comity.ops.redis_connection import LOGIN_REQUIRED, admin_port_login, execute, resolve_url
 from comity.parsing.addresses import host_in
 from comity.server import pki_dir
+from comity.server.config import ServerConfig
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
 from comity.server.replacement import DAMAGED_DIR_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
@@ -39,11 +41,24 @@ PROGRESS_INTERVAL_S = 3.0
 Report = Callable[[str], None]
 
 
-def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int, report: Report) -> None:
+def rebuild_node(
+    node: int,
+    data: Path,
+    url: str,
+    *,
+    force: bool,
+    timeout_s: int,
+    report: Report,
+    settings: ServerConfig | None = None,
+    ask_password: Callable[[], str] | None = None,
+) -> None:
     """Replace a node with a new member at the same addresses, and wait until the new member has caught up.
 
     `report` receives progress messages. `force` allows rebuilding a healthy node, or one whose cluster has
-    changed all its addresses. Raise `CommandError` if the rebuild is unsafe, fails or times out.
+    changed all its addresses. `settings` are the node's, if they are known. `ask_password` returns the
+    password of the admin user, if the cluster needs a login and there is none.
+
+    Raise `CommandError` if the rebuild is unsafe, fails or times out.
     """
     local = bool(node_directories(data))
     directory = data / f"node-{node}" if local else data
@@ -54,8 +69,11 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
         if own := url_of(data):
             # COMITY_URL may point to another cluster, so use the URL only if it names a node of this one.
             url, addresses = url if url and set(resolve_url(url)) & set(resolve_url(own)) else own, []
+        else:
+            known = [*(redis_addresses(settings) if settings else ()), *addresses]
+            url = url_for_node(url, list(dict.fromkeys(known)), settings)
         ports = addresses_at(own, node) if own else {}
-        state = _wait_for_cluster_state(url or ",".join(addresses))
+        state = _wait_for_cluster_state(_with_password(url, ask_password) if ask_password else url)
         url = current().url(",".join(each.redis for each in state.responding.values()))
         lineage = state.lineage(node)
         if not lineage:
@@ -134,13 +152,27 @@ def _check_cluster(state: ClusterState, lineage: list[int], addresses: list[str]
         _reject(f"node {lineage[0]} is healthy; pass --force to rebuild it anyway")
 
 
+def _with_password(url: str, ask_password: Callable[[], str]) -> str:
+    """Return `url`, with the admin user's login if the cluster demands one."""
+    try:
+        query_members(url)
+    except NoNodeReachableError as error:
+        if LOGIN_REQUIRED in str(error):
+            hosts = ",".join(resolve_url(url))
+            return current()._replace(user=pki_dir.ADMIN, password=ask_password()).url(hosts)
+    return url
+
+
 def query_cluster_state(url: str) -> ClusterState | str:
     """Return the cluster's state, or an error message if it is unavailable."""
     try:
         seen = query_members(url)
         leader = leader_among(seen, "default")
         if leader is None:
-            return "the reachable nodes have no leader"
+            return (
+                "the reachable nodes have no leader, and a rebuild needs a majority of the members; "
+                "start the others, or run `comity status` for the cause"
+            )
         if {each.node for each in seen} != leader.addresses.keys():
             seen = query_members(current().url(leader.redis))
         return ClusterState(
@@ -154,10 +186,7 @@ def _wait_for_cluster_state(url: str) -> ClusterState:
     deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
     while isinstance(state := query_cluster_state(url), str):
         if time.monotonic() > deadline_s:
-            _reject(
-                f"{state}. A rebuild needs a majority of the members: start them, or see `comity "
-                "recover` if they are permanently lost"
-            )
+            _reject(state)
         time.sleep(POLL_S)
     return state
 
@@ -226,10 +255,14 @@ def _stop_predecessor(directory: Path, process: int, report: Report) -> None:
 
 def change_members(leader: NodeStatus, body: dict[str, Any]) -> str:
     """Send a membership change to the leader. Return an error message, or "" on success."""
-    found = admin_http.ask(leader.admin, "/status") if leader.admin else None
+    try:
+        login = admin_port_login(leader.redis)
+    except CommandError as error:
+        return str(error)
+    found = admin_http.ask(leader.admin, "/status", login=login) if leader.admin else None
     if found is None or found["node"] != leader.node:
         return f"cannot reach the admin port of the leader, node {leader.node}; check its --admin"
-    status, answer = admin_http.post_json(leader.admin, "/members", body)
+    status, answer = admin_http.post_json(leader.admin, "/members", body, login)
     return "" if status == 200 else str(answer.get("error", answer))
 
 
@@ -269,7 +302,8 @@ def advance_rebuild(url: str, place: int, node: int) -> str:
             return step
     for name, allowed_nodes in state.placement_updates(place, node):
         args = ["ALTER", name, "NODES", ",".join(map(str, allowed_nodes))]
-        _, answer = admin_http.post_json(state.leader.admin, "/keyspaces", {"words": args})
+        login = admin_port_login(state.leader.redis)
+        _, answer = admin_http.post_json(state.leader.admin, "/keyspaces", {"words": args}, login)
         return str(answer.get("error", f"keyspace {name!r} is moving to new nodes"))
     if names := state.unfinished_keyspaces():
         return f"keyspaces are being copied: {', '.join(names[:5])}"
