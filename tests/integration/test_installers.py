@@ -2,39 +2,43 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.support.containers import Engine
-from tests.support.hosts import Hosts
+from tests.support.hosts import Hosts, can_run
 from tests.support.runbooks import commands
 from tests.support.waiting import until
 
 from comity.cli import certs
 from comity.cli.init import init
 
+pytestmark = pytest.mark.skipif(not can_run(), reason="needs root, systemd-nspawn, sshd and sudo")
 eventually = partial(until, retry_on=(AssertionError,), pause_s=0.3)
 
 
-@pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Hosts]:
-    if os.geteuid() or not all(map(shutil.which, ("ip", "setpriv", "systemd-sysusers", "redis-cli"))):
-        pytest.skip("needs root, iproute2, systemd's tools and redis-cli")
-    engine = Engine(tmp_path, ipv6=False)
-    with ExitStack() as stack:
-        stack.callback(engine.close)
-        engine.open()
-        made = Hosts(engine)
-        stack.callback(made.close)
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
+    with Hosts(tmp_path_factory.mktemp("hosts")) as made:
+        for host in made.numbers:
+            made.install(host, made.wheel())
         yield made
+
+
+@pytest.fixture
+def hosts(installed: Hosts) -> Iterator[Hosts]:
+    yield installed
+    installed.print_journals()
+    files = "/etc/comity* /etc/systemd/system/comity* /var/lib/comity* /run/comity*"
+    for host in installed.numbers:
+        installed.on(host, f"systemctl stop 'comity*'; rm -rf {files}; systemctl daemon-reload")
+    installed.run("rm -rf ours theirs copy")
 
 
 def redis_cli(host: int, words: str) -> str:
@@ -43,9 +47,10 @@ def redis_cli(host: int, words: str) -> str:
 
 def contents(directory: Path) -> dict[Path, bytes]:
     found = {}
-    for path in directory.rglob("*"):
-        with suppress(FileNotFoundError, IsADirectoryError), path.open("rb") as file:
-            found[path] = file.read(1 << 20)
+    for path in (each for name in ("etc", "var") for each in (directory / name).rglob("*")):
+        if not path.is_symlink():
+            with suppress(FileNotFoundError, IsADirectoryError), path.open("rb") as file:
+                found[path] = file.read(1 << 20)
     return found
 
 
@@ -54,7 +59,7 @@ def start_anonymous_client(hosts: Hosts, host: int) -> Path:
     log = hosts.directory / f"anonymous-{host}"
     attempt = f"{redis_cli(host, 'SET a b')} | tee -a {log.name} | grep NOAUTH"
     log.touch()
-    hosts.run(f"until {attempt}; do /bin/sleep 0.1; done >/dev/null 2>&1 &")
+    hosts.run(f"until {attempt}; do sleep 0.1; done >/dev/null 2>&1 &")
     return log
 
 
@@ -66,10 +71,6 @@ def follow(hosts: Hosts, page: str, heading: str) -> None:
         until("each node asks for a login", lambda: all("NOAUTH" in log.read_text() for log in logs))
 
     for _, line in commands(page, heading):
-        if "backup/install" in line:  # The stand-in does not restart a backup that finds no cluster.
-            wait_for_nodes()
-            read = redis_cli(1, "--user admin --pass ADMIN_PASSWORD EXISTS a | grep -x 0")
-            eventually("the cluster serves", partial(hosts.run, read))
         if line.endswith("status"):
             eventually(line, partial(hosts.run, line))
         else:
@@ -90,14 +91,14 @@ def test_manual_deploys_a_secure_cluster_with_a_backup_and_replaces_a_node(hosts
     assert "NOPERM" in hosts.run(redis_cli(2, f"{shop} GET other"))
     assert "PONG" not in hosts.run(f"redis-cli -h 10.0.0.2 {shop} PING || true")
 
-    process = (hosts.root(1) / "run/comity.pid").read_text()
-    assert Path("/proc", process).stat().st_uid != 0
+    process = hosts.process(1)
+    assert Path(f"/proc/{process}").stat().st_uid != 0
     hosts.on(3, "systemctl stop comity")
     follow(hosts, "replacing-a-node.md", "Replacing a node")
-    assert (hosts.root(1) / "run/comity.pid").read_text() == process
+    assert hosts.process(1) == process
     assert (hosts.root(1) / "etc/comity-secrets/revoked.crl").exists()
     token = hosts.placeholders["TOKEN"].encode()
-    assert [path.parent.name for path, data in contents(hosts.root(4)).items() if token in data] == ["run"]
+    assert not [path for path, data in contents(hosts.root(4)).items() if token in data]
     assert token not in (hosts.directory / "ssh.log").read_bytes()
     hosts.on(4, "systemctl stop comity")
     hosts.run("comity-secrets/node-4/install.sh root@10.0.0.4")
@@ -168,7 +169,7 @@ def test_outdated_folder_undoes_no_renewal_or_revocation(hosts: Hosts) -> None:
     shutil.copytree(ours, copy)
     certs.renew(ours, 400)
     install("ours")
-    untouched = (root / "tmp").stat().st_mtime_ns
+    untouched = hosts.on(1, "stat -c %y /tmp")
     assert "newer certificate" in install("copy", fails=True)
 
     certs.renew(copy, 400)
@@ -187,7 +188,7 @@ def test_outdated_folder_undoes_no_renewal_or_revocation(hosts: Hosts) -> None:
     install("ours")
     for name in ("node.crt", "revoked.crl"):
         assert (root / "etc/comity-secrets" / name).read_bytes() == (ours / "node-1" / name).read_bytes()
-    assert (root / "tmp").stat().st_mtime_ns == untouched
+    assert hosts.on(1, "stat -c %y /tmp") == untouched
 
 
 def test_folder_with_an_expired_or_revoked_certificate_installs_nothing(hosts: Hosts) -> None:
@@ -232,17 +233,18 @@ def test_installer_finishes_after_being_killed_at_any_sync(hosts: Hosts) -> None
     install, root = "ours/node-1/install.sh --no-start root@10.0.0.1", hosts.root(1)
     hosts.run(install)
     complete = contents(root)
-    sync = hosts.directory / "image/opt/comity/bin/sync"
+    sync = root / "opt/sync"
     sync.write_text(
         '#!/bin/sh\nseen="$1 $(ls /etc/comity* /etc/systemd/system | cksum)"\n'
         'grep -qsxF "$seen" /run/seen || { echo "$seen" >>/run/seen; kill -9 $PPID; }\n'
     )
     sync.chmod(0o755)
+    hosts.on(1, "mount --bind /opt/sync /usr/bin/sync")
     shutil.rmtree(root / "etc/comity-secrets")
     for name in ("etc/comity.toml", "etc/systemd/system/comity.service"):
         (root / name).unlink()
     while "status 137" in (output := hosts.run(f"{install} || echo status $?")):
-        assert not list(root.glob("run/*/master.key"))
+        assert not hosts.on(1, "find /run -name master.key")
     assert "installed comity" in output
-    (root / "run/seen").unlink()
+    hosts.on(1, "umount /usr/bin/sync")
     assert contents(root) == complete
