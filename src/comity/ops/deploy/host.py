@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from importlib.resources import files
 from pathlib import Path
+from typing import IO
 
 import msgspec
 
@@ -111,11 +112,28 @@ class Host:
         variables of one line each, which stay out of the arguments that `ps` shows and `sudo` logs. The
         host's `comity` is on the PATH. Scripts run one at a time on a host.
         """
-        secrets = secrets or {}
-        assert not any("\n" in value for value in secrets.values())
-        reads = "".join(f"IFS= read -r {name}; export {name}; " for name in secrets)
-        values = "".join(f"{value}\n" for value in secrets.values()).encode()
+        reads, values = _handover(secrets or {})
         return self._execute(self._command(reads + script, arguments, _IN_TURN), values + stdin)
+
+    @contextmanager
+    def session(
+        self, script: str, *arguments: str, secrets: Mapping[str, str] | None = None
+    ) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
+        """Like `run`, but yield the script's standard input and output, and do not wait for other scripts.
+        The end of the block closes both, and raises `HostError` if the script has failed.
+        """
+        (reads, values), pipe = _handover(secrets or {}), subprocess.PIPE
+        command = self._command(reads + script, arguments)
+        with subprocess.Popen(command, bufsize=0, stdin=pipe, stdout=pipe, stderr=pipe) as process:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            with suppress(BrokenPipeError):
+                process.stdin.write(values)
+            with suppress(BrokenPipeError):
+                yield process.stdin, process.stdout
+            errors = process.communicate()[1]
+        if process.returncode:
+            raise self._error(process.returncode, errors)
 
     def facts(
         self, address: str = "", service: Service = NODE_SERVICE, ports: Sequence[int] = PORTS
@@ -209,6 +227,13 @@ class Host:
         if text.startswith("sudo:"):
             text += "; log in as root, or as a user with passwordless sudo"
         return HostError(f"on {self}: {text}")
+
+
+def _handover(secrets: Mapping[str, str]) -> tuple[str, bytes]:
+    """Return the start of a script that reads these variables, and its input."""
+    assert not any("\n" in value for value in secrets.values())
+    reads = "".join(f"IFS= read -r {name}; export {name}; " for name in secrets)
+    return reads, "".join(f"{value}\n" for value in secrets.values()).encode()
 
 
 def _ssh_options() -> tuple[str, ...]:
