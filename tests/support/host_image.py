@@ -55,7 +55,7 @@ def create(root: Path, keys: Path) -> None:
     """Write a new host's disk."""
     for name in (
         "usr",
-        "opt",
+        "opt/local-bin",
         "root",
         "home/operator",
         "var/lib",

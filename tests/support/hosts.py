@@ -237,6 +237,8 @@ class Hosts:
             nspawn += ["--link-journal=no", "--resolv-conf=off", "--timezone=off", "--settings=no"]
             nspawn += [f"--directory={self.root(host)}", f"--network-namespace-path=/run/netns/host-{host}"]
             nspawn += [f"--bind-ro={each}" for each in ("/usr", *self._wheels.mounts)]
+            if sys.base_prefix != "/usr/local":
+                nspawn.append(f"--bind={self.root(host)}/opt/local-bin:/usr/local/bin")
             line = f"mkdir -p {group}; echo $$ >{group}/cgroup.procs; ip link set port{host} up"
             log = self.directory / f"console-{host}.log"
             self._booted[host] = self._start(f"{line}; exec {shlex.join(nspawn)}", log)
