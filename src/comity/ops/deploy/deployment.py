@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
@@ -85,13 +85,19 @@ class Deployment:
         self._lock: int | None = None
         self._facts: dict[tuple[Host, str], HostFacts] = {}
 
+    @cached_property
+    def cleanup(self) -> ExitStack:
+        """What a task holds until it ends, whether or not its plan has run."""
+        return ExitStack()
+
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Keep other tasks away from the directory. The lock ends with the process."""
         try:
             if self.path.is_dir():
                 self.lock()
-            yield
+            with self.cleanup:
+                yield
         finally:
             if self._lock is not None:
                 (self.path / LOGIN_CERTIFICATE_FILE).unlink(missing_ok=True)
