@@ -61,7 +61,8 @@ services:
     volumes: ["node3:/data", "node3-secrets:/secrets:ro", /tmp]
   backup:
     <<: *client
-    command: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key"]
+    command: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
+              --linger]
     depends_on:
       node1: {condition: service_healthy}
       node2: {condition: service_healthy}

@@ -7,7 +7,8 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources:
-    requests: {storage: 50Gi}
+    # For the nodes' 10 GiB: nine daily snapshots, two copies for a test restore, the spool, and 32 GiB of logs.
+    requests: {storage: 150Gi}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -34,7 +35,8 @@ spec:
       containers:
         - name: backup
           image: localhost/comity:0.4.0
-          args: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key"]
+          args: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
+                 --snapshot-every, 1d, --linger]
           env:
             - name: COMITY_URL
               valueFrom:

@@ -102,6 +102,16 @@ groups:
         for: 0s
         annotations:
           summary: "The periodic test restore of the backup failed. Run `comity backup verify` for details. The backup takes new snapshots automatically, so later recovery points do not depend on the damaged data."
+      - alert: ComityBackupDamaged
+        expr: "max(comity_backup_damaged) > 0"
+        for: 0s
+        annotations:
+          summary: "An object of the latest recovery point was deleted or truncated, or the backup's key file is lost. Remove the lifecycle rule or clean-up job, or put the key back. The backup replaces lost objects with new snapshots."
+      - alert: ComityBackupOutdated
+        expr: "max(comity_backup_outdated) > 0"
+        for: 15s
+        annotations:
+          summary: "The backup process runs an older version than the nodes. Restart the backup process with the nodes' version."
       - alert: ComityScrubOverdue
         expr: "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0)"
         for: 60s

@@ -56,7 +56,8 @@ class Timeline:
         return START_MS + 1000 * self.now_s
 
     def _write(self, name: PackName, pack: Pack) -> None:
-        self.target.put(str(name), self.archive.encode(str(name), pack))
+        self.target.put(str(name), data := self.archive.encode(str(name), pack))
+        self.archive.stored_sizes[name] = len(data)
 
     def _take_snapshot(self) -> None:
         self.snapshots += 1

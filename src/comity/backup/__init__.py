@@ -6,5 +6,6 @@
 `service` is the backup process. `format` defines the segments ("packs") that it writes, and `targets` the
 places that store them. `idle` skips the recovery points of an idle cluster, and `housekeeping` compacts and
 expires segments. The node's side of the protocol is in `comity.node.commands.backup`.
+`watch` notices lost objects, and `inventory` lists what a target can restore.
 `comity.ops.export` uses a single recovery point to write an RDB file.
 """

@@ -14,17 +14,17 @@ import secrets
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from hashlib import blake2b
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import TypeVar
 
 import msgspec
 from xxhash import xxh3_128
 
-from comity.backup.errors import BackupError, DamageError, TargetError, format_time
+from comity.backup.errors import BackupError, DamageError, NoBackupError, TargetError, format_time
 from comity.backup.format import (
     DATA,
     WHOLE,
@@ -97,7 +97,11 @@ class Archive:
             Cipher({1: own[:KEY_BYTES]}, own, secrets.token_bytes(NONCE_PREFIX_BYTES)) if key else None
         )
         self.damaged_bundles: dict[BundleName, str] = {}
-        """The error of each bundle whose segments the last listing left out, because of a damaged index."""
+        """The error of each bundle of which the last listing left out segments."""
+        self.stored_sizes: dict[PackName | BundleName, int] = {}
+        """The size of each object that this process has stored and not deleted."""
+        self.bundle_sizes: dict[BundleName, int] = {}
+        """The size of each bundle in the last listing."""
         self._bundles: list[BundleName] = []
         """The bundles that were last seen in the target."""
         self._cached_bundles: dict[BundleName, dict[PackName, bytes]] = {}
@@ -106,6 +110,8 @@ class Archive:
         """The result of the last `list_packs`."""
         self._cluster: str | None = None
         """The cluster ID that this process has written into the label."""
+        self._label = b""
+        """The label that this process has written."""
         self._has_version_2_label = False
         self._label_lock = threading.Lock()
 
@@ -120,8 +126,14 @@ class Archive:
 
     def _read_label(self) -> str | None:
         """Return the ID of the backed-up cluster, or None if the target has no label."""
-        data, place = self.target.get(LABEL_OBJECT_NAME), f"{self.url}/{LABEL_OBJECT_NAME}"
-        return None if data is None else self._decode(LABEL_OBJECT_NAME, data, str, place)
+        data = self.target.get(LABEL_OBJECT_NAME)
+        return None if data is None else self._decode_label(data)
+
+    def _decode_label(self, data: bytes) -> str:
+        try:
+            return self._decode(LABEL_OBJECT_NAME, data, str, f"{self.url}/{LABEL_OBJECT_NAME}")
+        except DamageError as error:
+            raise DamageError(f"{error}; it only names the cluster, so delete it and try again") from None
 
     def _decode(self, name: str, data: bytes, kind: type[T], place: str) -> T:
         """Verify, decrypt and decode the object `name`, which errors call `place`."""
@@ -154,14 +166,27 @@ class Archive:
         label = self.target.get(LABEL_OBJECT_NAME)
         if label is None:
             label = self.encode(LABEL_OBJECT_NAME, cluster)
-        elif self._decode(LABEL_OBJECT_NAME, label, str, f"{self.url}/{LABEL_OBJECT_NAME}") != cluster:
+        elif self._decode_label(label) != cluster:
             raise BackupError(
                 f"{self.url} holds the backup of another cluster (a restored cluster counts as a new "
                 "one); choose a different target"
             )
         # Writing an existing label back keeps its version, and shows that the target is writable.
         self.target.put(LABEL_OBJECT_NAME, label)
-        self._cluster = cluster
+        self._cluster, self._label = cluster, label
+
+    def repair_label(self) -> bool:
+        """Write this process's label again if it is missing or corrupt, and return whether it was."""
+        if not self._label:
+            return False
+        with suppress(DamageError):
+            if (cluster := self._read_label()) == self._cluster:
+                return False
+            if cluster is not None:
+                raise BackupError(f"another cluster has taken {self.url}; choose a different target")
+        with self._label_lock:
+            self.target.put(LABEL_OBJECT_NAME, self._label)
+        return True
 
     def _upgrade_label(self) -> None:
         """Give the label version 2, before the first bundle or idle period is stored."""
@@ -169,7 +194,7 @@ class Archive:
             if not self._has_version_2_label and (cluster := self._cluster or self._read_label()):
                 label = self.encode(LABEL_OBJECT_NAME, cluster, (PLAIN_LABEL, ENCRYPTED_LABEL))
                 self.target.put(LABEL_OBJECT_NAME, label)
-                self._cluster = cluster
+                self._cluster, self._label = cluster, label
                 self._read_label()  # Raises if the target has corrupted it. The next call then rewrites it.
                 self._has_version_2_label = True
 
@@ -178,6 +203,13 @@ class Archive:
         if name.idle_until_ms:
             self._upgrade_label()
         self.target.put(str(name), data)
+        self.stored_sizes[name] = len(data)
+
+    def delete(self, names: Collection[PackName | BundleName]) -> None:
+        """Remove objects from the target."""
+        for name in names:
+            self.stored_sizes.pop(name, None)
+        self.target.delete([str(name) for name in names])
 
     def list_objects(self) -> tuple[dict[PackName, int], list[BundleName]]:
         """Return the sizes of the segments that are objects of their own, and the bundles. Raise
@@ -185,13 +217,19 @@ class Archive:
         """
         label, sizes = self._read_label(), self.target.sizes()
         loose = {name: size for text, size in sizes.items() if (name := parse_pack_name(text))}
-        bundles = sorted(filter(None, map(parse_bundle_name, sizes)))
+        bundles = self._note_bundles(sizes)
         if label is None and not loose and not bundles:
-            raise BackupError(f"no backup found at {self.url}; start one with `comity backup start`")
+            raise NoBackupError(self.url)
         return loose, bundles
 
+    def _note_bundles(self, sizes: Mapping[str, int]) -> list[BundleName]:
+        self.bundle_sizes = found = {
+            bundle: size for text, size in sizes.items() if (bundle := parse_bundle_name(text))
+        }
+        return sorted(found)
+
     def _list_bundles(self) -> list[BundleName]:
-        self._bundles = sorted(filter(None, map(parse_bundle_name, self.target.sizes())))
+        self._bundles = self._note_bundles(self.target.sizes())
         return self._bundles
 
     def list_packs(self) -> dict[PackName, int]:
@@ -205,7 +243,9 @@ class Archive:
         with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
             for bundle, index in [(each, pool.submit(self.read_index, each)) for each in bundles]:
                 try:
-                    found |= index.result()
+                    found |= self.surviving_segments(bundle, index.result())
+                    if not index.result().keys() <= found.keys():
+                        raise DamageError(f"{self.url}/{bundle} is corrupt: it is truncated")
                 except DamageError as error:
                     self.damaged_bundles[bundle] = str(error)
         if self.damaged_bundles:  # A bundle that has expired in the meantime is not damaged.
@@ -217,6 +257,23 @@ class Archive:
             self._raise_if_damaged(self.damaged_bundles)
         self._listed_sizes = listing = dict(sorted(found.items()))
         return listing
+
+    def surviving_segments(self, bundle: BundleName, index: Mapping[PackName, int]) -> dict[PackName, int]:
+        """Return the part of a bundle's index that lies within its size in the last listing."""
+        room = self.bundle_sizes.get(bundle, sys.maxsize) - bundle.index_bytes
+        ends = accumulate(index.values())
+        return {name: size for (name, size), end in zip(index.items(), ends, strict=True) if end <= room}
+
+    def find_corrupt(self, names: Sequence[PackName]) -> list[PackName]:
+        """Read segments, and return those that are corrupt or have disappeared."""
+
+        def is_sound(name: PackName) -> bool:
+            with suppress(DamageError):
+                return is_intact(str(name), self._fetch_pack(name)[0])
+            return False
+
+        with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
+            return [name for name, sound in zip(names, pool.map(is_sound, names), strict=True) if not sound]
 
     def _raise_if_damaged(self, bundles: Iterable[BundleName]) -> None:
         for bundle in bundles:
@@ -232,7 +289,8 @@ class Archive:
         )
         bundle = bundle._replace(index_bytes=len(index))
         self._upgrade_label()
-        self.target.put(str(bundle), b"".join((index, *segments.values())))
+        self.target.put(str(bundle), data := b"".join((index, *segments.values())))
+        self.stored_sizes[bundle] = len(data)
         return bundle
 
     def read_index(self, bundle: BundleName) -> dict[PackName, int]:
@@ -393,31 +451,61 @@ def newest_recovery_point(names: Iterable[PackName], at_ms: int, *kinds: str) ->
     return max(fitting, key=lambda name: name.at_ms, default=None)
 
 
-def restorable_spans(names: Iterable[PackName]) -> list[tuple[int, int]]:
+def restorable_points(
+    names: Iterable[PackName], present: Iterable[tuple[str, int, int]] | None = None
+) -> set[PackName]:
+    """Return those of `names` that have a complete recovery point with all its segments.
+
+    `present` has the (run, first number, last number) of the segments that exist, by default `names`.
+    """
+    names = list(names)
+    stretches: dict[str, list[tuple[int, int]]] = {}
+    for run, first, last in sorted(
+        ((name.run, name.number, name.number) for name in names) if present is None else present
+    ):
+        of_run = stretches.setdefault(run, [])
+        if of_run and first <= of_run[-1][1] + 1:
+            of_run[-1] = of_run[-1][0], max(last, of_run[-1][1])
+        else:
+            of_run.append((first, last))
+    return {
+        name
+        for name in names
+        if name.kind == WHOLE
+        and any(first <= name.first and name.number <= last for first, last in stretches.get(name.run, ()))
+    }
+
+
+def restorable_spans(names: Collection[PackName]) -> list[tuple[int, int]]:
     """Return the time ranges, in Unix milliseconds, that complete recovery points cover. `names` are the
     sorted names of the backup's segments, whose contents are not read.
     """
     found: list[tuple[int, int]] = []
-    last, unbroken, follows_restorable = ("", 0), 0, False
+    restorable, last = restorable_points(names), ("", 0)
+    follows_restorable = is_unbroken = False
     for name in names:
-        if last != (name.run, name.number - 1):
-            unbroken, follows_restorable = name.number, False
+        is_unbroken &= last == (name.run, name.number - 1)
         last = name.run, name.number
         if name.kind == DATA:
             continue
-        if follows_restorable and name.idle_until_ms > found[-1][1]:
+        if is_unbroken and name.idle_until_ms > found[-1][1]:
             found[-1] = found[-1][0], name.idle_until_ms
-        if follows_restorable := name.kind == WHOLE and name.first >= unbroken:
-            near = found and 0 <= name.at_ms - found[-1][1] < RECOVERY_POINT_GAP_MS
+        if name in restorable:
+            near = follows_restorable and 0 <= name.at_ms - found[-1][1] < RECOVERY_POINT_GAP_MS
             found.append((found.pop()[0] if near else name.at_ms, name.at_ms))
+        follows_restorable = is_unbroken = name in restorable
     return found
 
 
-def expired_packs(names: Sequence[PackName], horizon_ms: int, run: str) -> list[PackName]:
+def expired_packs(
+    names: Sequence[PackName], horizon_ms: int, run: str, restorable: Collection[PackName] | None = None
+) -> list[PackName]:
     """Return the backup segments that can be deleted, because a restore to any time from `horizon_ms` on does
-    not need them. `run` is the ID of the current run of the backup process.
+    not need them. `run` is the ID of the current run of the backup process. `restorable` is the result of
+    `restorable_points`, if `names` are not all segments.
     """
-    oldest = newest_recovery_point(names, horizon_ms, WHOLE)
+    points = restorable_points(names) if restorable is None else restorable
+    oldest = newest_recovery_point(sorted(points), horizon_ms, WHOLE)
     firsts: dict[str, int] = {}
     for name in names:
         if name == oldest or (name.kind != DATA and (name.at_ms > horizon_ms or oldest is None)):

@@ -67,6 +67,8 @@ class BackupCapture:
         self.nodes, self.seeds, self.packer, self.progress = nodes, seeds, packer, progress
         self.run_cancelled = False
         """Whether the nodes that last responded are configured for another backup run, or for none."""
+        self.is_check_wanted = False
+        """Whether a node has passed on a request to check the target. The caller resets it."""
         self.last_error = ""
         """Why the last recovery point was incomplete."""
         self.warning = ""
@@ -118,6 +120,7 @@ class BackupCapture:
         self._node_by_address |= {at: each.node for at, each in greetings.items()}
         ours = {at: each for at, each in greetings.items() if each.run == self.packer.run}
         self.packer.format = max([self.packer.format, *(each.format for each in ours.values())])
+        self.is_check_wanted |= any(each.wants_check for each in ours.values())
         self.run_cancelled = not ours if greetings else self.run_cancelled
         return ours
 
@@ -297,6 +300,14 @@ class BackupCapture:
         """Schedule a new snapshot of every group."""
         for copy in self._copies.values():
             copy.request_snapshot()
+
+    def replace_segments(self, last_number: int) -> None:
+        """Schedule a snapshot of each group that needs a segment up to `last_number`. A snapshot in progress
+        may need one too, so the caller must repeat this.
+        """
+        for copy in self._copies.values():
+            if copy.base is not None and copy.base.first <= last_number:
+                copy.request_snapshot()
 
     def fetch_snapshot_piece(self) -> int | None:
         """Continue the snapshots for a moment. Return the bytes copied since the last call, or None if there

@@ -12,9 +12,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import chain, groupby
 
-from comity.backup.archive import PREFETCH_PACKS, Archive, expired_packs, is_intact
+from comity.backup.archive import (
+    PREFETCH_PACKS,
+    Archive,
+    expired_packs,
+    is_intact,
+    newest_recovery_point,
+    restorable_points,
+)
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, BundleName, PackName
+from comity.backup.format import DATA, WHOLE, BundleName, PackName
 
 INTERVAL_S = 600
 """The pause between passes, unless the retention period is shorter than two pauses."""
@@ -70,6 +77,9 @@ class Housekeeper:
         self.interval_s = min(INTERVAL_S, keep_s / 2)
         self._summaries: dict[BundleName, list[PackName]] = {}
         """The result of `_summarize` for each readable bundle, so that a pass reads only new indexes."""
+        self._summarized_sizes: dict[BundleName, int] = {}
+        self._is_sound: dict[PackName, bool] = {}
+        """Whether each loose segment that retention has read or found truncated is intact."""
 
     def run_once(self, now_ms: int, *, compact: bool = True) -> None:
         """Make one pass. Retention comes first, because it frees the space that a new bundle needs."""
@@ -85,23 +95,56 @@ class Housekeeper:
 
     def _known_segments(self, loose: Iterable[PackName], bundles: Collection[BundleName]) -> list[PackName]:
         """Return the loose segments and the summaries of the bundles."""
-        self._summaries = {each: self._summaries[each] for each in bundles if each in self._summaries}
+        sizes, before = self.archive.bundle_sizes, self._summarized_sizes
+        self._summaries = {
+            each: summary
+            for each, summary in self._summaries.items()
+            if each in sizes and sizes[each] == before.get(each)
+        }
+        self._summarized_sizes = sizes
         for bundle in bundles:
             if bundle not in self._summaries:
                 with suppress(DamageError):
-                    self._summaries[bundle] = _summarize(list(self.archive.read_index(bundle)))
+                    left = self.archive.surviving_segments(bundle, self.archive.read_index(bundle))
+                    self._summaries[bundle] = _summarize(list(left)) if left else []
         return list(chain(loose, *self._summaries.values()))
+
+    def _restorable(
+        self, names: Sequence[PackName], loose: Mapping[PackName, int], horizon_ms: int
+    ) -> set[PackName]:
+        """Return the recovery points that retention may rely on.
+
+        Only this run knows how large its segments should be. While it has no restorable point, the segments
+        of the earlier run's point that would replace all older ones are read.
+        """
+        stored = self.archive.stored_sizes
+        sound = self._is_sound = {name: each for name, each in self._is_sound.items() if name in loose}
+        sound |= {name: False for name, size in loose.items() if stored.get(name, size) != size}
+        bundled = [(each.run, each.first, kept[-1].number) for each, kept in self._summaries.items() if kept]
+        while True:
+            present = [(name.run, name.number, name.number) for name in loose if sound.get(name, True)]
+            points = restorable_points(names, present + bundled)
+            oldest = newest_recovery_point(sorted(points), horizon_ms, WHOLE)
+            if oldest is None or any(name.run == self.run for name in points):
+                return points
+            numbers = range(oldest.first, oldest.number + 1)
+            unread = [each for each in loose.keys() - sound.keys() if each.run == oldest.run]
+            if not (unread := [each for each in unread if each.number in numbers]):
+                return points
+            corrupt = set(self.archive.find_corrupt(unread))
+            sound |= {name: name not in corrupt for name in unread}
 
     def expire(self, horizon_ms: int) -> None:
         """Delete the objects that no restore to a time from `horizon_ms` on needs."""
         loose, bundles = self.archive.list_objects()
         last_expired: dict[str, int] = {}
-        for name in expired_packs(self._known_segments(loose, bundles), horizon_ms, self.run):
+        names = self._known_segments(loose, bundles)
+        for name in expired_packs(names, horizon_ms, self.run, self._restorable(names, loose, horizon_ms)):
             last_expired[name.run] = max(name.number, last_expired.get(name.run, 0))
         old_bundles = [each for each in bundles if each.last <= last_expired.get(each.run, 0)]
         old_segments = [each for each in loose if each.number <= last_expired.get(each.run, 0)]
         if old_bundles or old_segments:
-            self.archive.target.delete([str(each) for each in (*old_bundles, *old_segments)])
+            self.archive.delete([*old_bundles, *old_segments])
             count = len(old_segments) + sum(each.last - each.first + 1 for each in old_bundles)
             self.report(f"removed {count:,} expired segments")
 
@@ -143,5 +186,5 @@ class Housekeeper:
         copies = self.archive.read_bundle(bundle)
         copied = [name for name in names if is_intact(str(name), copies.get(name, b""))]
         if copied:
-            self.archive.target.delete([str(name) for name in copied])
+            self.archive.delete(copied)
         return copied

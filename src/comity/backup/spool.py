@@ -40,13 +40,18 @@ class Spool:
         self._added_bytes, self._uploaded_bytes = sum(left.values()), 0
         self._wakeup = threading.Event()
         self._closed = threading.Event()
-        self.newest_ms = 0
-        """The time of the newest complete recovery point that was uploaded."""
+        self.newest_point: PackName | None = None
+        """The newest complete recovery point that was uploaded."""
         self.last_error = ""
         self.broken_runs: set[str] = set()
         """The IDs of the backup runs with a segment that was lost or corrupted in the spool. Their later
         segments are not uploaded.
         """
+
+    @property
+    def newest_ms(self) -> int:
+        """The time of `newest_point`, or 0."""
+        return self.newest_point.at_ms if self.newest_point else 0
 
     @property
     def pending_bytes(self) -> int:
@@ -84,7 +89,7 @@ class Spool:
                 except BackupError as error:
                     self.last_error = str(error)
                     return False
-                self.newest_ms, self.last_error = name.at_ms if name.kind == WHOLE else self.newest_ms, ""
+                self.newest_point, self.last_error = name if name.kind == WHOLE else self.newest_point, ""
             with suppress(OSError):
                 file.unlink()
             self._packs_in_memory.pop(name, None)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import unquote, urlsplit
 
-from comity.backup.errors import BackupError, TargetError
+from comity.backup.errors import BackupError, TargetError, explain_denial
 from comity.security.redaction import redact_url
 from comity.system.files import (
     DRAFT_SUFFIX,
@@ -52,6 +52,8 @@ def _as_target_error(url: str, *errors: type[Exception]) -> Iterator[None]:
 
 def _reason(error: Exception) -> str:
     """Return an error as one line. A store's own code and message, which end its text, come first."""
+    if isinstance(error, PermissionError) and error.filename:
+        return explain_denial(Path(error.filename))
     text = getattr(error, "strerror", None) or str(error).partition("\n\nDebug source:")[0]
     summary, *body = re.split(r"(?=<\?xml|<Error>)", text, maxsplit=1)
     fields = re.findall(r"<(?:Code|Message)>([^<]*)", "".join(body))
@@ -61,19 +63,22 @@ def _reason(error: Exception) -> str:
 class Folder:
     """A target in a local directory.
 
-    The directory is created only for the first write. If it disappears later, its disk is probably unmounted.
+    The first write creates the directory. A later one creates it again only on the same file system, because
+    its disk may have been unmounted.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
         self.url = self.path.as_uri()
-        self._directory_created = False
+        self._device: int | None = None
 
     def put(self, name: str, data: bytes) -> None:
         with _as_target_error(self.url):
-            if not self._directory_created:
+            if self._device is None or (
+                not self.path.exists() and self.path.parent.stat().st_dev == self._device
+            ):
                 make_directory(self.path, 0o700)
-                self._directory_created = True
+                self._device = self.path.stat().st_dev
             replace_file(self.path / name, data)
 
     def get(self, name: str) -> bytes | None:

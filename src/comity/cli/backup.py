@@ -14,8 +14,8 @@ from typing import Annotated
 import msgspec
 import typer
 
-from comity.backup.archive import restorable_spans
 from comity.backup.errors import BackupError, format_time
+from comity.backup.inventory import take_inventory
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
 from comity.cli.backup_options import (
@@ -36,6 +36,7 @@ from comity.ops.backup_control import (
     RECOVERY_POINT_TIMEOUT_S,
     backup_progress,
     create_service,
+    describe_shortfall,
     reserve_target,
     stop_backup,
     verify_in_subprocess,
@@ -106,12 +107,21 @@ def start(
     for_standby: Annotated[
         bool, typer.Option("--for-standby", help="Store recovery points even while the cluster is idle.")
     ] = False,
+    linger: Annotated[
+        bool,
+        typer.Option(
+            "--linger",
+            help="After `comity backup stop`, wait for a signal, so that a container is not restarted.",
+        ),
+    ] = False,
 ) -> None:
     """Implement both subcommands: `run` backs up in this process, and `start` runs `run` in the
     background.
     """
     command = f"backup {context.info_name}"
     with exit_on_backup_error(command):
+        if linger and context.info_name == "start":
+            raise BackupError("--linger is only for `comity backup run`")
         verify_s = 0 if verify_every.lower() == "never" else _parse_duration_s("--verify-every", verify_every)
         unlimited = verify_timeout.lower() == "never"
         timeout_s = None if unlimited else _parse_duration_s("--verify-timeout", verify_timeout)
@@ -144,6 +154,7 @@ def start(
             plan,
             partial(verify_in_subprocess, archive.url, encryption_key, spool_dir, timeout_s),
             _log,
+            encryption_key,
         )
         if not encryption_key:
             _log(
@@ -151,6 +162,8 @@ def start(
                 "--encryption-key"
             )
         _serve(service)
+    while linger and not service.stopping:
+        time.sleep(0.5)
 
 
 def _serve(service: Service) -> None:
@@ -186,8 +199,8 @@ def _serve(service: Service) -> None:
 def stop(url: Url = "") -> None:
     """Stop the backup after it has copied all writes made so far.
 
-    Existing backup data stays at the target. A backup that cannot catch up is stopped too, with a warning on
-    standard error and exit status 0.
+    Existing backup data stays at the target. A backup that cannot catch up is stopped too; the command then
+    says what is missing and exits with status 1.
 
     \b
     Example:
@@ -196,23 +209,19 @@ def stop(url: Url = "") -> None:
     with exit_on_error("backup stop"):
         progress, whole = stop_backup(url)
     if not wait_for_exit(progress):
-        typer.echo(f"process {progress.process} may still be running; it exits by itself", err=True)
+        typer.echo(f"process {progress.process} may still be running; it stops by itself", err=True)
     newest = (
         f"the latest recovery point is {format_time(progress.newest_ms)} UTC{' or later' if whole else ''}"
         if progress.newest_ms
         else "the backup has no recovery point"
     )
     typer.echo(f"stopped; {newest}")
-    if not whole:
-        loss = (
-            "later writes are missing from the backup"
-            if progress.newest_ms
-            else "nothing can be restored from this run of the backup"
-        )
-        typer.echo(
-            f"warning: {loss} ({progress.trouble or 'it did not catch up in time'}). Start the backup again, "
-            "and wait until `comity backup status` succeeds before you stop it.",
-            err=True,
+    if shortfall := describe_shortfall(progress, is_complete=whole):
+        fail(
+            "backup stop",
+            f"{shortfall}. Start the backup again, and wait until `comity backup status` shows no problem or "
+            "warning before you stop it.",
+            1,
         )
 
 
@@ -252,7 +261,7 @@ def status(
     """Show the state of the backup and its latest recovery point.
 
     With a URL, list the recovery points at that target; this needs no cluster. Exits with status 1 if
-    there is no recovery point, or if the running backup is stale or failed verification.
+    the latest recovery point cannot be restored, or if the running backup is stale or failed verification.
 
     \b
     Example:
@@ -260,7 +269,7 @@ def status(
         comity backup status file:///var/backups/comity --encryption-key file:backup.key
     """
     if place:
-        _print_target_status(place, encryption_key, as_json)
+        _print_target_status(place, url, encryption_key, as_json)
         return
     progress = _progress("backup status", url)
     if as_json:
@@ -269,17 +278,18 @@ def status(
         typer.echo("no backup is running; start one with `comity backup start URL`")
     else:
         newest = f"{format_time(progress.newest_ms)} UTC, {progress.age_ms / 1000:.1f} s old"
-        verified = (
-            f"{format_time(progress.verified_ms)} UTC" if progress.verified_ms else "not yet by this process"
-        )
+        verified = f"{format_time(progress.verified_ms)} UTC" if progress.verified_ms else "not yet"
+        absent = f"DAMAGED: {progress.damage}" if progress.damage else "no complete recovery point"
+        outdated = "; it is older than the nodes, so restart it with their version" * progress.is_outdated
         rows = {
             "target": progress.target,
-            "process": progress.process,
-            "latest": newest if progress.newest_ms else "no complete recovery point",
+            "process": progress.process + outdated,
+            "latest": newest if progress.newest_ms else absent,
             "spooled": f"{progress.waiting_bytes:,} bytes",
             "verified": f"FAILED: {progress.refuted}" if progress.refuted else verified,
-            "problem": progress.trouble,
+            "problem": "" if progress.trouble == progress.damage else progress.trouble,
             "warning": progress.warning,
+            "lost": progress.recent_loss,
         }
         typer.echo("\n".join(f"{name:9} {text}" for name, text in rows.items() if text))
     well = (
@@ -288,23 +298,20 @@ def status(
     raise typer.Exit(0 if well else 1)
 
 
-def _print_target_status(place: str, key: str, as_json: bool) -> None:
+def _print_target_status(place: str, url: str, key: str, as_json: bool) -> None:
     """Print the time ranges that the backup at the URL `place` can restore, and exit."""
-    with exit_on_backup_error("backup status"):
-        archive = archive_at(place, key)
-        listing = archive.list_packs()
-    for error in archive.damaged_bundles.values():
-        typer.echo(f"warning: {error}", err=True)
-    found, size = restorable_spans(listing), sum(listing.values())
+    with exit_on_backup_error("backup status", url):
+        found = take_inventory(archive_at(place, key))
+    for warning in found.warnings:
+        typer.echo(f"warning: {warning}", err=True)
     if as_json:
-        typer.echo(json.dumps({"packs": len(listing), "bytes": size, "spans_ms": found}))
+        typer.echo(json.dumps({"packs": found.segments, "bytes": found.size_bytes, "spans_ms": found.spans}))
     else:
-        typer.echo(
-            f"{len(listing):,} segments, {size:,} bytes" + ("" if found else "; no complete recovery point")
-        )
-        for first_ms, last_ms in found:
+        none = "" if found.spans else "; no complete recovery point"
+        typer.echo(f"{found.segments:,} segments, {found.size_bytes:,} bytes{none}")
+        for first_ms, last_ms in found.spans:
             typer.echo(f"recovery points from {format_time(first_ms)} to {format_time(last_ms)} UTC")
-    raise typer.Exit(0 if found else 1)
+    raise typer.Exit(0 if found.has_latest else 1)
 
 
 @app.command()
@@ -334,7 +341,7 @@ def verify(
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:
         fail("backup verify", "the cluster has no running backup; pass the backup URL", 2)
-    with exit_on_backup_error("backup verify"):
+    with exit_on_backup_error("backup verify", url):
         name, image, keys, segments = verify_by_restoring(
             place, encryption_key, at, progress_bar, all_segments=everything
         )

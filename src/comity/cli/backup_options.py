@@ -11,9 +11,10 @@ import typer
 from rich.console import Console
 from rich.progress import Progress
 
-from comity.backup.errors import BackupError, DamageError, TargetError
+from comity.backup.errors import BackupError, DamageError, NoBackupError, TargetError
 from comity.backup.replay import ProgressCallback
 from comity.cli.errors import exit_on_error, fail
+from comity.ops.backup_control import explain_missing_backup
 from comity.ops.node_status import NoNodeReachableError
 from comity.server.encryption import KEY_SOURCE_SYNTAX
 from comity.server.errors import StartError
@@ -44,15 +45,17 @@ RecoveryTimeOption = Annotated[
 
 
 @contextmanager
-def exit_on_backup_error(command: str) -> Iterator[None]:
+def exit_on_backup_error(command: str, url: str = "") -> Iterator[None]:
     """Print backup errors and exit: with 1 for corruption or a failed operation, and with 2 for invalid
-    input.
+    input. The cluster at `url` is asked about a backup that cannot be found.
     """
     try:
         with exit_on_error(command):
             yield
     except (DamageError, TargetError, StoreError, OSError, NoNodeReachableError, redis.RedisError) as error:
         fail(command, str(error), 1)
+    except NoBackupError as error:
+        fail(command, explain_missing_backup(error, url), 2)
     except (BackupError, StartError) as error:
         fail(command, str(error), 2)
 

@@ -119,7 +119,7 @@ def restore(
         )
     if config is not None and (data is not None or data_key or cluster != DEFAULT_CLUSTER):
         fail("restore", "--config supplies --data, --data-key and --cluster; omit them", 2)
-    with exit_on_backup_error("restore"):
+    with exit_on_backup_error("restore", url):
         node = load(config, {}) if config is not None else None
         if node is not None:
             data, data_key, cluster = Path(node.data), node.encryption_key, node.cluster

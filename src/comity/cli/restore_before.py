@@ -31,7 +31,7 @@ def restore_before(
 ) -> None:
     """Restore databases and keyspaces of the running cluster to just before an event."""
     with (
-        exit_on_backup_error("restore"),
+        exit_on_backup_error("restore", url),
         plan_undo(url, place, encryption_key, number, selected, progress_bar) as undo,
     ):
         typer.echo(_preview(undo), err=as_json)

@@ -357,6 +357,16 @@ class _Collector:
             "1 if the last backup verification failed.",
             value=bool(backup and backup.refuted),
         )
+        yield GaugeMetricFamily(
+            "comity_backup_damaged",
+            "1 if the latest recovery point has lost an object or its key.",
+            value=bool(backup and backup.damage),
+        )
+        yield GaugeMetricFamily(
+            "comity_backup_outdated",
+            "1 if the backup process runs an older version than this node.",
+            value=bool(backup and backup.is_outdated),
+        )
         writes = host.access.gate.latest
         yield GaugeMetricFamily("comity_standby", "1 on a standby.", value=bool(writes.follower))
         yield GaugeMetricFamily(

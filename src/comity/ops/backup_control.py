@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -17,13 +18,16 @@ from typing import Any
 import msgspec
 
 from comity.backup.archive import Archive
-from comity.backup.errors import BackupError
+from comity.backup.errors import BackupError, NoBackupError, format_time
 from comity.backup.node_client import MAX_EXTRA_WAIT_S, RespNodes
 from comity.backup.service import CANCELLED_EXIT_DELAY_S, FINAL_UPLOAD_TIMEOUT_S, Plan, Service
 from comity.backup.spool import Spool
-from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
+from comity.node.runtime.backup_messages import CHECK_TARGET, CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
+from comity.ops.cluster_lookup import find_cluster
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import connect, execute, one_node, resolve_url
+from comity.server.encryption import load_master_key
+from comity.server.errors import SettingsError
 from comity.system.calls import is_running
 from comity.system.files import state_directory
 
@@ -31,6 +35,8 @@ RECOVERY_POINT_TIMEOUT_S = 20.0
 """How long starting a backup waits for the first recovery point. Stopping gives up once the latest recovery
 point is this old.
 """
+CHECK_TIMEOUT_S, CHECK_REPEAT_S = 120.0, 3.0
+"""How long stopping waits for the backup process to check its target, and how often it asks for that."""
 STOP_GRACE_S = 1.5
 """The time allowed for the backup process to notice that the backup has stopped. If the cluster shut down
 first, the process would keep waiting for it.
@@ -45,6 +51,30 @@ def backup_progress(url: str) -> Progress | None:
     return progress
 
 
+def explain_missing_backup(error: NoBackupError, url: str) -> str:
+    """Return the error's message, with what the cluster at `url` knows of its backup. The default addresses
+    are not asked, because a restore needs no cluster.
+    """
+    progress = None
+    with suppress(CommandError, ValueError):
+        if url or find_cluster(url).login is not None:
+            progress = backup_progress(url)
+    if progress is None or not progress.target:
+        return str(error)
+    host, here = progress.process.partition(" on ")[2], socket.gethostname()
+    if progress.target != error.url:
+        return f"no backup found at {error.url}; the cluster's backup on {host} writes to {progress.target}"
+    if host != here and error.url.startswith("file:"):
+        return (
+            f"the backup at {error.url} is on {host}, where process {progress.process.partition(' ')[0]} "
+            f"writes it, and this is {here}; run the command on {host}, or copy the directory here"
+        )
+    return (
+        f"process {progress.process} backs up to {error.url}, but this command finds nothing there: the "
+        "objects were deleted, or that process sees another file system or endpoint"
+    )
+
+
 class EarlierWrites:
     """The writes that were acknowledged before this object was created."""
 
@@ -56,6 +86,8 @@ class EarlierWrites:
         """Take the backup's latest status, and return whether its target has these writes."""
         # A recovery point is dated at the end of its capture. The first newer one may have begun before the
         # writes, so only the second has all of them.
+        if not progress.newest_ms:
+            return False
         newer_by_s = time.monotonic() - self._began_s - progress.age_ms / 1000
         if newer_by_s > 0:
             self._newer_points.add(progress.newest_ms)
@@ -102,27 +134,64 @@ def reserve_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
 
 
 def create_service(
-    url: str, spool: Spool, plan: Plan, verify: Callable[[], str], log: Callable[[str], None]
+    url: str, spool: Spool, plan: Plan, verify: Callable[[], str], log: Callable[[str], None], key: str = ""
 ) -> Service:
-    """Register a new backup session with the cluster, replacing any other, and return its service."""
+    """Register a new backup session with the cluster, replacing any other, and return its service.
+
+    `key` is the source of the backup's encryption key.
+    """
+    earlier, key_problem = backup_progress(url), watch_key_file(key)
     session = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
     execute(url, "CONFIG", "SET", SESSION_ID_SETTING, session)
-    return Service(RespNodes(open_connection), resolve_url(url), session, spool, plan, verify, log)
+    nodes = RespNodes(open_connection)
+    return Service(nodes, resolve_url(url), session, spool, plan, verify, log, earlier, key_problem)
+
+
+def watch_key_file(source: str) -> Callable[[], str]:
+    """Return a function that says why a key file no longer has its present key, or returns "". Other sources
+    of a key are not watched.
+    """
+    kind, _, path = source.partition(":")
+    if kind != "file" or not os.path.isfile(path):
+        return str
+    key = load_master_key(source)
+
+    def key_problem() -> str:
+        try:
+            problem = "" if load_master_key(source) == key else f"{path} has another key now"
+        except SettingsError as error:
+            problem = error.what
+        return problem and f"{problem}; put the backup's key back, because no restore works without it"
+
+    return key_problem
 
 
 def stop_backup(url: str) -> tuple[Progress, bool]:
-    """Wait for a recovery point that covers all earlier writes, then stop the backup.
+    """Wait for a recovery point that covers all earlier writes, and for a check of its objects. Then stop the
+    backup.
 
-    Return the final status, and whether such a recovery point was reached in time.
+    Return the final status, and whether both came in time.
     """
-    writes, progress = EarlierWrites(), backup_progress(url)
+    writes, began_s, progress = EarlierWrites(), time.monotonic(), backup_progress(url)
     if progress is None:
         raise CommandError("no backup is running", 2)
+    next_request_s, waited_s = began_s, 0.0
     while True:
-        complete = writes.are_uploaded(progress)
+        checked_ms = progress.checked_age_ms  # Older processes and nodes report neither this nor a version.
+        is_checked = not progress.version or (checked_ms is not None and checked_ms < 1000 * waited_s)
+        complete = writes.are_uploaded(progress) and is_checked
         if complete or progress.age_ms >= 1000 * RECOVERY_POINT_TIMEOUT_S:
             break
+        if waited_s >= CHECK_TIMEOUT_S:
+            trouble = progress.trouble or "the target could not be checked in time"
+            progress = msgspec.structs.replace(progress, trouble=trouble)
+            break
+        if not is_checked and time.monotonic() >= next_request_s:
+            next_request_s = time.monotonic() + CHECK_REPEAT_S
+            with suppress(CommandError):
+                execute(url, "COMITY.BACKUP", CHECK_TARGET)
         time.sleep(0.1)
+        waited_s = time.monotonic() - began_s
         if (latest := backup_progress(url)) is None:
             progress = msgspec.structs.replace(progress, trouble="another command stopped the backup first")
             break
@@ -130,6 +199,22 @@ def stop_backup(url: str) -> tuple[Progress, bool]:
     execute(url, "CONFIG", "SET", SESSION_ID_SETTING, "")
     time.sleep(STOP_GRACE_S)
     return progress, complete
+
+
+def describe_shortfall(progress: Progress, *, is_complete: bool) -> str:
+    """Return what a backup lacks, given the result of `stop_backup`, or "" if it has every earlier write."""
+    if progress.damage:
+        return f"the latest recovery point cannot be restored ({progress.damage})"
+    if not is_complete:
+        loss = (
+            f"writes after {format_time(progress.newest_ms)} UTC are not known to be in the backup"
+            if progress.newest_ms
+            else "nothing can be restored from this run of the backup"
+        )
+        waiting = progress.waiting_bytes
+        spooled = f"; {waiting:,} bytes wait in the spool for the next start" if waiting else ""
+        return f"{loss} ({progress.trouble or 'it did not catch up in time'}){spooled}"
+    return progress.warning or (progress.refuted and f"the last test restore failed ({progress.refuted})")
 
 
 def wait_for_exit(progress: Progress) -> bool:

@@ -31,7 +31,9 @@ def back_up(world, random):
     if (choice := random.random()) < 0.2:
         world.tool(random, "backup", "verify", *world.archive)
     elif choice < 0.5:
-        world.tool(random, "backup", "stop", "--url", world.primary.url, done="no backup")
+        # A stop that reports missing writes has stopped the backup too, as it must during an outage.
+        done = "no backup|Start the backup again"
+        world.tool(random, "backup", "stop", "--url", world.primary.url, done=done)
     else:
         world.backup.restart(signal.SIGTERM)
     await_recovery_point(world)

@@ -1,14 +1,16 @@
-"""`comity backup stop` waits for the backup process where it can observe it."""
+"""`comity backup stop` fails if writes are missing, and waits for a backup process on the same host."""
 
 from __future__ import annotations
 
 import os
+import re
 import socket
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import typer
 
 from comity.cli import backup
 from comity.node.runtime.backup_messages import Progress
@@ -51,18 +53,24 @@ def test_zombie_process_is_not_running(
 
 
 @pytest.mark.parametrize(
-    ("newest_ms", "is_complete", "warning"),
-    [(0, False, "nothing can be restored"), (1000, False, "later writes are missing"), (1000, True, "")],
+    ("progress", "is_complete", "text"),
+    [
+        (Progress(trouble="snapshots are in progress"), False, "nothing can be restored .*snapshots are in"),
+        (Progress(newest_ms=1000, waiting_bytes=7), False, "writes after 1970-01-01 00:00:01.000 .* 7 bytes"),
+        (Progress(damage="x was deleted"), False, "cannot be restored .*x was deleted"),
+        (Progress(newest_ms=1000, warning="keyspace k may miss"), True, "keyspace k may miss"),
+        (Progress(newest_ms=1000, refuted="x is corrupt"), True, "test restore failed .*x is corrupt"),
+    ],
 )
-def test_stop_warns_of_an_incomplete_backup_and_keeps_its_released_exit_code(
+def test_stop_fails_and_says_what_is_missing(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-    newest_ms: int,
+    progress: Progress,
     is_complete: bool,
-    warning: str,
+    text: str,
 ) -> None:
-    progress = Progress(newest_ms=newest_ms, trouble="snapshots are in progress")
     monkeypatch.setattr(backup, "stop_backup", lambda _: (progress, is_complete))
-    backup.stop()
-    errors = capsys.readouterr().err
-    assert (warning in errors and progress.trouble in errors) if warning else not errors
+    with pytest.raises(typer.Exit) as ended:
+        backup.stop()
+    assert ended.value.exit_code == 1
+    assert re.search(text, capsys.readouterr().err)

@@ -9,7 +9,7 @@ from comity.ops import backup_control
 from comity.ops.restore import undo
 
 
-def run_backup(monkeypatch, points_ms, ends_ms=10**6):
+def run_backup(monkeypatch, points_ms, ends_ms=10**6, checks_ms=()):
     """From 10 s on, fake a backup whose captures end at `points_ms`. Each begins when the last one ends."""
     now_ms = 10_000
 
@@ -19,7 +19,11 @@ def run_backup(monkeypatch, points_ms, ends_ms=10**6):
 
     def progress(url):
         newest_ms = max(each for each in points_ms if each <= now_ms)
-        return Progress(newest_ms=newest_ms, age_ms=now_ms - newest_ms) if now_ms < ends_ms else None
+        checked_ms = max((each for each in checks_ms if each <= now_ms), default=0)
+        checks = {"version": "0.4.0", "checked_age_ms": now_ms - checked_ms} if checks_ms else {}
+        return (
+            Progress(newest_ms=newest_ms, age_ms=now_ms - newest_ms, **checks) if now_ms < ends_ms else None
+        )
 
     for module in backup_control, undo:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now_ms / 1000, sleep=sleep))
@@ -36,6 +40,13 @@ def stop(monkeypatch, *backup):
 @pytest.mark.parametrize("points_ms", [(9_900, 10_900, 11_900), (9_900, 11_900, 13_900)])
 def test_stop_waits_for_a_capture_that_began_after_it(monkeypatch, points_ms):
     assert stop(monkeypatch, points_ms) == (points_ms[-1], True)
+
+
+@pytest.mark.parametrize(
+    ("checks_ms", "result"), [((9_000, 15_000), (14_900, True)), ((9_000,), (129_900, False))]
+)
+def test_stop_waits_for_a_check_of_the_target_that_began_after_it(monkeypatch, checks_ms, result):
+    assert stop(monkeypatch, range(9_900, 200_000, 1000), 10**6, checks_ms) == result
 
 
 @pytest.mark.parametrize("ends_ms", [10_500, 10**6])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass
 from functools import partial
@@ -19,11 +20,19 @@ from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.peers import Peers
 from comity.node.runtime import backup_messages
-from comity.node.runtime.backup_messages import EXPORT_RUN, SESSION_ID_SETTING, Greeting, Group, Progress
+from comity.node.runtime.backup_messages import (
+    CHECK_TARGET,
+    EXPORT_RUN,
+    SESSION_ID_SETTING,
+    Greeting,
+    Group,
+    Progress,
+)
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
 from comity.units import MILLISECOND_NS, SECOND_NS
+from comity.version import __version__
 
 PEER_TIMEOUT_NS = SECOND_NS
 """A peer that is silent for this long is reported as unreachable. Nodes that share a keyspace exchange
@@ -31,10 +40,16 @@ heartbeats every 100 ms.
 """
 BACKUP_SILENCE_NS = 3 * SECOND_NS
 """No command waits for a backup process that has been silent for this long."""
+UNRESPONSIVE_MS = 10_000
+"""After this long without a report, the status says that the backup process is not responding."""
 MAX_EXPORTS = 8
 """The number of exports that may read from a node at the same time."""
 EXPORT_IDLE_NS = 60 * SECOND_NS
 """The session of an export is closed after this long without a request."""
+
+
+def _release_of(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"[0-9]+", version)[:3]]
 
 
 class _Waiter(NamedTuple):
@@ -75,6 +90,7 @@ class BackupCommands(Commands):
         self._progress, self._progress_ns = Progress(), 0
         self._waiters: list[_Waiter] = []
         self._waiter_count = 0
+        self._wants_check = False
         self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
@@ -125,9 +141,15 @@ class BackupCommands(Commands):
         if not self._backup_run_id:
             return None
         silent_ms = (self.context.now_ns - self._progress_ns) // MILLISECOND_NS
-        trouble = "the backup process is not responding" if silent_ms > 10_000 else self._progress.trouble
-        age_ms = min(self._progress.age_ms + silent_ms, NEVER)
-        return msgspec.structs.replace(self._progress, age_ms=age_ms, trouble=trouble)
+        last, checked_ms = self._progress, self._progress.checked_age_ms
+        if silent_ms > UNRESPONSIVE_MS:  # The other nodes may know that its problems have ended.
+            trouble = "the backup process is not responding"
+            last = msgspec.structs.replace(last, trouble=trouble, damage="", is_outdated=False)
+        return msgspec.structs.replace(
+            last,
+            age_ms=min(last.age_ms + silent_ms, NEVER),
+            checked_age_ms=None if checked_ms is None else min(checked_ms + silent_ms, NEVER),
+        )
 
     def after_recovery_point(
         self, groups: Collection[int], until_ns: int, then: Callable[[int], None]
@@ -155,6 +177,9 @@ class BackupCommands(Commands):
         """
         if len(args) == 1:
             return resp.bulk(msgspec.json.encode(self.progress()))
+        if args[1] == CHECK_TARGET.encode():
+            self._wants_check = True
+            return resp.OK
         connection.call_on_close(self._on_disconnect)
         answer = self.respond(connection.number, args[1], partial(self._defer_reply, connection))
         return None if answer is REPLY_LATER else resp.bulk(backup_messages.encode(answer))
@@ -216,7 +241,10 @@ class BackupCommands(Commands):
             return None
         reported, before = request.progress, self.progress() or Progress()
         if not reported.newest_ms:
-            reported = msgspec.structs.replace(reported, newest_ms=before.newest_ms, age_ms=before.age_ms)
+            newest_ms = 0 if reported.damage else before.newest_ms
+            reported = msgspec.structs.replace(reported, newest_ms=newest_ms, age_ms=before.age_ms)
+        is_outdated = _release_of(reported.version) < _release_of(__version__)
+        reported = msgspec.structs.replace(reported, is_outdated=is_outdated)
         self._backup_reader, self._progress, self._progress_ns = reader, reported, now_ns
         return self._backup_session
 
@@ -237,6 +265,8 @@ class BackupCommands(Commands):
             if context.now_ns - at_ns < PEER_TIMEOUT_NS
         ]
         self._waiters = [each for each in self._waiters if each.until_ns > context.now_ns]
+        if wants_check := self._wants_check and session is not None and session is self._backup_session:
+            self._wants_check = False
         return Greeting(
             context.node,
             context.incarnation,
@@ -249,6 +279,7 @@ class BackupCommands(Commands):
             self._waiter_count if self._waiters and session is self._backup_session else 0,
             tuple(self.control.catalogue.directories.values()) if request.run == EXPORT_RUN else None,
             tuple(log.number for log in self.router.log_replicas() if log.is_leader),
+            wants_check,
         )
 
     def describe_groups(self) -> dict[int, Group]:

@@ -284,6 +284,21 @@ def backup_unverified(cluster: AlertInput) -> Findings:
     return {"cluster": reason} if reason else {}
 
 
+def backup_damaged(cluster: AlertInput) -> Findings:
+    """Report if the backup's newest recovery point has lost an object or its key."""
+    reason = max((status.backup.damage for status in cluster.statuses.values() if status.backup), default="")
+    return {"cluster": f"the latest recovery point cannot be restored: {reason}"} if reason else {}
+
+
+def backup_outdated(cluster: AlertInput) -> Findings:
+    """Report a backup process that is older than a node."""
+    for node, status in cluster.statuses.items():
+        if (backup := status.backup) is not None and backup.is_outdated:
+            old = f"the backup process {backup.process} runs version {backup.version or '0.3 or older'}"
+            return {"cluster": f"{old}, but node {node} runs {status.version}"}
+    return {}
+
+
 def scrub_overdue(cluster: AlertInput) -> Findings:
     """Find nodes that have not scrubbed all of their data within the period."""
     return {
@@ -506,6 +521,22 @@ RULES = (
         "max(comity_backup_unverified) > 0",
         backup_unverified,
         0,
+    ),
+    Rule(
+        "backup-damaged",
+        "An object of the latest recovery point was deleted or truncated, or the backup's key file is lost.",
+        "Remove the [lifecycle rule or clean-up job](../operating/backup.md#troubleshooting), or put the key "
+        "back. The backup replaces lost objects with new snapshots.",
+        "max(comity_backup_damaged) > 0",
+        backup_damaged,
+        0,
+    ),
+    Rule(
+        "backup-outdated",
+        "The backup process runs an older version than the nodes.",
+        "Restart the backup process with the nodes' version.",
+        "max(comity_backup_outdated) > 0",
+        backup_outdated,
     ),
     Rule(
         "scrub-overdue",

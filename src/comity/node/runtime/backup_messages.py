@@ -14,6 +14,8 @@ CLUSTER_ID_SETTING, SESSION_ID_SETTING = "comity-backup-of", "comity-backup-run"
 """The names of the settings that hold the cluster's ID in its backups, and the ID of the running backup."""
 EXPORT_RUN = "export"
 """The run ID with which an export asks for a session of its own."""
+CHECK_TARGET = "CHECK"
+"""The argument of COMITY.BACKUP that asks the backup process to check its target now."""
 MAX_KEYS = 1000
 """The maximum number of keys in a `Read`, and the number of records after which a `ScanKeys` page is full."""
 MAX_HOLD_MS = 600
@@ -55,6 +57,16 @@ class Progress(msgspec.Struct, frozen=True):
     """Why the newest recovery point, although complete, may lack acknowledged writes."""
     for_standby: bool = msgspec.field(name="for_standby", default=False)
     """Whether recovery points are stored even while the cluster is idle."""
+    damage: Text = msgspec.field(name="damage", default="")
+    """Why the newest recovery point cannot be restored, in which case `newest_ms` is 0."""
+    recent_loss: Text = msgspec.field(name="recent_loss", default="")
+    """Which objects the target has recently lost, even if new snapshots have replaced them."""
+    checked_age_ms: Natural | None = msgspec.field(name="checked_age_ms", default=None)
+    """The time since the last successful check of the target's objects began, or None if there was none."""
+    version: Text = msgspec.field(name="version", default="")
+    """The version of the backup process. Releases before 0.4 report none."""
+    is_outdated: bool = msgspec.field(name="is_outdated", default=False)
+    """Whether the backup process is older than the node, which sets this field."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -115,6 +127,8 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     """The random names of the members' data directories, which tell clusters apart. Only exports get them."""
     leads: tuple[int, ...] = ()
     """The groups whose logs this node leads. Releases before format 11 omit and ignore it."""
+    wants_check: bool = False
+    """Whether the node has received `CHECK_TARGET` since its last response."""
 
 
 class PointStored(Request, frozen=True, tag="Stored"):

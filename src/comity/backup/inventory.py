@@ -1,0 +1,54 @@
+"""Finds out which recovery points a target can restore, without the cluster and without a test restore."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from comity.backup.archive import Archive, newest_recovery_point, restorable_points, restorable_spans
+from comity.backup.errors import format_time
+from comity.backup.format import WHOLE
+from comity.replica import NEVER
+
+READ_BYTES = 256 << 20
+"""How much is read of the segments outside bundles. Their names do not tell whether they are truncated."""
+MAX_NAMED_SEGMENTS = 5
+
+
+class Inventory(NamedTuple):
+    """The contents of a target. `spans` are the restorable time ranges, in Unix milliseconds. `has_latest`
+    says whether a restore without a time finds all its segments.
+    """
+
+    segments: int
+    size_bytes: int
+    spans: list[tuple[int, int]]
+    has_latest: bool
+    warnings: list[str]
+
+
+def take_inventory(archive: Archive) -> Inventory:
+    """List a backup, and read its newest loose segments. Raises `BackupError`."""
+    listing, (loose, _) = archive.list_packs(), archive.list_objects()
+    chosen, room_bytes, unread = [], READ_BYTES, 0
+    for name in sorted(loose.keys() & listing.keys(), reverse=True):
+        if loose[name] <= room_bytes:
+            chosen.append(name)
+            room_bytes -= loose[name]
+        else:
+            unread += 1
+    corrupt = archive.find_corrupt(chosen)
+    warnings = list(archive.damaged_bundles.values())
+    warnings += [f"{archive.url}/{name} is corrupt or missing" for name in corrupt[:MAX_NAMED_SEGMENTS]]
+    if unread:
+        warnings.append(
+            f"{unread:,} segments exist, but were not read; `comity backup verify` reads them all"
+        )
+    sound = sorted(listing.keys() - corrupt)
+    latest, spans = newest_recovery_point(listing, NEVER, WHOLE), restorable_spans(sound)
+    has_latest = latest in restorable_points(sound)
+    if latest is not None and not has_latest:
+        warnings.append(
+            f"the latest recovery point, {format_time(latest.at_ms)} UTC, needs segments that are missing or "
+            f"corrupt{'; restore a listed one with --at' if spans else ''}"
+        )
+    return Inventory(len(listing), sum(listing.values()), spans, has_latest, warnings)
