@@ -6,27 +6,37 @@ groups:
         expr: "up{job='comity'} == 0"
         for: 15s
         annotations:
-          summary: "A cluster member is unreachable. Check that its process is running, and read its log. Keyspaces stay available while they have a quorum. If the node is permanently lost, replace it."
+          summary: "A cluster member is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`."
+      - alert: ComityNodeLostData
+        expr: "max(comity_absent_peers{cause='lost-data'}) > 0"
+        for: 0s
+        annotations:
+          summary: "A member has come back with an empty or outdated data directory, so the others reject it. If its volume is only not mounted, mount it and restart the node. Otherwise rebuild it with `comity deploy rebuild NODE`, or with `comity rebuild NODE` on its machine."
+      - alert: ComityNodeUnlinked
+        expr: "max(comity_absent_peers{cause='unlinked'}) > 0"
+        for: 15s
+        annotations:
+          summary: "A member is running, but a connection between it and another member cannot be made. Open the peer ports in the firewall, or correct a wrong address with `comity member update`. For a failed handshake, `comity logs` names the certificate or setting."
       - alert: ComityNodeNotReady
         expr: "comity_ready == 0"
         for: 30s
         annotations:
-          summary: "A node is running but cannot serve every keyspace. Request `/health` on its admin port for the reason."
+          summary: "A node is running but cannot serve every keyspace. A node that is starting or catching up needs only time. Otherwise, read `comity logs`."
       - alert: ComityKeyspaceUnserved
         expr: "max by (keyspace) (comity_served) == 0 or (count by (keyspace) (comity_database) unless on (keyspace) comity_served and on () up{job='comity'} == 0)"
         for: 15s
         annotations:
-          summary: "A keyspace or one of its shards is unavailable on every node. Usually too many replicas are down. Find their nodes with `comity shards` and restart them."
+          summary: "A keyspace or one of its shards is unavailable on every node. Usually too many replicas are down or cut off; `comity shards` lists their nodes. If the keyspace has an external backend, check that too."
       - alert: ComityKeyspaceUnavailable
         expr: "comity_keyspace_readable == 0 or (comity_keyspace_writable == 0 unless on (instance) (comity_writes_blocked == 1 or comity_standby == 1))"
         for: 15s
         annotations:
-          summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Start or reconnect the nodes that are down, or send clients to another node. `comity status` shows what each node can serve."
+          summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Remove the cause that the alert names. Until then, send clients to a node that can serve the keyspace."
       - alert: ComityCatchUpStuck
         expr: "comity_stuck_replicas > 0"
         for: 30s
         annotations:
-          summary: "A replica cannot finish catching up, so its keyspace has one copy fewer. `comity status` gives the reason. Check that node's link, disk and log. On the sender, free disk space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. If that does not help, reduce the write load."
+          summary: "A replica cannot finish catching up, so its keyspace has one copy fewer. Check that node's link, disk and log. On the sender, free disk space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. If that does not help, reduce the write load."
       - alert: ComitySlowDisk
         expr: "(increase(comity_journal_sync_seconds_count[4m]) - ignoring (le) increase(comity_journal_sync_seconds_bucket{le='0.1024'}[4m])) >= 18 > 0.01 * increase(comity_journal_sync_seconds_count[4m])"
         for: 30s
@@ -46,7 +56,17 @@ groups:
         expr: "comity_certificate_ends_seconds - time() < 14 * 86400"
         for: 0s
         annotations:
-          summary: "A node's TLS certificate expires within 14 days or has expired. Peers and clients reject an expired certificate. Run `comity certs renew`. Nodes reload certificates without a restart."
+          summary: "A node's TLS certificate expires within 14 days or has expired. Peers and clients reject an expired certificate. Run `comity deploy renew`, or `comity certs renew` if you installed the nodes yourself. Nodes reload certificates without a restart."
+      - alert: ComityVersionsDiffer
+        expr: "count(count by (version) (comity_build_info)) > 1 or count(comity_ready) > count(comity_build_info)"
+        for: 3600s
+        annotations:
+          summary: "The nodes run different versions of comity. Finish the upgrade with `comity deploy upgrade`, or one node at a time by hand. `comity upgrade status` says whether you can still roll back."
+      - alert: ComityUpgradeUnfinalized
+        expr: "min(comity_newest_format) > max(comity_cluster_format) and count(comity_newest_format) == count(up{job='comity'})"
+        for: 86400s
+        annotations:
+          summary: "All nodes have been upgraded, but the features that need the new cluster format are still off. Once you no longer want to roll back, run `comity upgrade finalize`."
       - alert: ComityPromiseBroken
         expr: "min by (keyspace) (comity_promise_holds) == 0"
         for: 0s
@@ -121,9 +141,9 @@ groups:
         expr: "max(comity_scrub_findings{kind='no-majority'}) > 0"
         for: 0s
         annotations:
-          summary: "The replicas of a shard differ, and no majority agrees. Nothing is repaired. Start the nodes that are down. If the alert persists, choose the correct data."
+          summary: "The replicas of a shard differ, and no majority agrees. Nothing is repaired. Bring back any node that is absent. If the alert persists, choose the correct data."
       - alert: ComityRepairWaiting
         expr: "max(comity_scrub_findings{kind='repair-waits'}) > 0"
         for: 15s
         annotations:
-          summary: "A node has damaged data, and its repair cannot proceed. `comity status` gives the reason. Free disk space, start the other nodes, or run `comity rebuild`."
+          summary: "A node has damaged data, and its repair cannot proceed. Remove the cause that the alert names: free disk space, or bring back the other nodes. If that is impossible, run `comity rebuild`."

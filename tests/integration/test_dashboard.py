@@ -68,7 +68,7 @@ def cluster() -> Iterator[Cluster]:
     with Cluster(3) as cluster:
         cluster.start()
         with cluster.node(1).client(5.0) as client:
-            # On a loaded machine, this alert would take the place of "3 of 3 nodes healthy".
+            # On a loaded machine, this alert would take the place of "Healthy: 3 of 3 nodes ready".
             client.config_set("comity-alerts-off", "slow-disk")
         yield cluster
 
@@ -115,7 +115,7 @@ def test_every_view_renders_and_refreshes_without_console_errors(
         with cluster.node(1).client(5.0) as client:
             visit(browser, f"http://{address}/#{view}")
             browser.refresh()
-            wait_for_text(browser, "3 of 3 nodes healthy")
+            wait_for_text(browser, "Healthy: 3 of 3 nodes ready")
             wait_for_text(browser, word, meanwhile=partial(client.set, "key", "value"))
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
 
@@ -146,7 +146,7 @@ def test_tiles_share_a_row_and_tables_fit(cluster: Cluster, browser: webdriver.C
     try:
         for view in VIEWS:
             visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
-            wait_for_text(browser, "3 of 3 nodes healthy")
+            wait_for_text(browser, "Healthy: 3 of 3 nodes ready")
             assert browser.execute_script(MISPLACED_TEXTS) == [], view
     finally:
         browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
@@ -215,7 +215,7 @@ def test_times_are_in_the_browsers_zone_or_in_utc(cluster: Cluster, browser: web
 
     browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
     visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#events")
-    wait_for_text(browser, "3 of 3 nodes healthy")
+    wait_for_text(browser, "Healthy: 3 of 3 nodes ready")
     wait_for_text(browser, "Times are in UTC+5:30.")
     local = oldest_event()
     browser.find_element(By.ID, "zone").click()
@@ -261,7 +261,7 @@ def test_operator_transfers_keyspace_leadership(browser: webdriver.Chrome) -> No
             cluster.change("KEYSPACE", "CREATE", "orders")
             credentials = f"{cluster.login.user}:{quote(cluster.login.password, safe='')}"
             visit(browser, f"https://{credentials}@{cluster.node(1).endpoint.admin_address}/#keyspaces")
-            wait_for_text(browser, "3 of 3 nodes healthy")  # A list of problems would move the button.
+            wait_for_text(browser, "Healthy: 3 of 3 nodes ready")  # A list of problems would move the button.
             lead = (By.XPATH, "//tr[contains(., 'orders')]//button[. = 'Transfer leader']")
             WebDriverWait(browser, TIMEOUT_S).until(lambda driver: driver.find_elements(*lead))[0].click()
             wait_for_text(browser, "Node ID:")
@@ -418,7 +418,7 @@ def test_slow_commands_of_tools_are_shown_only_on_request(
         client.config_set("slowlog-log-slower-than", -1)
     visit(browser, f"http://{cluster.node(1).endpoint.admin_address}/#commands")
     browser.refresh()
-    wait_for_text(browser, "3 of 3 nodes healthy")
+    wait_for_text(browser, "Healthy: 3 of 3 nodes ready")
     assert "GET browsed" not in browser.find_element(By.ID, "view").text
     browser.find_element(By.CSS_SELECTOR, ".filters button").click()
     wait_for_text(browser, "GET browsed")
@@ -429,10 +429,10 @@ def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browse
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)
     visit(browser, f"http://{other.endpoint.admin_address}/#events")
-    wait_for_text(browser, "3 of 3 nodes healthy")
+    wait_for_text(browser, "Healthy: 3 of 3 nodes ready")
     leader.kill()
     try:
-        wait_for_text(browser, f"Node {leader.number} is unreachable.")
+        wait_for_text(browser, f"Node {leader.number}: unreachable")
         wait_for_text(browser, "Lost the connection to a peer")
         visit(browser, f"http://{other.endpoint.admin_address}/#overview")
         wait_for_text(browser, "Last seen")
@@ -444,7 +444,7 @@ def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browse
     finally:
         leader.start()
         cluster.wait_ready()
-    wait_for_text(browser, "3 of 3 nodes healthy")
+    wait_for_text(browser, "Healthy: 3 of 3 nodes ready")
 
 
 def test_scrub_age_and_large_idle_key_appear_after_a_scrub(
@@ -452,23 +452,10 @@ def test_scrub_age_and_large_idle_key_appear_after_a_scrub(
 ) -> None:
     address = cluster.node(1).endpoint.admin_address
     visit(browser, f"http://{address}/#overview")
-    wait_for_text(browser, "3 of 3 nodes healthy")  # A scrub starts only on the connected nodes.
+    wait_for_text(browser, "Healthy: 3 of 3 nodes ready")  # A scrub starts only on the connected nodes.
     with cluster.node(1).client(5.0) as client:
         client.eval("redis.call('SETRANGE', 'idle-giant', 300000, 'x')", 0)
         client.execute_command("COMITY.SCRUB", "START")
     wait_for_text(browser, "no damage found")
     visit(browser, f"http://{address}/#commands")
     wait_for_text(browser, "idle-giant")
-
-
-def test_finding_that_several_nodes_report_is_one_problem(
-    cluster: Cluster, browser: webdriver.Chrome
-) -> None:
-    findings = [
-        {"kind": "repair-waits", "subject": "node 2", "text": "no room"},
-        {"kind": "incomplete", "subject": "keyspace a", "text": "was compared without node 2"},
-    ]
-    statuses = [{"integrity": {"findings": findings}}] * 2 + [{}, None]
-    assert evaluate(cluster, browser, "integrity.js", "module.scrubProblems(data)", statuses) == [
-        {"kind": "bad", "rule": "repair-waiting", "text": "Node 2: no room."}
-    ]

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from comity.chaos.cluster import Cluster
 from comity.cli.main import application
-from comity.ops.doctor.cluster import with_database_numbers
+from comity.node.status.problems import with_database_number
 from comity.ops.probe import sessions
 from comity.ops.probe.runner import ProbeRunner
 
@@ -63,8 +63,8 @@ def test_status_shows_databases_by_number(node):
 
 
 def test_doctor_names_the_database_of_a_shard():
-    assert with_database_numbers("no-leader keyspace :db1:7", {":db1": 3}).endswith(":db1:7 (database 3)")
-    assert with_database_numbers("no-leader keyspace default", {"default": 0}).endswith("default")
+    assert with_database_number("no-leader keyspace :db1:7", {":db1": 3}).endswith(":db1:7 (database 3)")
+    assert with_database_number("no-leader keyspace default", {"default": 0}).endswith("default")
 
 
 def test_metrics_and_dashboard_data_have_the_database_number(node):

@@ -1,4 +1,4 @@
-"""The bystander part of the default seeds passes, replays and shrinks, and finds the mutants of isolation."""
+"""The bystander part of the default seeds passes, replays and shrinks, and finds its mutants."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from comity.simulator.campaign import Plan
 from comity.simulator.coverage import catching_seeds
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
-from comity.simulator.mutants.isolation import MUTANTS
+from comity.simulator.mutants import health, isolation
 from comity.simulator.settings import decode_case, encode_case
 from comity.simulator.shrinking.shrinker import shrink
 
@@ -46,7 +46,7 @@ def test_shrinking_removes_operations():
     assert len(small.bystanders.operations) < len(case.bystanders.operations)
 
 
-@pytest.mark.parametrize("name", [mutant.name for mutant in MUTANTS])
+@pytest.mark.parametrize("name", [mutant.name for mutant in (*isolation.MUTANTS, *health.MUTANTS)])
 def test_catching_case_of_a_mutant_is_part_of_a_default_seed(name):
     """`test_mutants` runs it."""
     recorded, _ = catching_seeds()[name]

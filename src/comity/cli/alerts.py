@@ -62,6 +62,8 @@ def alerts(
         comity alerts
         comity alerts --silence slow-disk --for 2h
     """
+    from comity.node.runtime.alert_rules import remedy_for
+
     if silence or hear:
         _update_silences(url, silence, duration, hear)
     status: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
@@ -71,12 +73,12 @@ def alerts(
     else:
         for each in status["alerts"]:
             rule, _, subject = each["name"].partition(" ")
+            remedy = remedy_for(rule, subject, status["remedies"])
             subject = shown_subject(subject)
             typer.secho(
                 f"{_format_time(each['since_ms'] // 1000)}  {rule}, {subject}: {each['text']}", fg="red"
             )
-            # The alert may come from a node that runs another version.
-            if remedy := status["remedies"].get(rule):
+            if remedy:
                 typer.echo(f"    {remedy}")
         if not (status["alerts"] or lost):
             typer.echo("no active alerts")

@@ -17,9 +17,8 @@ from comity.node import NodeLimits
 from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.ops.doctor import cluster, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
-from comity.ops.doctor.integrity import check_integrity
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members, query_reports
 from comity.ops.own_node import own_config, redis_addresses, url_for_node
 from comity.ops.profile import has_profile
 from comity.ops.redis_connection import explain_error, resolve_url
@@ -144,17 +143,12 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
             ("leftovers", machine.check_leftovers(each.directory, rebuild, [one.node for one in seen]))
         )
     if any(each.status for each in seen):
-        cluster_checks = (
-            cluster.check_nodes,
-            cluster.check_keyspaces,
-            cluster.check_disk_stalls,
-            cluster.check_links,
-            cluster.check_versions,
-            cluster.check_encryption,
-            check_integrity,
-            cluster.check_clocks_and_alerts,
-        )
-        checks += [("nodes", check(seen)) for check in cluster_checks]
+        reports = query_reports(seen)
+        checks += [
+            ("nodes", cluster.check_verdict(reports)),
+            ("scrub", cluster.check_scrub(seen)),
+            ("ports", cluster.check_this_machine(seen, reports)),
+        ]
     for subject, check in checks:
         try:
             yield from check

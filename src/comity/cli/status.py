@@ -1,8 +1,10 @@
-"""`comity status`: show each node's health, role and replication lag."""
+"""`comity status`: show the verdict on a cluster's health, and each node's role and replication lag."""
 
 from __future__ import annotations
 
 import json
+import re
+import sys
 import textwrap
 import time
 from collections.abc import Sequence
@@ -15,7 +17,6 @@ from comity.cli.errors import fail, warn_of_lost_quorum
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.cli.value_options import duration_option
 from comity.formats.keyspace_names import keyspace_of_group, label_of
-from comity.observe.availability import describe_faults, list_keyspaces, parse_availability
 from comity.observe.tables import format_table
 from comity.ops.keyspace_status import POLL_S
 from comity.ops.node_status import (
@@ -23,10 +24,11 @@ from comity.ops.node_status import (
     NoNodeReachableError,
     keyspaces_by_database,
     query_members,
+    query_reports,
     quorum_loss,
 )
 from comity.ops.redis_connection import database_in, url_argument
-from comity.ops.scrub import ClusterIntegrity, describe
+from comity.ops.scrub import ClusterIntegrity
 from comity.ops.settled import (
     Statuses,
     cancellations,
@@ -37,7 +39,10 @@ from comity.ops.settled import (
 )
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
-MAX_FINDINGS = 5
+MAX_PROBLEMS = 12
+WIDTH = 80
+COLOURS = {"healthy": "green", "unavailable": "red", "problem": "red"}
+"""The colour of each state and level that is not yellow."""
 MAX_REASONS = 10
 WAIT_TIMEOUT_S = 300.0
 PROGRESS_INTERVAL_S = 2.0
@@ -66,7 +71,10 @@ def status(
         float, duration_option("With --wait, give up after this long. 0 checks once.", least=0)
     ] = WAIT_TIMEOUT_S,
 ) -> None:
-    """Show each node's health, and its role and replication lag in one keyspace or database.
+    """Show the cluster's health, and each node's role and replication lag in one keyspace or database.
+
+    The verdict at the top covers availability, the backup, certificates and versions, and gives the next step
+    for each problem.
 
     Exits with code 1 if a node is unreachable or not ready.
 
@@ -106,9 +114,9 @@ def status(
             typer.echo(
                 json.dumps({each.redis or f"node {each.node}": each.status for each in seen}, indent=1)
             )
+            warn_of_lost_quorum("status", quorum_loss(seen))
         elif seen:
             _show(seen, keyspace, database_in(url) or None if database is None else database)
-        warn_of_lost_quorum("status", quorum_loss(seen))
         if not watch:
             break
         time.sleep(watch)
@@ -165,16 +173,13 @@ def _statuses(seen: Sequence[NodeStatus]) -> Statuses:
 
 
 def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None) -> None:
-    """Print one row per node, followed by any health problems."""
+    """Print the verdict, and one row per node."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
     names = sorted(known, key=lambda name: (len(name), name))  # The shards of a keyspace in numeric order.
     databases = keyspaces_by_database(seen)
     numbers = {name: number for number, name in databases.items()}
-    if database is not None and keyspace == "default":
-        if database in databases:
-            keyspace = databases[database]
-        else:
-            typer.echo(f"database {database} has not been written to, so it has no replicas yet")
+    if database is not None and database in databases and keyspace == "default":
+        keyspace = databases[database]
     # A keyspace that has been sharded or migrated has only groups with a numbered name.
     shown = (
         keyspace if keyspace in known else next((n for n in names if keyspace_of_group(n) == keyspace), "")
@@ -184,6 +189,9 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         if cancellation := cancellations(_statuses(seen)).get(keyspace):
             fail("status", cancellation, 2)
         fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(keyspaces)}", 2)
+    _show_verdict(seen)
+    if database is not None and database not in databases and keyspace == "default":
+        typer.echo(f"database {database} has not been written to, so it has no replicas yet")
     groups = [each.keyspaces.get(shown, {}) for each in seen]
     furthest = max((group.get("commit", 0) for group in groups), default=0)
     rows = [_row(each, group, furthest) for each, group in zip(seen, groups, strict=True)]
@@ -200,14 +208,10 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         leads = group.get("leader") == each.node
         ready = each.status is not None and each.status["ready"]
         typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
-    for note in (*_health_notes(seen), *_availability_notes(seen)):
+    for note in _write_notes([each.status for each in seen if each.status is not None]):
         typer.echo(note)
     if (integrity := ClusterIntegrity.of(seen)).nodes:
         typer.secho(f"scrub: {integrity.headline()}", fg="yellow" if integrity.is_overdue else None)
-        for finding in integrity.findings[:MAX_FINDINGS]:
-            typer.secho(f"  {describe(finding)}", fg="red" if finding in integrity.problems else None)
-        if len(integrity.findings) > MAX_FINDINGS:
-            typer.echo(f"  and {len(integrity.findings) - MAX_FINDINGS} more; see `comity doctor`")
     if other_shards:
         typer.secho(f"other shards: {', '.join(other_shards)}", dim=True)
     numbered = {name: number for name, number in numbers.items() if label_of(name, number) != name}
@@ -221,6 +225,37 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         typer.secho(f"other databases: {', '.join(map(str, other_databases))}", dim=True)
 
 
+def _show_verdict(seen: Sequence[NodeStatus]) -> None:
+    from comity.node.status.verdict import judge
+
+    verdict = judge(query_reports(seen))
+    typer.secho(verdict.headline, bold=True, fg=COLOURS.get(verdict.state, "yellow"))
+    for area, text in verdict.areas.items():
+        typer.echo(_wrapped(f"  {area:14}", text))
+    for each in verdict.problems[:MAX_PROBLEMS]:
+        typer.secho(_wrapped(f"{each.level:9}", each.text), fg=COLOURS.get(each.level, "yellow"))
+        if each.remedy:
+            typer.echo(_wrapped(f"{'':9}-> ", each.remedy))
+    if rest := verdict.problems[MAX_PROBLEMS:]:
+        typer.echo(f"and {len(rest):,} more; see `comity doctor`")
+    typer.echo()
+
+
+def _is_terminal() -> bool:
+    return sys.stdout.isatty()
+
+
+def _wrapped(label: str, text: str) -> str:
+    """Wrap a text beside its label, but not in a pipe, where it may be searched. A command in backticks stays
+    on one line, so that it can be copied.
+    """
+    if not _is_terminal():
+        return label + text
+    joined = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), text)
+    lines = textwrap.wrap(joined, WIDTH - len(label), break_long_words=False, break_on_hyphens=False)
+    return label + f"\n{' ' * len(label)}".join(lines).replace("\0", " ")
+
+
 def _row(each: NodeStatus, group: dict[str, Any], furthest: int) -> tuple[object, ...]:
     """Return a node's table row. `furthest` is the highest commit index that any node reports for
     the group.
@@ -231,53 +266,6 @@ def _row(each: NodeStatus, group: dict[str, Any], furthest: int) -> tuple[object
     behind = furthest - group["applied"] if "commit" in group else None
     figures = (group.get("term"), group.get("applied"), behind, each.status["connections"])
     return (each.node, each.redis, role, *("-" if figure is None else figure for figure in figures))
-
-
-def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
-    notes = [
-        f"node {each.node} is not ready: {each.status['health']}"
-        for each in seen
-        if each.status is not None and not each.status["ready"]
-    ]
-    notes += [
-        f"node {node} {verb} on {name}: {text}"
-        for each in seen
-        for name, group in each.keyspaces.items()
-        for field, verb in (("catching_up", "is catching up"), ("stuck", "cannot catch up"))
-        for node, text in group.get(field, {}).items()
-    ]
-    notes += [reason for each in seen for reason in (each.status or {}).get("lacking", ())]
-    notes += [
-        f"node {each.node}: the external backend of {name!r} is failing: {group['trouble']}"
-        for each in seen
-        for name, group in each.keyspaces.items()
-        if group.get("space") and group.get("trouble")
-    ]
-    notes += cancellations(_statuses(seen)).values()
-    notes += _write_notes([each.status for each in seen if each.status is not None])
-    if any(each.status.get("insecure") for each in seen if each.status is not None):
-        notes.append(
-            "insecure: a node runs with --insecure; create certificates and an admin user with `comity init` "
-            "(see `comity manual operating/tls`)"
-        )
-    wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
-    errors = {name: found["error"] for each in wanted for name, found in each.items() if found["error"]}
-    return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items()]
-
-
-def _availability_notes(seen: Sequence[NodeStatus]) -> list[str]:
-    """Say what each node with an unavailable keyspace can and cannot serve."""
-    notes = []
-    for each in seen:
-        keyspaces = parse_availability(each.status)
-        phrases = describe_faults(keyspaces)
-        if phrases and (served := [name for name, one in keyspaces.items() if one.reads and one.writes]):
-            phrases.append(f"can read and write {list_keyspaces(served)}")
-        notes += [
-            textwrap.fill(f"node {each.node} {phrase}", 80, subsequent_indent="  ", break_on_hyphens=False)
-            for phrase in phrases
-        ]
-    return notes
 
 
 def _write_notes(statuses: Sequence[dict[str, Any]]) -> list[str]:

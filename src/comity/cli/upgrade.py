@@ -16,7 +16,8 @@ from comity.ops.redis_connection import url_argument
 app = typer.Typer(add_completion=False)
 
 ADVICE = {
-    "incomplete": "node {waits_for} is unreachable; start it, or remove it with `comity member remove`",
+    "incomplete": "node {waits_for} is unreachable from this machine; `comity status` gives the cause and "
+    "the next step",
     "mixed": "upgrade node {waits_for} to support cluster format version {newest}; "
     "rollback is still possible",
     "upgraded": "all nodes support cluster format version {newest}, and rollback is still possible; "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, GroupSpec, find
@@ -52,6 +52,19 @@ def cancelled_changes(catalogue: Catalogue) -> dict[str, dict[str, str]]:
         name: {"reason": reason, "replication": _replication_of(catalogue, name)}
         for name, reason in catalogue.errors.items()
     }
+
+
+def cancellation_text(name: str, change: Mapping[str, str]) -> str:
+    """Describe an entry of `cancelled_changes`."""
+    what = "last change" if change["replication"] else "creation"
+    return f"the {what} of keyspace {name!r} was cancelled: {change['reason']}"
+
+
+def dismissal_command(name: str, change: Mapping[str, str]) -> str:
+    """Return the command that clears an entry of `cancelled_changes`, and leaves the keyspace as it is."""
+    if mode := change["replication"]:
+        return f"comity keyspace alter {name} --replication {mode}"
+    return f"comity keyspace drop {name} --keep"
 
 
 def describe_cancellation(catalogue: Catalogue, name: str) -> str:

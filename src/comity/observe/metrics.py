@@ -16,6 +16,7 @@ from prometheus_client.core import (
     Metric,
 )
 
+from comity.observe.absence import CAUSES
 from comity.observe.integrity import IntegrityStatus
 from comity.system.calls import peak_resident_bytes, resident_bytes
 from comity.units import SECOND_NS
@@ -297,6 +298,19 @@ class _Collector:
             "comity_connected_clients", "Open client connections.", value=len(host.clients.connections)
         )
         yield GaugeMetricFamily("comity_linked_peers", "Connected peers.", value=len(host.peers.up))
+        text = f"Members that are out of touch with this node: {', '.join(f'`{each}`' for each in CAUSES)}."
+        absent = GaugeMetricFamily("comity_absent_peers", text, labels=["cause"])
+        causes = [each.cause for each in host.cluster_status.absences().values()]
+        for cause in CAUSES:
+            absent.add_metric([cause], causes.count(cause))
+        yield absent
+        build = GaugeMetricFamily("comity_build_info", "1, with this node's release.", labels=["version"])
+        build.add_metric([host.config.version], 1)
+        yield build
+        text = "The cluster format version in use."
+        yield GaugeMetricFamily("comity_cluster_format", text, value=host.context.format)
+        text = "The newest cluster format version that this node supports."
+        yield GaugeMetricFamily("comity_newest_format", text, value=host.config.formats.newest)
         yield GaugeMetricFamily(
             "comity_quorum",
             "1 if this node can reach a majority of the metadata group's voters.",

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from comity.observe.availability import reported_quorum_loss
 from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
 from comity.parsing.addresses import WILDCARD_HOSTS
+
+if TYPE_CHECKING:
+    from comity.node.status.survey import Report
 
 STATUS_TIMEOUT_S = 2.0
 MAX_CONCURRENT_QUERIES = 16
@@ -31,6 +36,8 @@ class NodeStatus:
     """The node's Redis address, or "" if the cluster has none for it."""
     status: dict[str, Any] | None
     """The reply to COMITY.STATUS, or None if the node did not respond."""
+    error: str = ""
+    """Why there is no reply."""
 
     @property
     def needs_join_token(self) -> bool:
@@ -73,16 +80,41 @@ def query_addresses(
     query = partial(_status, open_client or connect)
     with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
         replies = dict(zip(addresses, pool.map(query, addresses), strict=True))
-        answers = {address: found if isinstance(found, dict) else None for address, found in replies.items()}
-        first = next((status for status in answers.values() if status is not None), None)
-        if first is None:
+        answers = [found for found in replies.values() if isinstance(found, dict)]
+        if not answers:
             causes = [f"{address}: {error}" for address, error in replies.items()]
             raise NoNodeReachableError(unreachable_message(addresses, *causes))
+        # A node without a catalogue, such as one that has lost its disk, knows only its configured members.
+        first = max(answers, key=lambda status: bool(status.get("catalogue", {}).get("version")))
         members = {int(node): found["redis"] for node, found in first["addresses"].items()}
-        unqueried = [redis for redis in members.values() if redis and redis not in answers]
-        for address, found in zip(unqueried, pool.map(query, unqueried), strict=True):
-            answers[address] = found if isinstance(found, dict) else None
-    return _match_replies(members, answers.items())
+        unqueried = [redis for redis in members.values() if redis and redis not in replies]
+        replies.update(zip(unqueried, pool.map(query, unqueried), strict=True))
+    return _match_replies(members, replies)
+
+
+def query_reports(seen: Sequence[NodeStatus]) -> list[Report]:
+    """Ask the members that have responded for what else `comity.node.status.verdict.judge` needs."""
+    with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
+        return list(pool.map(_report, seen))
+
+
+def _report(seen: NodeStatus) -> Report:
+    import redis
+
+    from comity.node.status.survey import NO_ADDRESS, Report
+
+    if seen.status is None:
+        return Report(seen.node, error=(seen.error or "no answer") if seen.redis else NO_ADDRESS)
+    try:
+        with closing(connect(seen.redis, STATUS_TIMEOUT_S)) as client:
+            with suppress(redis.ResponseError):
+                client.ping()  # Keeps the handshake out of the measurement of the clock.
+            before_ms = 1000 * time.time()
+            cluster = json.loads(client.execute_command("COMITY.CLUSTER"))
+    except (redis.RedisError, OSError, ValueError) as error:
+        return Report(seen.node, seen.status, error=explain_error(error))
+    clock_ms = cluster["at_ms"] - 1000 * time.time(), cluster["at_ms"] + 1 - before_ms
+    return Report(seen.node, seen.status, cluster, clock_ms=clock_ms)
 
 
 def leader_among(seen: Iterable[NodeStatus], log: str) -> NodeStatus | None:
@@ -93,8 +125,7 @@ def leader_among(seen: Iterable[NodeStatus], log: str) -> NodeStatus | None:
 
 def quorum_loss(seen: Iterable[NodeStatus]) -> str:
     """Return a node's report that the quorum is lost, or "" if a responding node may still reach one."""
-    reports = [each.status.get("quorum_lost", "") for each in seen if each.status is not None]
-    return reports[0] if reports and all(reports) else ""
+    return reported_quorum_loss(each.status for each in seen if each.status is not None)
 
 
 def keyspaces_by_database(seen: Iterable[NodeStatus]) -> dict[int, str]:
@@ -105,11 +136,19 @@ def keyspaces_by_database(seen: Iterable[NodeStatus]) -> dict[int, str]:
     return {number: name for name, number in newest.get("databases", {"default": 0}).items()}
 
 
-def _match_replies(
-    members: dict[int, str], answers: Iterable[tuple[str, dict[str, Any] | None]]
-) -> list[NodeStatus]:
-    by_node = {status["node"]: (address, status) for address, status in answers if status is not None}
-    return [NodeStatus(node, *by_node.get(node, (redis, None))) for node, redis in sorted(members.items())]
+def _match_replies(members: dict[int, str], replies: Mapping[str, dict[str, Any] | str]) -> list[NodeStatus]:
+    by_node = {
+        found["node"]: NodeStatus(found["node"], address, found)
+        for address, found in replies.items()
+        if isinstance(found, dict)
+    }
+
+    def missing(node: int, address: str) -> NodeStatus:
+        reply = replies.get(address, "")
+        error = reply if isinstance(reply, str) else f"node {reply['node']} answers at {address}"
+        return NodeStatus(node, address, None, error)
+
+    return [by_node.get(node) or missing(node, address) for node, address in sorted(members.items())]
 
 
 def _status(open_client: Callable[[str, float], Any], address: str) -> dict[str, Any] | str:

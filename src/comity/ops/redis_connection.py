@@ -217,6 +217,10 @@ _ADVICE = {
     "cannot reach the cluster to check permissions": "the node is running but has lost its quorum; start "
     "or reconnect the other nodes, or see `comity manual operating/disaster-recovery` if they are lost",
     "no permissions": "the user lacks permission for this command",
+    "certificate has expired": "the server's certificate has expired; run `comity deploy renew` or "
+    "`comity certs renew`",
+    "certificate is not yet valid": "the server's certificate is not valid yet; check this machine's clock",
+    "certificate is not valid for": "the server's certificate is for another address; use one that it names",
     "certificate_verify_failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
     "certificate verify failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
     "wrong_version_number": "the server does not use TLS; use redis:// instead of rediss://",
@@ -224,6 +228,7 @@ _ADVICE = {
     "record layer failure": "the server does not use TLS; use redis:// instead of rediss://",
     "connection closed by server": "the server closed the connection; if it uses TLS, run `comity login "
     "HOST:PORT`, or use rediss:// in --url or COMITY_URL",
+    "timeout connecting": "the connection timed out; the machine may be down, or a firewall may block it",
 }
 """Maps a lowercase fragment of an error message to advice for the operator."""
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT
-from comity.keyspaces.progress import MISSING
+from comity.keyspaces.progress import MISSING, cancellation_text, dismissal_command
 from comity.observe.availability import parse_availability
 from comity.ops.node_status import STATUS_TIMEOUT_S, NodeStatus
 from comity.ops.redis_connection import connect
@@ -128,20 +128,14 @@ def cancellations(statuses: Statuses) -> dict[str, str]:
     but not as requested.
     """
     return {
-        name: f"the {'last change' if each['replication'] else 'creation'} of keyspace {name!r} was "
-        f"cancelled: {each['reason']}"
+        name: cancellation_text(name, each)
         for name, each in _catalogue(_newest(statuses)).get("cancelled", {}).items()
     }
 
 
 def dismissal(name: str, statuses: Statuses) -> str:
     """Return the command that clears one of the `cancellations`, and leaves the keyspace as it is."""
-    mode = _catalogue(_newest(statuses))["cancelled"][name]["replication"]
-    return (
-        f"comity keyspace alter {name} --replication {mode}"
-        if mode
-        else f"comity keyspace drop {name} --keep"
-    )
+    return dismissal_command(name, _catalogue(_newest(statuses))["cancelled"][name])
 
 
 def _node_reasons(known: Mapping[int, Status]) -> Iterator[str]:

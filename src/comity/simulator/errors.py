@@ -39,6 +39,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.
       Or a key that no client wrote has changed.
     - bystander: a client of a healthy shard got an error, or waited too long.
+    - verdict: the report of the cluster's health is wrong, see `health_drill`.
     - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
     - mutant-crash: a mutant crashed instead of breaking a rule.

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 from tests.support.memory_cluster import Cluster
+from tests.support.verdicts import reports_of
 from typer.testing import CliRunner
 
 from comity.cli import fix_clock
@@ -30,13 +31,13 @@ def test_doctor_names_the_command_that_resets_every_log(monkeypatch):
         return nullcontext(SimpleNamespace(execute_command=execute, ping=lambda: None))
 
     seen = [SimpleNamespace(node=node, redis=node, status={}) for node in cluster.hosts]
-    monkeypatch.setattr(doctor, "connect", connect)
     monkeypatch.setattr(fix_clock, "connect", connect)
     monkeypatch.setattr(fix_clock, "query_members", lambda url: seen)
     monkeypatch.setattr(fix_clock, "POLL_S", 0)
 
     def problems():
-        return [each for each in doctor.check_clocks_and_alerts(seen) if PROBLEM in each]
+        cluster.run(20)
+        return [each for each in doctor.check_verdict(reports_of(cluster)) if PROBLEM in each]
 
     assert ["comity fix-clock" in str(each) for each in problems()] == [True] * 3
     result = CliRunner().invoke(fix_clock.app, [])

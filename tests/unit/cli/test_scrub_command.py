@@ -14,9 +14,11 @@ from msgspec.structs import replace
 
 from comity.cli import scrub as command
 from comity.cli.main import main
+from comity.node.status.problems import find_problems
+from comity.node.status.survey import Report, Survey
 from comity.observe.integrity import IntegrityFinding, IntegrityStatus
 from comity.ops import scrub
-from comity.ops.doctor.integrity import check_integrity
+from comity.ops.doctor.cluster import check_scrub
 from comity.ops.node_status import NodeStatus, NoNodeReachableError
 
 OLD = IntegrityStatus(period_s=86400, age_s=9000, has_result=True, compares=True)
@@ -141,7 +143,7 @@ def test_unreachable_cluster_exits_3_and_denied_request_exits_2(script: Script) 
         (DONE, "finished 2 h ago, no damage found", ["ok"]),
         (RUNNING, "finished 2 h ago, no damage found, running (40 %)", ["ok"]),
         (replace(OLD, has_result=False), "none has finished yet", ["ok"]),
-        (replace(OLD, age_s=200_000), "finished 2 days ago, no damage found, overdue", ["warning"]),
+        (replace(OLD, age_s=200_000), "finished 2 days ago, no damage found, overdue", ["problem"]),
         (finding("repairing", "node 3"), "finished 2 h ago", ["ok", "warning"]),
         (finding("no-majority", "keyspace a"), "finished 2 h ago", ["ok", "problem"]),
     ],
@@ -149,6 +151,11 @@ def test_unreachable_cluster_exits_3_and_denied_request_exits_2(script: Script) 
 def test_doctor_gives_the_oldest_age_and_the_findings(
     second: IntegrityStatus, headline: str, levels: list[str]
 ) -> None:
-    found = list(check_integrity(statuses({1: OLD, 2: second, 3: None})))
-    assert found[0].text == headline
+    seen = statuses({1: OLD, 2: second, 3: None})
+    assert scrub.ClusterIntegrity.of(seen).headline() == headline
+    rest = {"health": "ready", "catalogue": {}}
+    survey = Survey(
+        [Report(each.node, each.status and each.status | rest | {"node": each.node}) for each in seen]
+    )
+    found = [*check_scrub(seen), *(each for each in find_problems(survey) if each.topic == "scrub")]
     assert [each.level for each in found] == levels

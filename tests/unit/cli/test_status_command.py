@@ -9,7 +9,7 @@ import pytest
 
 from comity.cli import member, status
 from comity.cli.main import main
-from comity.ops.doctor.cluster import check_keyspaces
+from comity.node.status.survey import Report
 from comity.ops.node_status import NodeStatus
 
 ADDRESSES = {str(node): {"redis": f"192.168.100.{node}:16379", "peer": "", "admin": ""} for node in (1, 2, 3)}
@@ -42,20 +42,21 @@ def run(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, seen: list[NodeStatus], *words: str
 ) -> tuple[object, str, str]:
     monkeypatch.setattr(status, "query_members", lambda url: seen)
+    reports = [Report(each.node, each.status, error="denied") for each in seen]
+    monkeypatch.setattr(status, "query_reports", lambda _: reports)
+    monkeypatch.setattr(status, "_is_terminal", lambda: True)
     with pytest.raises(SystemExit) as ended:
         main(["status", *words])
     return ended.value.code, *capsys.readouterr()
 
 
-def test_status_and_doctor_name_the_keyspaces_that_a_node_cannot_serve(
+def test_status_names_the_keyspaces_that_a_node_cannot_serve(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     availability = {"carts": {}, "default": {"writes": False, "reason": "the leader is unreachable"}}
     seen = [node(1, "follower", 1, availability=availability), node(2, "follower", 1)]
-    fault = "node 1 cannot write default: the leader is unreachable"
-    assert f"{fault}\nnode 1 can read and write carts\n" in run(capsys, monkeypatch, seen)[1]
-    (finding,) = check_keyspaces(seen)
-    assert finding.text == fault
+    fault = "node 1: cannot write default: the leader is unreachable; can read and write carts"
+    assert fault in " ".join(run(capsys, monkeypatch, seen)[1].split())
 
 
 def test_every_node_has_a_row_and_unreachable_node_exits_1(
@@ -68,11 +69,13 @@ def test_every_node_has_a_row_and_unreachable_node_exits_1(
     ]
     code, out, err = run(capsys, monkeypatch, seen)
     assert (code, err) == (1, "")
-    _, _, leads, waits, away, why, others = out.splitlines()
+    verdict, table = out.split("\n\n")
+    _, _, leads, waits, away, others = table.splitlines()
     assert leads.split() == ["1", "192.168.100.1:16379", "leader", "12", "1234567", "0", "10000"]
     assert waits.split() == ["2", "192.168.100.2:16379", "pre-candidate", "12", "1000000", "234567", "10000"]
     assert away.split() == ["3", "192.168.100.3:16379", "unreachable", "-", "-", "-", "-"]
-    assert why == "node 2 is not ready: keyspace default has no leader that this node knows of"
+    assert verdict.startswith("degraded: 1 of 3 nodes ready, 2 problems\n")
+    assert "node 2: not ready: keyspace default has no leader" in verdict
     assert others == "other keyspaces: carts"
     assert max(map(len, out.splitlines())) <= 80
     assert "\x1b" not in out
@@ -115,7 +118,7 @@ def test_shards_are_not_listed_as_keyspaces(
 ) -> None:
     shards = {name: {"protocol": "raft"} for name in ("orders:2", "carts:10", "carts:5", "carts:6")}
     seen = [node(1, "leader", 5, elsewhere=shards)]
-    lines = run(capsys, monkeypatch, seen, "--keyspace", keyspace)[1].splitlines()
+    lines = run(capsys, monkeypatch, seen, "--keyspace", keyspace)[1].split("\n\n")[1].splitlines()
     assert (lines[0], lines[3:]) == (f"{title}, raft", footer)
     error = run(capsys, monkeypatch, seen, "--keyspace", "cart")[2]
     assert error.endswith("available keyspaces: carts, default, orders\n")

@@ -13,9 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from comity.ops.cluster_lookup import DEFAULT_NODES
-from comity.ops.doctor import cluster, machine
-from comity.ops.node_status import NodeStatus
-from comity.ops.redis_connection import unreachable_message
+from comity.ops.doctor import machine
+from comity.ops.redis_connection import explain_error, unreachable_message
 
 
 @pytest.mark.slow
@@ -42,50 +41,25 @@ def test_slow_disk_is_reported_after_few_samples(tmp_path: Path, monkeypatch: py
     assert "median 250.0 ms, max 250.0 ms (4 samples)" in speed.text
 
 
-def test_clock_skew_is_reported_but_slow_reply_is_not() -> None:
-    assert (
-        "node 2 is 899 ms ahead of that of node 1"
-        in cluster.check_clock_skew({1: (0, 1), 2: (900, 901)}).text
-    )
-    assert cluster.check_clock_skew({1: (0, 1), 2: (-5, 1800)}).level == "ok"
-
-
-def test_version_mismatch_and_one_way_link_are_reported() -> None:
-    addresses = {node: {"peer": f"host{node}:1", "admin": ""} for node in "12"}
-    seen = [
-        NodeStatus(1, "", {"version": "8.0.0", "addresses": addresses, "links": {"2": False}}),
-        NodeStatus(2, "", {"version": "9.0.0", "addresses": addresses, "links": {"1": True}}),
-    ]
-    assert [each.level for each in cluster.check_versions(seen)] == ["warning"]
-    problems = [each.text for each in cluster.check_links(seen) if each.level == "problem"]
-    assert problems == ["node 1 cannot reach node 2 at host2:1"]
-
-
-def test_node_with_an_empty_directory_is_advised_to_rebuild_and_not_to_open_ports() -> None:
-    addresses = {node: {"peer": f"host{node}:1", "admin": ""} for node in "12"}
-    healthy = {"addresses": addresses, "links": {"2": False}, "ready": True, "insecure": False}
-    health = "node 1 refuses this node: node 2 is back with an empty data directory"
-    emptied = {"addresses": addresses, "links": {"1": False}, "ready": False, "health": health}
-    seen = [NodeStatus(1, "", healthy), NodeStatus(2, "", emptied)]
-    findings = [*cluster.check_nodes(seen), *cluster.check_links(seen)]
-    (remedy,) = [each.remedy for each in findings if each.level == "problem"]
-    assert "comity rebuild 2" in remedy
-
-
 def test_local_launcher_is_advised_only_for_its_own_addresses() -> None:
     assert "comity up" in unreachable_message(list(DEFAULT_NODES))
     assert "comity up" not in unreachable_message(["10.0.0.1:7001", "10.0.0.2:7001"])
 
 
 @pytest.mark.parametrize(
-    ("statuses", "levels"),
+    ("error", "advice"),
     [
-        ([{"encrypted": False}, {"encrypted": False}], []),
-        ([{"encrypted": True}, {"encrypted": False}], ["warning"]),
-        ([{"encrypted": True}, {"encrypted": True}], ["ok"]),
-        pytest.param([{"encrypted": True}, {}, None], ["ok"], id="earlier-release-and-unreachable"),
+        ("[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: certificate has expired", "renew"),
+        (
+            "certificate verify failed: IP address mismatch, certificate is not valid for '::1'",
+            "another address",
+        ),
+        (
+            "[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: unable to get local issuer",
+            "COMITY_CA",
+        ),
+        ("Timeout connecting to server", "firewall"),
     ],
 )
-def test_unencrypted_node_is_reported_only_among_encrypted_ones(statuses, levels):
-    seen = [NodeStatus(node, "", status) for node, status in enumerate(statuses, 1)]
-    assert [each.level for each in cluster.check_encryption(seen)] == levels
+def test_failed_connection_is_explained_by_its_own_cause(error: str, advice: str) -> None:
+    assert advice in explain_error(OSError(error))

@@ -33,6 +33,9 @@ HEALTHY: Series = {
     "up": 1,
     "scrape_duration_seconds": 0.01,
     "comity_ready": 1,
+    "comity_build_info version='2'": 1,
+    "comity_cluster_format": 12,
+    "comity_newest_format": 12,
     ORDERS_SERVED: 1,
     "comity_database keyspace='orders' database='0'": 1,
     "comity_leads keyspace='orders'": 0,
@@ -73,6 +76,11 @@ HEALTHY: Series = {
 DOWN: Series = dict.fromkeys(HEALTHY) | {"up": 0, "scrape_duration_seconds": 10}
 BUSY: Series = {"comity_processor_lacked_seconds_total": lambda t: 0.4 * t}
 SKEWED: Series = {LOAD_ON_ORDERS: lambda t: 9 * t}
+UPGRADED: Series = {
+    "comity_build_info version='2'": None,
+    "comity_build_info version='3'": 1,
+    "comity_newest_format": 13,
+}
 A, ORDERS = "instance='a'", "keyspace='orders'"
 READ_ONLY: Series = {f"comity_keyspace_writable {ORDERS}": 0}
 
@@ -80,6 +88,11 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     # The changes on node a, the changes on the other nodes, and the labels of each alert that must fire.
     "healthy": ({}, {}, {}),
     "node down": (DOWN, {}, {"NodeAway": A}),
+    "lost disk": ({}, {"comity_absent_peers cause='lost-data'": 1}, {"NodeLostData": ""}),
+    "blocked port": ({}, {"comity_absent_peers cause='unlinked'": 1}, {"NodeUnlinked": ""}),
+    "earlier release": ({"comity_build_info version='2'": None}, {}, {"VersionsDiffer": ""}),
+    "mixed versions": (UPGRADED, {}, {"VersionsDiffer": ""}),
+    "not finalized": (UPGRADED, UPGRADED, {"UpgradeUnfinalized": ""}),
     "not ready": ({"comity_ready": 0, ORDERS_SERVED: 0}, {}, {"NodeNotReady": A}),
     "no leader": ({ORDERS_SERVED: 0}, {ORDERS_SERVED: 0}, {"KeyspaceUnserved": ORDERS}),
     "only replica down": (DOWN, {ORDERS_SERVED: None}, {"NodeAway": A, "KeyspaceUnserved": ORDERS}),
@@ -159,10 +172,9 @@ def expect(expression: str, labels: list[str]) -> dict[str, Any]:
 
 
 def run_promtool(folder: Path, tests: list[dict[str, Any]]) -> None:
-    file = folder / "tests.yml"
-    file.write_text(
-        json.dumps({"rule_files": [str(RULES_FILE)], "evaluation_interval": "1m", "tests": tests})
-    )
+    file, rules = folder / "tests.yml", folder / "rules.yml"
+    rules.write_text(re.sub(r"for: \d{4,}s", "for: 120s", RULES_FILE.read_text()))  # A case lasts minutes.
+    file.write_text(json.dumps({"rule_files": [str(rules)], "evaluation_interval": "1m", "tests": tests}))
     done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

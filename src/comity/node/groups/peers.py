@@ -132,6 +132,14 @@ class Peers:
         """
         self.data_loss_rejections: dict[int, str] = {}
         """The rejection message for each peer that has come back without its data."""
+        self.seen_without_data_ns: dict[int, int] = {}
+        """When each peer last tried to connect without its data. This is only for reports, because that
+        attempt may not have been authenticated.
+        """
+        self.link_lost_ns: dict[int, int] = {}
+        """When the connection to each peer last went down."""
+        self.closed_ports: set[int] = set()
+        """The peers whose port refused the last connection attempt."""
         self._handshake_rejections: dict[int, tuple[int, str]] = {}
         """The time and the reason of each peer's last rejection of this node's handshake."""
         self.members: frozenset[int] = frozenset()
@@ -207,6 +215,7 @@ class Peers:
             self.data_loss_rejections[peer] = rejection
             return rejection
         self.data_loss_rejections.pop(peer, None)
+        self.seen_without_data_ns.pop(peer, None)
         self.rejected.pop(peer, None)
         if formats.oldest == UNNUMBERED:
             self.listener.on_first_release_data()
@@ -308,6 +317,7 @@ class Peers:
         )
         if not (replaced or stale):
             return ""
+        self.seen_without_data_ns[peer] = self.context.now_ns
         return (
             f"node {peer} {LOST_STATE}, or an old copy of it, so it has lost acknowledged writes "
             "and votes. Start it with its own data directory, or rebuild it from the others with "
@@ -339,7 +349,9 @@ class Peers:
         exited.
         """
         self.context.flow.close(peer)
+        self.closed_ports.discard(peer)
         if refused:
+            self.closed_ports.add(peer)
             self.context.flow.forget_incoming(peer)
         self._on_peer_down(peer, refused)
 
@@ -347,6 +359,7 @@ class Peers:
         self._stopped.discard(peer)
         if peer in self.up:
             self.up.discard(peer)
+            self.link_lost_ns[peer] = self.context.now_ns
             self.context.metrics.peers_lost += 1
             self.context.log_event(
                 "peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused
@@ -558,7 +571,12 @@ class Peers:
         """Return a message about a peer's recent rejection of this node's handshake, or about the loss of
         this node's state, or "" if there is neither.
         """
-        for peer, (at_ns, reason) in sorted(self._handshake_rejections.items()):
-            if self.context.now_ns - at_ns < REFUSAL_FRESH_NS:
+        for peer in sorted(self._handshake_rejections):
+            if reason := self.recent_rejection_by(peer):
                 return f"node {peer} rejected this node: {reason}"
         return self.own_state_loss_report
+
+    def recent_rejection_by(self, peer: NodeId) -> str:
+        """Return why a peer has just rejected this node's handshake, or ""."""
+        at_ns, reason = self._handshake_rejections.get(peer, (0, ""))
+        return reason if self.context.now_ns - at_ns < REFUSAL_FRESH_NS else ""

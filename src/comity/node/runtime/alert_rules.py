@@ -1,11 +1,13 @@
 """Alert rules, each as a function over the cluster's status and as a Prometheus expression.
 
 To add an alert, write its function and add an entry to `RULES`. The reference page and the Prometheus rules
-file are generated from that table.
+file are generated from that table. `comity status`, `comity doctor` and the dashboard evaluate the same
+functions, see `comity.node.status.problems`.
 """
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +16,7 @@ from typing import NamedTuple
 
 from comity.node.runtime.messages import GroupStatus, NodeStatus
 from comity.node.runtime.metrics import BUCKETS_NS
+from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, Absence
 from comity.observe.integrity import NO_MAJORITY, REPAIR_WAITS
 from comity.units import DAY_S
 
@@ -64,6 +67,11 @@ class AlertInput(NamedTuple):
     disk_stalls: Mapping[int, str] = {}
     """By node, the description of a recent disk stall. A node that sends no status may still have one."""
     standby_lag_ms: int = 0
+    absences: Mapping[int, Absence] = {}
+    """Why members are out of touch, where that is known."""
+    cluster_format: int = 0
+    newest_formats: Mapping[int, int] = {}
+    """By node, the newest cluster format version that it supports."""
 
 
 Findings = dict[str, str]
@@ -75,6 +83,7 @@ class Rule(NamedTuple):
 
     `find` evaluates the condition, and `remedy` advises the operator. `expression` is the condition in
     PromQL. It must allow for scrapes that are a minute apart, and that reach each node at a different time.
+    In `remedy`, NODE stands for the ID of the node that is the subject.
     """
 
     name: str
@@ -83,16 +92,63 @@ class Rule(NamedTuple):
     expression: str
     find: Callable[[AlertInput], Findings]
     pending_s: int = 15
+    topic: str = "alerts"
+    """The part of the verdict, and the subject in `comity doctor`, to which its findings belong."""
+    is_warning: bool = False
+    """Whether the cluster works as it should meanwhile. A warning does not make `comity doctor` fail."""
+    needs_leader: bool = False
+    """Whether only the metadata leader has the input, such as earlier samples. Tools then show the alert."""
 
 
 def unreachable_nodes(cluster: AlertInput) -> Findings:
-    """Find members that have not reported a status."""
-    return {f"node {node}": "unreachable" for node in cluster.members if node not in cluster.statuses}
+    """Find members that have not reported a status, and of which nothing else is known."""
+    missing = {node: cluster.absences.get(node, Absence()) for node in cluster.members}
+    return {
+        f"node {node}": absence.text
+        for node, absence in missing.items()
+        if node not in cluster.statuses and absence.cause == AWAY
+    }
+
+
+def absent_nodes(cause: str, cluster: AlertInput) -> Findings:
+    """Find members that are out of touch for this cause."""
+    return {f"node {node}": each.text for node, each in cluster.absences.items() if each.cause == cause}
+
+
+def versions_differ(cluster: AlertInput) -> Findings:
+    """Report the cluster if its nodes run different releases."""
+    releases = {node: status.version for node, status in sorted(cluster.statuses.items())}
+    if len(set(releases.values())) == 1 and releases.keys() <= cluster.newest_formats.keys():
+        # Builds between two releases share a number.
+        releases = {
+            node: f"{each} with format {cluster.newest_formats[node]}" for node, each in releases.items()
+        }
+    nodes_by_release: dict[str, list[str]] = {}
+    for node, release in releases.items():
+        nodes_by_release.setdefault(release, []).append(f"node {node}")
+    text = "; ".join(f"{release} on {', '.join(nodes)}" for release, nodes in nodes_by_release.items())
+    return {"cluster": f"the nodes run different versions: {text}"} if len(nodes_by_release) > 1 else {}
+
+
+def upgrade_unfinalized(cluster: AlertInput) -> Findings:
+    """Report the cluster if all its members are ready, and support a newer format than the one in use."""
+    ready = {node for node, status in cluster.statuses.items() if status.ready}
+    common = min(
+        (cluster.newest_formats.get(node, 0) * (node in ready) for node in cluster.members), default=0
+    )
+    text = (
+        f"the upgrade is not finalized: all nodes support format {common}, but use {cluster.cluster_format}"
+    )
+    return {"cluster": text} if 0 < cluster.cluster_format < common else {}
 
 
 def not_ready(cluster: AlertInput) -> Findings:
     """Find nodes that are reachable but not ready."""
-    return {f"node {node}": status.health for node, status in cluster.statuses.items() if not status.ready}
+    return {
+        f"node {node}": f"not ready: {status.health}"
+        for node, status in cluster.statuses.items()
+        if not status.ready
+    }
 
 
 def unavailable_groups(cluster: AlertInput) -> Findings:
@@ -341,43 +397,69 @@ KEYSPACE_UNAVAILABLE = Rule(
     "keyspace-unavailable",
     "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a "
     "majority.",
-    "Start or reconnect the nodes that are down, or send clients to another node. `comity status` shows "
-    "[what each node can serve](../operating/monitoring.md#keyspace-availability).",
+    "Remove the cause that the alert names. Until then, send clients to a node that [can serve the "
+    "keyspace](../operating/monitoring.md#keyspace-availability).",
     "comity_keyspace_readable == 0 or (comity_keyspace_writable == 0 unless on (instance) "
     "(comity_writes_blocked == 1 or comity_standby == 1))",
     lambda _: {},  # `AvailabilityAlert` evaluates it on each node.
+    topic="keyspaces",
 )
 RULES = (
     Rule(
         "node-away",
         "A cluster member is unreachable.",
-        "Check that its process is running, and read its log. Keyspaces stay available while they have "
-        "a quorum. If the node is permanently lost, [replace it](../operating/replacing-a-node.md).",
+        "If its process is down, read the end of its log and start it. If it runs, check the network. If its "
+        "machine is lost for good, [replace it](../operating/replacing-a-node.md) with "
+        "`comity deploy replace NODE HOST`.",
         "up{job='comity'} == 0",
         unreachable_nodes,
+        topic="nodes",
+    ),
+    Rule(
+        "node-lost-data",
+        "A member has come back with an empty or outdated data directory, so the others reject it.",
+        "If its volume is only not mounted, mount it and restart the node. Otherwise [rebuild "
+        "it](../operating/replacing-a-node.md) with `comity deploy rebuild NODE`, or with "
+        "`comity rebuild NODE` on its machine.",
+        f"max(comity_absent_peers{{cause='{LOST_DATA}'}}) > 0",
+        partial(absent_nodes, LOST_DATA),
+        0,
+        topic="nodes",
+    ),
+    Rule(
+        "node-unlinked",
+        "A member is running, but a connection between it and another member cannot be made.",
+        "Open the peer ports in the firewall, or correct a wrong address with `comity member update`. For a "
+        "failed handshake, `comity logs` names the certificate or setting.",
+        f"max(comity_absent_peers{{cause='{UNLINKED}'}}) > 0",
+        partial(absent_nodes, UNLINKED),
+        topic="ports",
     ),
     Rule(
         "node-not-ready",
         "A node is running but cannot serve every keyspace.",
-        "Request `/health` on its admin port for the reason.",
+        "A node that is starting or catching up needs only time. Otherwise, read `comity logs`.",
         "comity_ready == 0",
         not_ready,
         30,
+        topic="nodes",
     ),
     Rule(
         "keyspace-unserved",
         "A keyspace or one of its shards is unavailable on every node.",
-        "Usually too many replicas are down. Find their nodes with `comity shards` and restart them.",
+        "Usually too many replicas are down or cut off; `comity shards` lists their nodes. If the keyspace "
+        "has an external backend, check that too.",
         # If all replicas are down, `comity_served` is absent, and only the other nodes know the keyspace.
         "max by (keyspace) (comity_served) == 0 or (count by (keyspace) (comity_database) "
         "unless on (keyspace) comity_served and on () up{job='comity'} == 0)",
         unavailable_groups,
+        topic="keyspaces",
     ),
     KEYSPACE_UNAVAILABLE,
     Rule(
         "catch-up-stuck",
         "A replica cannot finish catching up, so its keyspace has one copy fewer.",
-        "`comity status` gives the reason. Check that node's link, disk and log. On the sender, free disk "
+        "Check that node's link, disk and log. On the sender, free disk "
         "space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. If that does not help, "
         "reduce the write load.",
         "comity_stuck_replicas > 0",
@@ -392,6 +474,7 @@ RULES = (
         f"{_SLOW_FSYNCS_EXPRESSION} >= {_MIN_SLOW_FSYNCS_IN_WINDOW} > 0.01 * {_FSYNCS_EXPRESSION}",
         slow_disk,
         30,
+        needs_leader=True,
     ),
     Rule(
         DISK_STALLED_ALERT,
@@ -402,6 +485,7 @@ RULES = (
         "max by (stalled_node, directory) (comity_disk_stalled) > 0",
         disk_stalled,
         0,
+        topic="disk",
     ),
     Rule(
         "disk-full-soon",
@@ -415,10 +499,35 @@ RULES = (
         "certificate-ends",
         "A node's TLS certificate expires within 14 days or has expired. Peers and clients reject an "
         "expired certificate.",
-        "Run `comity certs renew`. Nodes reload [certificates](../operating/tls.md) without a restart.",
+        "Run `comity deploy renew`, or `comity certs renew` if you installed the nodes yourself. Nodes "
+        "reload [certificates](../operating/tls.md) without a restart.",
         "comity_certificate_ends_seconds - time() < 14 * 86400",
         certificate_expiring,
         0,
+        topic="tls",
+    ),
+    Rule(
+        "versions-differ",
+        "The nodes run different versions of comity.",
+        "Finish the [upgrade](../operating/upgrades.md) with `comity deploy upgrade`, or one node at a time "
+        "by hand. `comity upgrade status` says whether you can still roll back.",
+        # Nodes of earlier releases do not export their version.
+        "count(count by (version) (comity_build_info)) > 1 or count(comity_ready) > count(comity_build_info)",
+        versions_differ,
+        3600,
+        topic="versions",
+        is_warning=True,
+    ),
+    Rule(
+        "upgrade-unfinalized",
+        "All nodes have been upgraded, but the features that need the new cluster format are still off.",
+        "Once you no longer want to roll back, run `comity upgrade finalize`.",
+        "min(comity_newest_format) > max(comity_cluster_format) and "
+        "count(comity_newest_format) == count(up{job='comity'})",
+        upgrade_unfinalized,
+        DAY_S,
+        topic="versions",
+        is_warning=True,
     ),
     Rule(
         "promise-broken",
@@ -439,6 +548,8 @@ RULES = (
         f"{MAX_CLOCK_SKEW_MS / 1000:g} + scalar(max(scrape_duration_seconds and comity_time_seconds))",
         clock_skew,
         30,
+        topic="clocks",
+        needs_leader=True,
     ),
     Rule(
         "setting-ineffective",
@@ -448,6 +559,8 @@ RULES = (
         "max(comity_ineffective_settings) > 0",
         setting_ineffective,
         0,
+        topic="settings",
+        is_warning=True,
     ),
     Rule(
         "log-time-ahead",
@@ -457,6 +570,7 @@ RULES = (
         "max by (keyspace) (comity_log_ahead_seconds) > 0",
         log_time_ahead,
         0,
+        topic="clocks",
     ),
     Rule(
         "queue-full-soon",
@@ -466,6 +580,7 @@ RULES = (
         "comity_waiting_commands_most)",
         queue_full_soon,
         5,
+        needs_leader=True,
     ),
     Rule(
         "messages-lost",
@@ -474,6 +589,7 @@ RULES = (
         f"rate(comity_resent_batches_total[{RATE_WINDOW}]) > {MAX_RESENT_BATCHES_PER_S}",
         messages_lost,
         30,
+        needs_leader=True,
     ),
     Rule(
         "hot-shard",
@@ -485,6 +601,7 @@ RULES = (
         f"and on (instance) ({_CPU_SHARE_EXPRESSION} > {BUSY})",
         hot_shard,
         60,
+        needs_leader=True,
     ),
     Rule(
         "hot-key",
@@ -494,6 +611,7 @@ RULES = (
         f"comity_hottest_key_share > {HOT_KEY_SHARE} and on (instance) ({_CPU_SHARE_EXPRESSION} > {BUSY})",
         hot_key,
         60,
+        needs_leader=True,
     ),
     Rule(
         "backup-old",
@@ -504,6 +622,7 @@ RULES = (
         f"min(comity_backup_age_seconds > 0) > {MAX_BACKUP_AGE_S}",
         backup_old,
         0,
+        topic="backup",
     ),
     Rule(
         "standby-behind",
@@ -521,6 +640,7 @@ RULES = (
         "max(comity_backup_unverified) > 0",
         backup_unverified,
         0,
+        topic="backup",
     ),
     Rule(
         "backup-damaged",
@@ -545,25 +665,37 @@ RULES = (
         "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0)",
         scrub_overdue,
         60,
+        topic="scrub",
     ),
     Rule(
         "replicas-differ",
         "The replicas of a shard differ, and no majority agrees. Nothing is repaired.",
-        "Start the nodes that are down. If the alert persists, [choose the correct "
+        "Bring back any node that is absent. If the alert persists, [choose the correct "
         "data](../operating/scrubbing-and-repair.md#no-majority-agrees).",
         f"max(comity_scrub_findings{{kind='{NO_MAJORITY}'}}) > 0",
         partial(integrity_findings, NO_MAJORITY),
         0,
+        topic="scrub",
     ),
     Rule(
         "repair-waiting",
         "A node has damaged data, and its repair cannot proceed.",
-        "`comity status` gives [the reason](../operating/scrubbing-and-repair.md#a-repair-waits). Free disk "
-        "space, start the other nodes, or run `comity rebuild`.",
+        "Remove [the cause](../operating/scrubbing-and-repair.md#a-repair-waits) that the alert names: free "
+        "disk space, or bring back the other nodes. If that is impossible, run `comity rebuild`.",
         f"max(comity_scrub_findings{{kind='{REPAIR_WAITS}'}}) > 0",
         partial(integrity_findings, REPAIR_WAITS),
+        topic="scrub",
     ),
 )
+REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
+"""The remedy for each rule, as plain text without Markdown links."""
+
+
+def remedy_for(rule: str, subject: str, others: Mapping[str, str]) -> str:
+    """Return the next step for a finding. `others` has the remedies of a node that may know more rules."""
+    kind, _, name = subject.partition(" ")
+    remedy = REMEDIES.get(rule) or others.get(rule, "")
+    return re.sub(r"\bNODE\b", name, remedy) if kind == "node" and name.isdecimal() else remedy
 
 
 def parse_silences(text: str) -> dict[str, int]:

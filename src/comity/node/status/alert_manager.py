@@ -211,6 +211,9 @@ class AlertManager:
             commands_waiting=self.context.bounds.commands_waiting,
             ineffective_settings=self.cluster_status.ineffective_settings(),
             disk_stalls={node: stall.text for node, stall in self.stalls.recent(STALL_MEMORY_NS).items()},
+            absences=self.cluster_status.absences(),
+            cluster_format=self.context.format,
+            newest_formats=self.cluster_status.newest_formats(),
             standby_lag_ms=self.gate.latest.lag_ms(self.context.wall_ms),
         )
 

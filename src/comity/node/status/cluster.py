@@ -6,7 +6,6 @@ responses, so the first answer is less complete than later ones.
 
 from __future__ import annotations
 
-import re
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -25,16 +24,18 @@ from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.alert_rules import RULES, VERDICT_MAX_AGE_S, parse_silences
+from comity.node.runtime.alert_rules import REMEDIES, VERDICT_MAX_AGE_S, parse_silences
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_log import EVENT_BUFFER_SIZE, is_routine
 from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
+from comity.node.status.absences import absence_of
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import REMEDY, quorum_loss
 from comity.node.status.readiness import Readiness
+from comity.observe.absence import Absence
 from comity.observe.messages import message_of
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError
@@ -44,6 +45,10 @@ POLL_INTERVAL_NS = 700 * MILLISECOND_NS
 """The minimum interval between status requests to the same peer."""
 STATUS_TTL_NS = 30_000 * MILLISECOND_NS
 """A peer's cached status is ignored once it is this old."""
+STATUS_OVERDUE_NS = 4_000 * MILLISECOND_NS
+"""A peer counts as absent once it has left the status requests of this period unanswered."""
+MAX_POLL_PAUSE_NS = 15_000 * MILLISECOND_NS
+"""After a longer pause between requests, a missing answer to the earlier one no longer counts."""
 MAX_EVENTS = 200
 """The maximum number of new events in one status response."""
 MAX_SLOW_COMMANDS = 16
@@ -54,8 +59,6 @@ MAX_PROBE_VERDICTS = 1000
 SAMPLED_KEYS = 256
 """The number of stored values, over all leaderless replicas, from which their key counts are estimated."""
 KEY_COUNT_TTL_NS = 10_000 * MILLISECOND_NS
-ALERT_REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
-"""The remedy for each alert rule, as plain text without Markdown links."""
 HISTOGRAM_LENGTH = len(BUCKETS_NS) + 2
 """The length of an encoded histogram: the sum, the buckets, and the overflow bucket."""
 
@@ -106,6 +109,8 @@ class ClusterStatus:
     _newest_event: dict[int, int] = field(default_factory=dict)
     """The timestamp of the newest collected event of each node."""
     _polled_ns: dict[int, int] = field(default_factory=dict)
+    _unanswered_ns: dict[int, int] = field(default_factory=dict)
+    """When the first status request was sent that each peer has not answered."""
     _key_counts: dict[int, tuple[int | None, bool]] = field(default_factory=dict)
     """The number of keys in each local replica, and whether it is exact. Counting reads the disk."""
     _keys_counted_ns: int = 0
@@ -208,7 +213,9 @@ class ClusterStatus:
         """Request the status of these peers, at most once per `POLL_INTERVAL_NS`."""
         now_ns = self.context.now_ns
         for peer in peers:
-            if now_ns - self._polled_ns.get(peer, -POLL_INTERVAL_NS) >= POLL_INTERVAL_NS:
+            if (pause_ns := now_ns - self._polled_ns.get(peer, -POLL_INTERVAL_NS)) >= POLL_INTERVAL_NS:
+                if peer not in self._unanswered_ns or pause_ns > MAX_POLL_PAUSE_NS:
+                    self._unanswered_ns[peer] = now_ns
                 self._polled_ns[peer] = now_ns
                 request = StatusRequest(self._newest_event.get(peer, 0))
                 self.context.send(peer, 0, messages.KIND_STATUS_REQUEST, messages.encode(request))
@@ -223,6 +230,7 @@ class ClusterStatus:
         if any(len(counts) != HISTOGRAM_LENGTH for counts in (status.sync, *status.latency.values())):
             raise msgspec.ValidationError("the latency histogram has different buckets")
         self._peer_statuses[peer] = (self.context.now_ns, status)
+        self._unanswered_ns.pop(peer, None)
         self._collect_events(peer, status.events)
 
     def _collect_events(self, node: int, events: Iterable[Event]) -> None:
@@ -252,6 +260,22 @@ class ClusterStatus:
             self.context.node: (now_ns, self.local_status(self._newest_event.get(self.context.node, 0))),
         }
 
+    def absences(self) -> dict[int, Absence]:
+        """Return why each member that is out of touch with this node is so."""
+        found = {}
+        for peer in sorted(self.peers.members - {self.context.node}):
+            polled_ns = self._polled_ns.get(peer, 0)
+            asked_ns = max(
+                self._unanswered_ns.get(peer, polled_ns), self.peers.connected_since_ns.get(peer, 0)
+            )
+            if absence := absence_of(peer, self.peers, polled_ns - asked_ns > STATUS_OVERDUE_NS):
+                found[peer] = absence
+        return found
+
+    def newest_formats(self) -> dict[int, int]:
+        """Return the newest cluster format version that each node has announced."""
+        return {node: formats.newest for node, formats in self.peers.formats_by_node.items()}
+
     # -- the cluster
 
     def to_json(self, since: int = 0) -> dict[str, Any]:
@@ -280,6 +304,8 @@ class ClusterStatus:
                 | {"labels": catalogue.machines.get(node, UNLABELLED).labels}
                 for node, addresses in self.peers.addresses().items()
             ],
+            "absences": {str(node): msgspec.to_builtins(each) for node, each in self.absences().items()},
+            "newest_formats": {str(node): newest for node, newest in self.newest_formats().items()},
             "edges_ns": BUCKETS_NS,
             "leader": self.router.default.leader,
             "availability": msgspec.to_builtins(self.readiness.availability()),
@@ -292,7 +318,7 @@ class ClusterStatus:
                 for name, alert in (unrecorded | dict(catalogue.alerts)).items()
             ],
             "ineffective_settings": self.ineffective_settings(),
-            "remedies": ALERT_REMEDIES,
+            "remedies": REMEDIES,
             "silences": silences,
             "decisions": [{"at_ms": at_ms, "reason": reason} for at_ms, reason in catalogue.decisions],
             "events": [_event_json(event) for event in list(self._events)[-new:]] if new else [],

@@ -11,9 +11,10 @@ from comity.units import SECOND_NS
 
 RUNBOOK = "`comity manual operating/disaster-recovery`"
 REMEDY = (
-    "start or reconnect the other nodes; if they are lost for good, restore a backup or run "
-    f"`comity recover`; the steps are in {RUNBOOK}"
+    "start or reconnect the other nodes, which may be down or only cut off; "
+    f"only if their disks are lost for good, follow {RUNBOOK}"
 )
+"""It does not name `comity recover`, which loses writes: nodes that are out of reach may still be serving."""
 ELECTION_SILENCE_NS = 3 * SECOND_NS
 """Voters without a leader exchange votes more often than this."""
 

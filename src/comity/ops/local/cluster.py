@@ -244,8 +244,8 @@ class LocalCluster:
             if not status["links"].get(str(node)):
                 print_status(
                     f"node {node} is a member but is unreachable, and {self.data}/node-{node} is missing; "
-                    f"restore the directory or run `comity rebuild {node} --data {self.data}`; if a "
-                    "majority of nodes is lost, run `comity recover`"
+                    f"restore the directory or run `comity rebuild {node} --data {self.data}`; if the "
+                    "directories of most nodes are lost, see `comity manual operating/disaster-recovery`"
                 )
         return bool(_members_in(status))
 

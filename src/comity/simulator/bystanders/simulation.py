@@ -13,6 +13,7 @@ from comity.simulator.bystanders.client import Listener, PipelineClient
 from comity.simulator.bystanders.ledger import Call, Ledger
 from comity.simulator.bystanders.plan import FRAGILE, PREFIXES, VOTERS
 from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.health_drill import HealthDrill
 from comity.simulator.load.commands import Request
 from comity.simulator.operated import OperatedSimulation
 from comity.simulator.settings import Case, Fault, Operation
@@ -119,6 +120,7 @@ class BystanderSimulation(OperatedSimulation):
         self.administer([Request(("LRANGE", key, 0, -1), partial(store, key)) for key in keys])
         messages = {each.node: each.messages for each in self._listeners if each.connection}
         self._ledger.check_whole(lists, messages)
+        HealthDrill(self).run(with_fault=bool(self.case.faults))
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes = Counter(call.outcome for call in self._ledger.calls)

@@ -66,9 +66,7 @@ def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
         return None
     for process in processes:
         process.crash()
-    victim.volume.unmounted = (victim.volume.name, victim.disk, victim.engine)
-    victim.volume.name = f"empty disk of {victim.number} in life {victim.generation}"
-    victim.disk, victim.engine = Disk(SeededRng(cluster.case.seed, victim.volume.name)), MemoryEngine()
+    replace_disk(victim, cluster.case.seed)
     cluster.record_event(victim.number, "disk lost")
     for process in processes:
         if process.number not in fault.nodes[1:]:
@@ -80,6 +78,13 @@ def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
             process.boot()
 
     return end
+
+
+def replace_disk(victim: Process, seed: int) -> None:
+    """Give a node that is down an empty directory, and keep its original one for `remount`."""
+    victim.volume.unmounted = (victim.volume.name, victim.disk, victim.engine)
+    victim.volume.name = f"empty disk of {victim.number} in life {victim.generation}"
+    victim.disk, victim.engine = Disk(SeededRng(seed, victim.volume.name)), MemoryEngine()
 
 
 def remount(process: Process) -> None:

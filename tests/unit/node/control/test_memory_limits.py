@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +10,7 @@ from tests.conformance.scenarios import Scenario, run
 from tests.conformance.tables import WORKS
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
+from tests.support.verdicts import reports_of
 
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.log.replica import LogReplica
@@ -104,7 +104,7 @@ def test_leaderless_eviction_measures_a_shard_that_takes_several_scan_steps():
 
 
 @pytest.mark.slow
-def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert(monkeypatch):
+def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert():
     db = cache("raft", 1, "volatile-lru")
     assert db.json(f"KEYSPACE EXPLAIN {NAME} JSON")["ineffective_settings"] == []
     db.change(f"ALTER {NAME} REPLICATION gossip")
@@ -112,9 +112,7 @@ def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert(monkeyp
     assert "maxmemory has no effect with volatile-lru" in text
     assert "Above maxmemory (204,800 bytes)" not in text
 
-    client = SimpleNamespace(ping=lambda: None, execute_command=db)
-    monkeypatch.setattr(doctor, "connect", lambda *_: nullcontext(client))
-    *_, finding = doctor.check_clocks_and_alerts([SimpleNamespace(node=1, status={}, redis="")])
+    (finding,) = [each for each in doctor.check_verdict(reports_of(db.cluster)) if each.remedy]
     assert WARNING in finding
     assert "maxmemory has no effect" in finding.text
 

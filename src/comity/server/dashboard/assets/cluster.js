@@ -4,6 +4,7 @@ import { element, formatCount, styledText } from "./page.js";
 
 export const LEADER_ROLES = new Set(["leader", "primary", "head"]);
 const LEADER_MODES = new Set(["raft", "chain", "primary-backup"]);
+const ABSENCE_LABELS = { "lost-data": "lost its data", unlinked: "not linked" };
 const MAX_STATUS_AGE_MS = 4000;
 
 /** Sets `down` on each node that the serving node cannot reach, and removes its outdated status, so that no view
@@ -18,6 +19,8 @@ export function markUnreachable(cluster, isSettled, pauseMs) {
     // A node that has just started is not connected to its peers yet.
     row.down = !isCurrent && serving.uptime_s >= 5 && (isSettled || !isLinked);
     if (!isCurrent) delete row.sight;
+    row.cause = cluster.absences[row.node]?.cause;
+    if (row.cause === "lost-data") row.down = true;
   }
 }
 
@@ -31,8 +34,8 @@ export function markServingNodeDown(cluster) {
 }
 
 /** Returns [CSS class, text] for a node's state. */
-export function nodeState({ down, isUnknown, sight }) {
-  if (down) return ["bad", "unreachable"];
+export function nodeState({ down, cause, isUnknown, sight }) {
+  if (down) return ["bad", ABSENCE_LABELS[cause] ?? "unreachable"];
   if (!sight) return ["faint", isUnknown ? "unknown" : "connecting"];
   return sight.ready ? ["good", "healthy"] : ["bad", "not ready"];
 }

@@ -1,9 +1,6 @@
 // The age and the findings of the scrub.
 
-import { formatDuration, shardName, styledText } from "./page.js";
-
-/** The alert whose remedy applies to a kind of finding. */
-const RULES = { "no-majority": "replicas-differ", "repair-waits": "repair-waiting" };
+import { formatDuration, styledText } from "./page.js";
 
 const reportsOf = (statuses) => statuses.flatMap((status) => status?.integrity ?? []);
 
@@ -28,15 +25,4 @@ export function scrubResult(statuses) {
   if (isIncomplete) return styledText("warn", "a replica was not compared");
   if (!reports.length || !reports.every((report) => report.has_result)) return "";
   return reports.every((report) => report.compares) ? "no damage found" : "checksums only";
-}
-
-/** Returns each finding that concerns damage once, as {kind, rule, text}. */
-export function scrubProblems(statuses) {
-  const findings = reportsOf(statuses).flatMap((report) => report.findings.filter(({ kind }) => kind !== "incomplete"));
-  const problems = findings.map(({ kind, subject, text }) => ({
-    kind: kind === "repairing" ? "warn" : "bad",
-    rule: RULES[kind],
-    text: `${shardName(subject).replace(/^./, (first) => first.toUpperCase())}: ${text}.`,
-  }));
-  return [...new Map(problems.map((problem) => [problem.text, problem])).values()];
 }

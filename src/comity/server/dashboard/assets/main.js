@@ -4,7 +4,7 @@ import { describeShards, markServingNodeDown, markUnreachable } from "./cluster.
 import { Rates } from "./figures.js";
 import { HistorySection } from "./history.js";
 import { element, patchChildren, zoneName } from "./page.js";
-import { findProblems } from "./problems.js";
+import { headline, problemList } from "./problems.js";
 
 /** The route table: [name in the URL, title of the tab, module]. The URL of a view is `#name` or `#name/argument`.
  *
@@ -47,9 +47,6 @@ const viewState = () => ({ ...state, argument: currentRoute().argument, redraw: 
 
 const loadView = async () => state.cluster && views.get(currentRoute().name).load?.(viewState());
 
-/** Renders the parts of a text that are in backticks as code. */
-const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
-
 function render() {
   const { name } = currentRoute();
   for (const link of document.querySelectorAll("nav a")) {
@@ -59,20 +56,15 @@ function render() {
   patchChildren($("zone"), zoneName());
   if (!state.cluster) return;
   document.body.classList.toggle("stale", Boolean(state.error));
-  const problems = findProblems(state);
-  const worst = problems.some(({ kind }) => kind === "bad") ? "bad" : problems.length ? "warn" : "";
-  const size = state.cluster.nodes.length;
-  $("state").className = worst;
-  patchChildren($("state"), problems.length ? problems[0].text : `${state.cluster.nodes.filter(({ sight }) => sight).length} of ${size} ${size > 1 ? "nodes" : "node"} healthy`);
-  const item = ({ kind, text, remedy }) =>
-    element("li", {}, element("span", { class: kind }, text), remedy && element("div", { class: "faint" }, withCode(remedy)));
-  const list = problems.length > 0 && element("ul", { class: "problems" }, problems.map(item));
+  const [kind, summary] = headline(state);
+  $("state").className = kind;
+  patchChildren($("state"), summary);
   const view = views.get(name);
   const body = element("div", {}, view.render(viewState()));
   // Elements are reused only within one view, and the problems come and go without moving the view's inputs.
   if ($("view").dataset.name !== name) $("view").replaceChildren();
   $("view").dataset.name = name;
-  patchChildren($("problems"), list);
+  patchChildren($("problems"), problemList(state));
   patchChildren($("view"), body);
   historySection.setScope(view.historyScope?.(viewState()) ?? null);
   historySection.refresh(state.cluster.at_ms / 1000);

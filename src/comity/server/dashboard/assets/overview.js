@@ -3,17 +3,15 @@
 import { formatKeys, sumOf, underReplicatedText } from "./cluster.js";
 import { scrubAge, scrubResult } from "./integrity.js";
 import { element, formatBytes, formatCount, formatDateTime, formatDuration, shardName, styledText, table, tiles } from "./page.js";
-import { certificateText } from "./problems.js";
+import { capitalized, certificateText } from "./problems.js";
 import { topology } from "./topology.js";
 
-/** The age at which the alert `backup-old` fires. */
-const MAX_BACKUP_AGE_MS = 30_000;
-
-function backupTile(statuses) {
+function backupTile(cluster, statuses) {
   const [backup] = statuses.flatMap((status) => status.backup ?? []).sort((a, b) => a.age_ms - b.age_ms);
-  if (!backup) return ["Backup age", statuses.length ? styledText("faint", "no backup") : "–"];
+  if (!backup) return ["Backup age", statuses.length ? styledText("faint", cluster.verdict.areas.backup === "unknown" ? "unknown" : "no backup") : "–"];
   if (!backup.newest_ms) return ["Backup age", styledText("warn", "none yet"), backup.trouble];
-  return ["Backup age", styledText(backup.age_ms > MAX_BACKUP_AGE_MS && "bad", formatDuration(backup.age_ms / 1000)), backup.trouble];
+  const isBad = cluster.verdict.problems.some(({ topic, level }) => topic === "backup" && level === "problem");
+  return ["Backup age", styledText(isBad && "bad", formatDuration(backup.age_ms / 1000)), backup.trouble];
 }
 
 function certificateTile(cluster, statuses) {
@@ -21,7 +19,7 @@ function certificateTile(cluster, statuses) {
   return ["Certificate expiry", statuses.length ? certificateText(cluster, first) : "–", first && `first on node ${first.node}`];
 }
 
-export function render({ cluster, shards, clusterRates }) {
+export function render({ cluster, shards, clusterRates, error }) {
   const statuses = cluster.nodes.flatMap(({ sight }) => sight ?? []);
   const leaderless = shards.filter((shard) => shard.isLeaderless).length;
   return [
@@ -33,10 +31,11 @@ export function render({ cluster, shards, clusterRates }) {
       ["Keys", formatKeys(shards)],
       ["Data size", formatBytes(sumOf(shards, "bytes")), "without replicas"],
       ["Under-replicated", underReplicatedText(shards), leaderless ? styledText("bad", `${formatCount(leaderless)} without a leader`) : "shards"],
-      backupTile(statuses),
+      backupTile(cluster, statuses),
       ["Scrub age", scrubAge(statuses), scrubResult(statuses)],
       certificateTile(cluster, statuses),
     ]),
+    !error && element("p", { class: "faint" }, Object.entries(cluster.verdict.areas).map(([area, text]) => `${capitalized(area)}: ${text}. `)),
     element("h2", {}, "Topology"),
     topology(cluster, shards),
   ];

@@ -1,0 +1,248 @@
+"""The one list of a cluster's problems, for `comity status`, `comity doctor` and the dashboard.
+
+Most come from the alert rules, which are evaluated here at once and without a majority. The rest are
+conditions for which no alert can be stored, or none is wanted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from comity.formats.keyspace_names import keyspace_of_group, label_of
+from comity.keyspaces.progress import cancellation_text, dismissal_command
+from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
+from comity.node.status import quorum
+from comity.node.status.survey import NO_ADDRESS, Survey, name_nodes
+from comity.observe import integrity
+from comity.observe.absence import UNLINKED
+from comity.observe.availability import describe_faults, list_keyspaces, parse_availability
+from comity.observe.messages import shown_subject
+
+PROBLEM, WARNING, UNKNOWN = "problem", "warning", "unknown"
+LEVELS = (PROBLEM, WARNING, UNKNOWN)
+AVAILABILITY_TOPICS = ("quorum", "nodes", "ports", "disk", "keyspaces")
+_UNSILENCEABLE_TOPICS = (*AVAILABILITY_TOPICS, "clocks", "scrub")
+_CAUSES = ("majority-lost", "quorum-lost", "node-lost-data", "node-unlinked", "disk-stalled", "node-away")
+_CONSEQUENCES = ("keyspace-unserved", KEYSPACE_UNAVAILABLE.name, "node-not-ready")
+"""Beside one of `_CAUSES`, these have no next step of their own."""
+_ORDER = {name: place for place, name in enumerate((*_CAUSES, *_CONSEQUENCES))}
+MAX_CLOCK_SKEW_MS = 500
+"""The measured skew between two clocks above which there is a warning. The alert measures less exactly."""
+
+
+class Problem(NamedTuple):
+    """Something that is wrong, or that could not be checked."""
+
+    level: str
+    """One of `LEVELS`."""
+    name: str
+    """The kind of problem. If it has an alert, that alert's name."""
+    topic: str
+    subject: str
+    """Such as `node 2`, `keyspace orders` or `cluster`."""
+    text: str
+    """A line that begins with the subject, and gives the cause."""
+    remedy: str = ""
+
+
+def find_problems(survey: Survey) -> list[Problem]:
+    """Return the problems, the most serious first, and causes before their consequences."""
+    found = [
+        *_quorum(survey),
+        *_rule_findings(survey),
+        *_keyspace_faults(survey),
+        *_unfinished_work(survey),
+        *_scrub_findings(survey),
+        *_protection(survey),
+        *clock_skew({node: each.clock_ms for node, each in survey.reports.items() if each.clock_ms}),
+        *_unknowns(survey),
+    ]
+    names = {each.name for each in found}
+    # Without a majority, no node can be rebuilt or replaced.
+    overruled = {*_CONSEQUENCES, *(("node-away", "node-lost-data") if names & {*_CAUSES[:2]} else ())}
+    if not names.isdisjoint(_CAUSES):
+        found = [each._replace(remedy="") if each.name in overruled else each for each in found]
+    return sorted(
+        dict.fromkeys(found), key=lambda each: (LEVELS.index(each.level), _ORDER.get(each.name, len(_ORDER)))
+    )
+
+
+def _problem(level: str, name: str, topic: str, subject: str, text: str, remedy: str = "") -> Problem:
+    line = text if subject == "cluster" else f"{subject}: {text}"
+    return Problem(level, name, topic, subject, line, remedy)
+
+
+def has_lost_majority(survey: Survey) -> bool:
+    """Return whether so many voters are known to have lost their data that the rest are no majority."""
+    return 2 * len(survey.voters - survey.without_data) <= len(survey.voters)
+
+
+def _quorum(survey: Survey) -> Iterator[Problem]:
+    if has_lost_majority(survey):
+        text = f"the majority is lost: {name_nodes(survey.voters & survey.without_data)} lost their data"
+        remedy = (
+            "If their volumes are only not mounted, mount them and restart the nodes. Otherwise restore the "
+            f"backup with `comity deploy restore`, or run `comity recover`; first read {quorum.RUNBOOK}."
+        )
+        yield _problem(PROBLEM, "majority-lost", "quorum", "cluster", text, remedy)
+    elif survey.quorum_loss:
+        unlinked = {node for node, each in survey.absences.items() if each.cause == UNLINKED}
+        running = {*survey.answers, *unlinked, *survey.unchecked}
+        remedy = quorum.REMEDY
+        if 2 * len(running & survey.voters) > len(survey.voters):
+            remedy = "A majority is running, so repair the connections between the nodes."
+        yield _problem(PROBLEM, "quorum-lost", "quorum", "cluster", survey.quorum_loss, remedy)
+
+
+def _rule_findings(survey: Survey) -> Iterator[Problem]:
+    """Evaluate the alert rules, and add the active alerts of those that cannot be evaluated here."""
+    rules, cluster, view = {rule.name: rule for rule in RULES}, survey.alert_input(), survey.newest_view
+    found = {
+        (rule.name, subject): text
+        for rule in RULES
+        if not rule.needs_leader
+        # A replica of which nothing is known may be serving.
+        if rule.name != "keyspace-unserved" or _are_all_replicas_known(survey)
+        for subject, text in rule.find(cluster).items()
+    }
+    for alert in view.get("alerts", ()):
+        name, _, subject = alert["name"].partition(" ")
+        if name not in rules or rules[name].needs_leader:
+            found[name, subject] = alert["text"]
+    numbers = survey.newest_answer.get("databases", {})
+    for (name, subject), text in found.items():
+        rule = rules.get(name)
+        topic, is_warning = (rule.topic, rule.is_warning) if rule else ("alerts", False)
+        is_silenced = name in view.get("silences", ()) and topic not in _UNSILENCEABLE_TOPICS
+        level = WARNING if is_warning or is_silenced else PROBLEM
+        remedy = remedy_for(name, subject, view.get("remedies", {}))
+        shown = shown_subject(with_database_number(subject, numbers))
+        yield _problem(level, name, topic, shown, text + " (silenced)" * is_silenced, remedy)
+
+
+def _are_all_replicas_known(survey: Survey) -> bool:
+    """Return whether each member has either described its replicas, or is absent from the majority."""
+    unlinked = {node for node, each in survey.absences.items() if each.cause == UNLINKED}
+    return not survey.quorum_loss and survey.measured.keys() >= {
+        *survey.answers,
+        *survey.unchecked,
+        *unlinked,
+    }
+
+
+def with_database_number(subject: str, numbers: Mapping[str, int]) -> str:
+    """Add the database's number to a subject that ends with its keyspace, as in `:db1 (database 1)`."""
+    keyspace = keyspace_of_group(subject.rpartition(" ")[2])
+    label = label_of(keyspace, numbers[keyspace]) if keyspace in numbers else keyspace
+    return subject if label == keyspace else f"{subject} ({label})"
+
+
+def _keyspace_faults(survey: Survey) -> Iterator[Problem]:
+    """Say what each node with an unavailable keyspace can and cannot serve."""
+    rule = KEYSPACE_UNAVAILABLE
+    for node, status in survey.answers.items():
+        keyspaces, subject = parse_availability(status), f"node {node}"
+        if phrases := describe_faults(keyspaces):
+            if served := [name for name, each in keyspaces.items() if each.reads and each.writes]:
+                phrases.append(f"can read and write {list_keyspaces(served)}")
+            remedy = remedy_for(rule.name, subject, {})
+            yield _problem(PROBLEM, rule.name, rule.topic, subject, "; ".join(phrases), remedy)
+
+
+def _unfinished_work(survey: Survey) -> Iterator[Problem]:
+    def warning(name: str, subject: str, text: str, remedy: str = "") -> Problem:
+        return _problem(WARNING, name, "changes", subject, text, remedy)
+
+    names = survey.alert_input().names
+    for status in survey.measured.values():
+        for group in status.groups:
+            for peer, progress in group.catching_up.items():
+                text = f"is catching up on {names.get(group.number, group.number)}: {progress}"
+                yield warning("catching-up", f"node {peer}", text)
+    for node, answer in survey.answers.items():
+        for reason in answer.get("lacking", ()):
+            yield warning("protocol-missing", "cluster", reason)
+        for name, replica in answer.get("groups", {}).items():
+            if replica.get("space") and replica.get("trouble"):
+                text = f"the external backend of {name!r} is failing: {replica['trouble']}"
+                yield warning("backend-failing", f"node {node}", text, "Check that backend.")
+        for name, setting in answer["catalogue"].get("settings", {}).items():
+            if setting["error"]:
+                yield warning("keyspace-refused", f"configured keyspace {name!r}", setting["error"])
+    cancelled = survey.newest_answer.get("catalogue", {}).get("cancelled", {})
+    for name, change in cancelled.items():
+        remedy = f"Remove the cause and repeat it, or give it up with `{dismissal_command(name, change)}`."
+        yield warning("change-cancelled", "cluster", cancellation_text(name, change), remedy)
+    for keyspace in survey.newest_view.get("keyspaces", ()):
+        if keyspace["trouble"] and keyspace["name"] not in cancelled:
+            yield warning("keyspace-trouble", f"keyspace {keyspace['name']}", keyspace["trouble"])
+
+
+_SCRUB_ADVICE = {
+    integrity.REPAIRING: (WARNING, "Wait for the repair; `comity logs` shows its progress."),
+    integrity.INCOMPLETE: (WARNING, "Once all nodes are back, run `comity scrub`."),
+    **dict.fromkeys(
+        (integrity.DAMAGED, integrity.DIVERGED),
+        (PROBLEM, "If no repair begins, read `comity manual operating/scrubbing-and-repair`."),
+    ),
+}
+"""The level and the next step for each kind of finding that has no alert."""
+
+
+def _scrub_findings(survey: Survey) -> Iterator[Problem]:
+    for status in survey.statuses.values():
+        for each in status.integrity.findings if status.integrity else ():
+            if each.kind in _SCRUB_ADVICE:
+                level, remedy = _SCRUB_ADVICE[each.kind]
+                subject = shown_subject(each.subject)
+                yield _problem(level, f"scrub-{each.kind}", "scrub", subject, each.text, remedy)
+
+
+def _protection(survey: Survey) -> Iterator[Problem]:
+    if insecure := [node for node, status in survey.answers.items() if status.get("insecure")]:
+        text = "insecure: --insecure gives full access to anyone who can reach a port"
+        remedy = "Create certificates and an admin user; see `comity manual operating/tls`."
+        yield _problem(WARNING, "insecure", "security", name_nodes(insecure), text, remedy)
+    encrypted = [node for node, status in survey.answers.items() if status.get("encrypted")]
+    for node, status in survey.answers.items():
+        if encrypted and status.get("encrypted") is False:
+            text = f"does not encrypt its data at rest, unlike {name_nodes(encrypted)}"
+            remedy = "Replace it with a node that starts with --encryption-key."
+            yield _problem(WARNING, "unencrypted", "encryption", f"node {node}", text, remedy)
+
+
+def clock_skew(ahead_ms: Mapping[int, tuple[float, float]]) -> Iterator[Problem]:
+    """Compare the `Report.clock_ms` of some nodes. A slow reply is not mistaken for skew."""
+    if not ahead_ms:
+        return
+    first = max(ahead_ms, key=lambda node: ahead_ms[node][0])
+    last = min(ahead_ms, key=lambda node: ahead_ms[node][1])
+    if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > MAX_CLOCK_SKEW_MS:
+        text = f"the clock of node {first} is {apart_ms:.0f} ms ahead of that of node {last}"
+        yield _problem(WARNING, "clock-skew", "clocks", "cluster", text, remedy_for("clocks-differ", "", {}))
+
+
+def _unknowns(survey: Survey) -> Iterator[Problem]:
+    for node, report in survey.reports.items():
+        subject = f"node {node}"
+        if node in survey.absences and report.status is None:
+            continue
+        if report.error == NO_ADDRESS:
+            text = f"cannot be queried: {NO_ADDRESS}"
+            yield _problem(
+                UNKNOWN, "no-address", "nodes", subject, text, f"comity member update {node} PEER REDIS"
+            )
+        elif report.status is None and report.error:
+            text = f"is connected to its peers, but cannot be queried from this machine: {report.error}"
+            remedy = "Check the login, the certificate, and the way from this machine to its Redis port."
+            yield _problem(PROBLEM, "query-failed", "nodes", subject, text, remedy)
+        elif node in survey.unchecked:
+            yield _problem(UNKNOWN, "unchecked", "nodes", subject, "has not reported its status yet")
+    if brief := survey.answers.keys() - survey.measured.keys():
+        text = f"disks, certificates and the backup cannot be checked: {survey.reports[min(brief)].error}"
+        remedy = "This check needs the command COMITY.CLUSTER."
+        yield _problem(UNKNOWN, "unchecked", "alerts", name_nodes(brief), text, remedy)
+    if survey.quorum_loss:
+        text = "alerts on load and slow disks cannot fire or resolve without a quorum"
+        yield _problem(UNKNOWN, "alerts-stopped", "alerts", "cluster", text)

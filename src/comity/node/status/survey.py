@@ -1,0 +1,202 @@
+"""Combines what some nodes say about their cluster into one view, which needs no majority.
+
+`comity status` and `comity doctor` ask every member. The dashboard has only the node that serves it, and what
+that node has heard from the others. Nodes of earlier releases leave keys out, so most keys are optional.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from comity.node.groups.peers import LOST_STATE
+from comity.node.runtime.alert_rules import AlertInput
+from comity.node.runtime.messages import NodeStatus
+from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, WITHOUT_DATA, Absence
+from comity.observe.availability import reported_quorum_loss, voters_in
+
+Json = dict[str, Any]
+
+NO_ADDRESS = "the cluster has no Redis address for it"
+"""The `Report.error` of a member that cannot be asked."""
+MAX_STATUS_AGE_MS = 15_000
+"""A status that one node has from another is ignored once it is this old."""
+_NO_FIGURES: Json = {
+    **dict.fromkeys(("incarnation", "at_ms", "uptime_s", "clients", "resent", "spent_ns"), 0),
+    **dict.fromkeys(("memory_bytes", "disk_bytes", "disk_free_bytes", "certificate_ends_s"), 0),
+    **dict.fromkeys(("linked", "sync", "groups", "slow", "events"), ()),
+    "errors": {},
+    "latency": {},
+    "version": "",
+}
+"""Completes a `NodeStatus` with values for which no rule fires."""
+
+
+class Report(NamedTuple):
+    """The result of asking one member."""
+
+    node: int
+    status: Json | None = None
+    """Its reply to COMITY.STATUS."""
+    cluster: Json | None = None
+    """Its reply to COMITY.CLUSTER, which needs a further permission."""
+    error: str = ""
+    """Why a reply is missing, or "" if the node was not asked."""
+    clock_ms: tuple[float, float] | None = None
+    """The least and the most by which its clock can be ahead of the asker's."""
+
+
+def name_nodes(nodes: Iterable[int]) -> str:
+    """Return a phrase such as "node 1" or "nodes 1, 2"."""
+    numbers = [str(node) for node in sorted(nodes)]
+    return f"node{'s' * (len(numbers) > 1)} {', '.join(numbers)}"
+
+
+class Survey:
+    """The state of each member, from one `Report` for each."""
+
+    def __init__(self, reports: Sequence[Report]) -> None:
+        self.reports = {each.node: each for each in reports}
+        answers = {each.node: each.status for each in reports if each.status is not None}
+        self.without_data = self._find_nodes_without_data(answers)
+        self.answers = {node: status for node, status in answers.items() if node not in self.without_data}
+        """The replies to COMITY.STATUS, without those of nodes that know nothing about the cluster."""
+        self.views = {
+            each.node: each.cluster for each in reports if each.node in self.answers and each.cluster
+        }
+        """The replies of these nodes to COMITY.CLUSTER."""
+        self.newest_view: Json = max(self.views.values(), key=lambda view: view["version"], default={})
+        self.absences = dict.fromkeys(self.without_data, WITHOUT_DATA) | self._find_broken_links()
+        for node in self.reports.keys() - answers.keys() - self.absences.keys():
+            if absence := self._absence_of(node):
+                self.absences[node] = absence
+        self.measured = self._find_statuses()
+        """The full status of each member for which there is a current one."""
+        self.statuses = {node: _brief_status(status) for node, status in self.answers.items()} | self.measured
+        self.unchecked = sorted(self.reports.keys() - self.statuses.keys() - self.absences.keys())
+        """The members that are connected to another, but of which there is no status."""
+
+    def _absences_seen(self, node: int) -> list[Absence]:
+        found = (
+            each.cluster.get("absences", {}).get(str(node)) for each in self.reports.values() if each.cluster
+        )
+        return [msgspec.convert(each, Absence) for each in found if each]
+
+    def _find_nodes_without_data(self, answers: Mapping[int, Json]) -> set[int]:
+        return {
+            node
+            for node in self.reports
+            if not answers.get(node, {}).get("ready")
+            # The words are part of the peer protocol, and all that an earlier release reports.
+            if f"node {node} {LOST_STATE}" in answers.get(node, {}).get("health", "")
+            or any(each.cause == LOST_DATA for each in self._absences_seen(node))
+        }
+
+    def _is_in_touch(self, node: int) -> bool:
+        """Return whether some node is connected to a member, and none of those finds it silent."""
+        linked = [each for each, status in self.answers.items() if status.get("links", {}).get(str(node))]
+        silent = [each for each in linked if str(node) in self.views.get(each, {}).get("absences", ())]
+        return bool(linked) and not silent
+
+    def _absence_of(self, node: int) -> Absence | None:
+        """Return why a member that has not answered is absent, or None if another is in touch with it."""
+        error = self.reports[node].error
+        if self._is_in_touch(node) or not (self.answers or error):
+            return None
+        seen = sorted(self._absences_seen(node), key=lambda each: each.cause != UNLINKED)
+        return seen[0] if seen else Absence(AWAY, f"unreachable: {error}" if error else "unreachable")
+
+    def _find_broken_links(self) -> dict[int, Absence]:
+        """Describe the missing links between running nodes, each under the node that lacks the most."""
+        running = {
+            node
+            for node in self.reports.keys() - self.without_data
+            if node in self.answers or self._is_in_touch(node)
+        }
+        broken = {
+            (source, target)
+            for source, status in self.answers.items()
+            for target in running
+            if status.get("links", {}).get(str(target)) is False
+        }
+        found = {}
+        while broken:
+            ends = Counter(node for link in broken for node in link)
+            node = max(sorted(ends), key=lambda each: (ends[each], sum(to == each for _, to in broken)))
+            phrases = []
+            if sources := [source for source, target in broken if target == node]:
+                address = self.answers[min(sources)]["addresses"].get(str(node), {}).get("peer", "it")
+                phrases.append(f"{name_nodes(sources)} cannot connect to {address}")
+            if targets := [target for source, target in broken if source == node]:
+                phrases.append(f"it cannot connect to {name_nodes(targets)}")
+            found[node] = Absence(UNLINKED, f"is running, but {', and '.join(phrases)}")
+            broken = {link for link in broken if node not in link}
+        return found
+
+    def _find_statuses(self) -> dict[int, NodeStatus]:
+        rows = [
+            row
+            for observer, view in self.views.items()
+            for row in view["nodes"]
+            if "sight" in row and row["node"] in self.reports.keys() - self.without_data
+            if row["node"] == observer
+            or (row["age_ms"] < MAX_STATUS_AGE_MS and self._is_in_touch(row["node"]))
+        ]
+        newest = {row["node"]: row["sight"] for row in sorted(rows, key=lambda row: -row["age_ms"])}
+        return {
+            node: msgspec.json.decode(msgspec.json.encode({**sight, "events": ()}), type=NodeStatus)
+            for node, sight in newest.items()
+        }
+
+    @property
+    def quorum_loss(self) -> str:
+        """A node's report that it reaches no majority, or "" if a node that has answered reaches one."""
+        return reported_quorum_loss(self.answers.values())
+
+    @property
+    def voters(self) -> set[int]:
+        """The voters of the metadata group, or all members if no node says which they are."""
+        return set(voters_in(self.newest_answer) or self.reports)
+
+    @property
+    def newest_answer(self) -> Json:
+        """The reply to COMITY.STATUS of the node with the newest catalogue."""
+        return max(self.answers.values(), key=lambda each: each["catalogue"].get("version", 0), default={})
+
+    def alert_input(self) -> AlertInput:
+        """Return the input for the rules that do not need the metadata leader."""
+        view, answers = self.newest_view, self.answers.values()
+        times_ms = sorted(each["at_ms"] for each in self.views.values())
+        formats = {int(node): newest for node, newest in view.get("newest_formats", {}).items()}
+        return AlertInput(
+            members=sorted(self.reports.keys() - self.unchecked),
+            statuses=self.statuses,
+            previous={},
+            elapsed_s={},
+            wall_s=times_ms[len(times_ms) // 2] / 1000 if times_ms else 0,
+            ahead_ms={},
+            names={
+                shard["number"]: each["name"] + (f":{shard['number']}" if each["shards"][1:] else "")
+                for each in view.get("keyspaces", ())
+                for shard in each["shards"]
+            },
+            commands_waiting=0,
+            ineffective_settings=view.get("ineffective_settings", {}),
+            disk_stalls={int(n): text for each in answers for n, text in each.get("disk_stalls", {}).items()},
+            standby_lag_ms=min((each.get("standby_lag_ms", 0) for each in answers), default=0),
+            absences=dict(sorted(self.absences.items())),
+            cluster_format=0
+            if self.unchecked
+            else max((each.get("format", 0) for each in answers), default=0),
+            newest_formats=formats
+            | {node: each["newest_format"] for node, each in self.answers.items() if "newest_format" in each},
+        )
+
+
+def _brief_status(status: Json) -> NodeStatus:
+    """Return the part of a node's full status that COMITY.STATUS has too."""
+    known = {key: status[key] for key in ("node", "version", "ready", "health", "integrity") if key in status}
+    return msgspec.convert({**_NO_FIGURES, **known}, NodeStatus)

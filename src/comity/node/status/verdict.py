@@ -1,0 +1,116 @@
+"""Sums up a cluster's health: one line for the whole, one for each area, and the list of problems."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from comity.node.status.problems import PROBLEM, UNKNOWN, WARNING, Problem, find_problems
+from comity.node.status.survey import Report, Survey, name_nodes
+from comity.observe.availability import list_keyspaces, parse_availability
+from comity.units import DAY_S
+
+HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"
+
+
+class HealthVerdict(NamedTuple):
+    """What `comity status` begins with, and what the dashboard shows at its top."""
+
+    state: str
+    """`HEALTHY`, `DEGRADED`, `UNAVAILABLE` or `UNKNOWN`. Warnings leave a cluster healthy."""
+    headline: str
+    areas: dict[str, str]
+    """A summary of availability, the backup, certificates and versions."""
+    problems: list[Problem]
+
+    @property
+    def unknown_areas(self) -> set[str]:
+        """The areas that could not be checked, or not on every node."""
+        return {area for area, text in self.areas.items() if UNKNOWN in text}
+
+
+def judge(reports: Sequence[Report]) -> HealthVerdict:
+    """Return the verdict on a cluster, given a report for each of its members."""
+    survey = Survey(reports)
+    problems = find_problems(survey)
+    levels = Counter(each.level for each in problems)
+    unserved = _unserved_keyspaces(survey)
+    if unserved or not survey.answers:
+        # The nodes that were not asked may form a majority.
+        is_partial = bool(survey.unchecked) or any(each.name == "query-failed" for each in problems)
+        state = DEGRADED if is_partial else UNAVAILABLE
+    else:
+        state = DEGRADED if levels[PROBLEM] else UNKNOWN if levels[UNKNOWN] else HEALTHY
+    counts = [
+        f"{levels[each]} {each}{'s' * (levels[each] > 1)}" for each in (PROBLEM, WARNING) if levels[each]
+    ]
+    ready = sum(status.ready and node not in survey.absences for node, status in survey.statuses.items())
+    nodes = f"{ready} of {len(reports)} node{'s' * (len(reports) > 1)} ready"
+    areas = {
+        "availability": _availability(survey, unserved),
+        "backup": _attention(problems, "backup") or _backup(survey),
+        "certificates": _attention(problems, "tls") or _certificates(survey),
+        "versions": _attention(problems, "versions") or _versions(survey),
+    }
+    return HealthVerdict(state, f"{state}: {', '.join([nodes, *counts])}", areas, problems)
+
+
+def _attention(problems: Sequence[Problem], topic: str) -> str:
+    return "needs attention" if any(each.topic == topic for each in problems) else ""
+
+
+def _unserved_keyspaces(survey: Survey) -> list[str]:
+    """Return the keyspaces that are faulty at every node that has answered."""
+    known = [parse_availability(status) for status in survey.answers.values()]
+    names = sorted({name for each in known for name in each})
+    return [name for name in names if all(each[name].is_faulty for each in known if name in each)]
+
+
+def _availability(survey: Survey, unserved: list[str]) -> str:
+    known = {node: each for node, status in survey.answers.items() if (each := parse_availability(status))}
+    if not known:
+        return "unknown: no node reports it"
+    if unserved:
+        return f"{name_nodes(known)} cannot serve {list_keyspaces(unserved)}"
+    intended = [
+        each.reason for keyspaces in known.values() for each in keyspaces.values() if each.is_intended
+    ]
+    text = (
+        f"all keyspaces can be read; {intended[0]}" if intended else "all keyspaces can be read and written"
+    )
+    faulty = [node for node, keyspaces in known.items() if any(each.is_faulty for each in keyspaces.values())]
+    return f"{text}, but not at {name_nodes(faulty)}" if faulty else text
+
+
+def _backup(survey: Survey) -> str:
+    backups = [status.backup for status in survey.measured.values() if status.backup]
+    if not backups:
+        # Only a node that is in touch with the majority is sure to know of a backup.
+        is_known = any(status.ready for status in survey.measured.values())
+        return "none is running" if is_known else UNKNOWN
+    newest = min(backups, key=lambda each: (not each.newest_ms, each.age_ms))
+    if not newest.newest_ms:
+        return "running, but it has no recovery point yet"
+    return f"the newest recovery point is {newest.age_ms / 1000:.1f} s old"
+
+
+def _certificates(survey: Survey) -> str:
+    ends_s = [status.certificate_ends_s for status in survey.measured.values() if status.certificate_ends_s]
+    text = "no TLS"
+    if ends_s:
+        text = f"valid for {int((min(ends_s) - survey.alert_input().wall_s) // DAY_S):,} more days"
+    return _qualified(text, set(survey.measured), survey)
+
+
+def _versions(survey: Survey) -> str:
+    text = ", ".join(sorted({status.version for status in survey.statuses.values()}))
+    return _qualified(text, set(survey.statuses), survey)
+
+
+def _qualified(text: str, checked: set[int], survey: Survey) -> str:
+    """Say for which members a summary is not known to hold."""
+    if not checked:
+        return UNKNOWN
+    missing = survey.reports.keys() - checked
+    return f"{text}; unknown for {name_nodes(missing)}" if missing else text

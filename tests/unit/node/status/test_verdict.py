@@ -1,0 +1,165 @@
+"""The verdict names each problem's cause, and never takes what it cannot check for healthy.
+
+The simulator's health drill covers real faults. These tests change the reports of a healthy cluster.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import pytest
+from tests.support.memory_client import started
+from tests.support.verdicts import reports_of
+
+from comity.node.groups.peers import LOST_STATE
+from comity.node.status.absences import absence_of
+from comity.node.status.problems import clock_skew
+from comity.node.status.survey import Report
+from comity.node.status.verdict import judge
+from comity.ops.doctor.cluster import check_verdict
+
+
+@pytest.fixture(scope="module")
+def healthy():
+    return reports_of(started())
+
+
+@pytest.fixture(params=["this release", "earlier release"])
+def reports(request, healthy):
+    found = deepcopy(healthy)
+    for each in found if request.param == "earlier release" else ():
+        del each.cluster["absences"], each.cluster["newest_formats"]
+    return found
+
+
+def sight(report):
+    return report.cluster["nodes"][report.node - 1]["sight"]
+
+
+def change(report, **fields):
+    """Change fields that a node has in both of its replies."""
+    report.status.update(fields)
+    sight(report).update(fields)
+
+
+def problems(reports):
+    return {(each.name, each.subject): each for each in judge(reports).problems}
+
+
+def isolate(report, *peers):
+    report.status["links"] |= {str(peer): False for peer in peers}
+    if len(peers) > 1:
+        report.status["quorum_lost"] = f"the quorum is lost: node {report.node} reaches 1 of 3 voters"
+
+
+def test_healthy_cluster_has_no_problem(reports):
+    verdict = judge(reports)
+    assert (verdict.headline, verdict.problems) == ("healthy: 3 of 3 nodes ready", [])
+    assert list(verdict.areas) == ["availability", "backup", "certificates", "versions"]
+    assert {each.level for each in check_verdict(reports)} == {"ok"}
+
+
+def test_user_without_the_cluster_command_is_told_what_is_unknown(reports):
+    verdict = judge([each._replace(cluster=None, error="no permission") for each in reports])
+    assert (verdict.state, verdict.unknown_areas) == ("unknown", {"backup", "certificates"})
+    assert [each.level for each in verdict.problems] == ["unknown"]
+
+
+def test_failed_queries_are_not_taken_for_a_lost_majority(reports):
+    found = problems([reports[0], Report(2, error="wrong password"), Report(3, error="timed out")])
+    assert list(found) == [("query-failed", "node 2"), ("query-failed", "node 3")]
+    assert "wrong password" in found["query-failed", "node 2"].text
+
+
+def test_blocked_peer_port_is_not_answered_by_starting_the_node(reports):
+    for each in reports[:2]:
+        isolate(each, 3)
+    change(reports[2], ready=False, health="no leader")
+    cause, consequence = judge(reports).problems
+    assert cause.text == "node 3: is running, but nodes 1, 2 cannot connect to host3:1"
+    assert ("firewall" in cause.remedy, consequence.remedy) == (True, "")
+
+
+def test_running_nodes_without_any_link_are_advised_to_repair_the_network(reports):
+    for each in reports:
+        isolate(each, *{1, 2, 3} - {each.node})
+    assert "repair the connections" in judge(reports).problems[0].remedy
+
+
+def test_single_survivor_knows_neither_the_backup_nor_that_the_others_are_lost(reports):
+    isolate(reports[0], 2, 3)
+    change(reports[0], ready=False, health="no leader")
+    verdict = judge([reports[0], Report(2, error="refused"), Report(3, error="refused")])
+    assert verdict.problems[0].name == "quorum-lost"
+    assert verdict.unknown_areas == {"backup", "certificates", "versions"}
+    assert "comity recover" not in str(verdict)
+
+
+@pytest.mark.parametrize(("lost", "advice"), [((3,), "comity deploy rebuild 3"), ((2, 3), "comity recover")])
+def test_advice_for_lost_disks_depends_on_whether_a_majority_is_left(reports, lost, advice):
+    for each in reports:
+        if each.node in lost:
+            change(each, ready=False, health=f"node 1 rejected this node: node {each.node} {LOST_STATE}")
+        else:
+            isolate(each, *lost)
+    (remedy,) = [each.remedy for each in judge(reports).problems if each.remedy]
+    assert advice in remedy
+
+
+def test_mixed_versions_and_then_the_unfinalized_upgrade_are_warnings(reports):
+    for each in reports:
+        change(each, version="9.0.0")
+        each.status["newest_format"] += 1
+        (found,) = judge(reports).problems
+        assert (found.level, found.name) == (
+            "warning",
+            "versions-differ" if each.node < 3 else "upgrade-unfinalized",
+        )
+    assert "comity upgrade finalize" in found.remedy
+
+
+def test_backup_and_certificates_are_summed_up_until_they_need_attention(reports):
+    def areas(age_ms, days):
+        for each in reports:
+            ends_s = each.cluster["at_ms"] // 1000 + days * 86_400 + 60
+            sight(each).update(backup={"newest_ms": 1, "age_ms": age_ms}, certificate_ends_s=ends_s)
+        return [judge(reports).areas[area] for area in ("backup", "certificates")]
+
+    assert areas(1500, 90) == ["the newest recovery point is 1.5 s old", "valid for 90 more days"]
+    assert areas(99_000, 3) == ["needs attention"] * 2
+    assert {name for name, _ in problems(reports)} == {"backup-old", "certificate-ends"}
+
+
+def test_alert_is_listed_only_if_its_rule_cannot_be_evaluated_here(reports):
+    for each in reports:
+        names = "node-away node 2", "slow-disk node 1", "from-the-future cluster"
+        each.cluster["alerts"] = [{"name": name, "text": "so"} for name in names]
+    assert list(problems(reports)) == [("slow-disk", "node 1"), ("from-the-future", "cluster")]
+
+
+def test_finding_that_several_nodes_report_is_one_problem(reports):
+    for each in reports:
+        change(each, integrity={"findings": [{"kind": "repairing", "subject": "node 2", "text": "copying"}]})
+    assert [each.text for each in judge(reports).problems] == ["node 2: copying"]
+
+
+def test_unencrypted_node_is_reported_only_among_encrypted_ones(reports):
+    reports[0].status["encrypted"] = True
+    del reports[2].status["encrypted"]
+    assert list(problems(reports)) == [("unencrypted", "node 2")]
+
+
+def test_clock_skew_is_reported_but_slow_reply_is_not():
+    (found,) = clock_skew({1: (0, 1), 2: (900, 901)})
+    assert "node 2 is 899 ms ahead of that of node 1" in found.text
+    assert not list(clock_skew({1: (0, 1), 2: (-5, 1800)}))
+
+
+def test_peer_that_is_still_heard_after_its_port_closed_is_running():
+    cluster = started()
+    peers = cluster.hosts[1].peers
+    peers.link_down(3, refused=True)
+    assert absence_of(3, peers, is_overdue=False).cause == "away"
+    cluster.run(1500)
+    peers.last_contact_ns[3] = peers.context.now_ns
+    assert absence_of(3, peers, is_overdue=False).cause == "unlinked"
