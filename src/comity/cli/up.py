@@ -16,6 +16,7 @@ from comity.ops.local.data_dir import DISK_KEY_FILE, LOG, current_node_id, node_
 from comity.ops.login import Login, use
 from comity.parsing import read_password
 from comity.parsing.addresses import bracketed
+from comity.server.config_file import is_blank_file
 from comity.system.files import replace_file
 
 if TYPE_CHECKING:
@@ -117,7 +118,9 @@ def up(
         shared += ["--keyspace", each]
     for each in protocol or ():
         shared += ["--protocol", each]
-    if config is not None:
+    if is_blank_file(config or os.environ.get("COMITY_CONFIG", "")):
+        os.environ.pop("COMITY_CONFIG", None)  # `comity serve` would take that file for a damaged one.
+    elif config is not None:
         shared += ["--config", config]
     if insecure:
         shared += ["--insecure"]

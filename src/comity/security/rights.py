@@ -313,6 +313,20 @@ class Permissions:
         return [scope for scope in self._selectors if scope.databases is None or database in scope.databases]
 
 
+def is_open(user: User) -> bool:
+    """Return whether a user needs no password, and may read or write every key or change the users."""
+    if not (user.enabled and user.nopass):
+        return False
+    return any(
+        "acl|setuser" in (commands := selector.allowed_commands())
+        or (
+            (selector.all_keys or any(pattern == b"*" for _, pattern in selector.keys))
+            and not commands.isdisjoint(("get", "set"))
+        )
+        for selector in (user.root, *user.selectors)
+    )
+
+
 def _denial_rank(denied: Denial, args: list[bytes]) -> tuple[int, int]:
     """Rank a denial. Of several selectors' denials, the one that passed the most checks is reported."""
     place = args.index(denied.name) if denied.name in args else 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import tomllib
 from typing import Any
@@ -74,6 +75,14 @@ def read_config_file(path: str) -> dict[str, Any]:
     if is_value_too_deep(values):
         raise SettingsError(f"the file {path} cannot be read: {TOO_DEEP}")
     return values
+
+
+def is_blank_file(path: str) -> bool:
+    """Return whether a regular file has nothing but white space."""
+    try:
+        return os.path.isfile(path) and not read_toml(path, MAX_SETTINGS_BYTES).strip()
+    except OSError:
+        return False
 
 
 def _quoting_hint(text: str, error: ValueError) -> str:
