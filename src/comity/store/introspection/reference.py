@@ -104,7 +104,9 @@ The commands of a pipeline go to all shards in parallel, except for
 - In `gossip` keyspaces, they show the keys that `GET` would find on that replica.
 - In `paxos`, `quorum` and `gossip` keyspaces, `DBSIZE` is an estimate above 10,000 keys in a shard.
 - `KEYSPACE INFO name` reports in `keys` how many keys the node stores. In leaderless keyspaces the count is
-  an estimate above 2,000 keys, and `keys_exact` is then false.
+  an estimate above 500 keys, and `keys_exact` is then false. It is null while the writes that wait for an
+  absent replica far outnumber the keys. `INFO keyspace` then uses the last count, and adds `uncounted`, the
+  number of such replicas.
 
 ### Expiration
 

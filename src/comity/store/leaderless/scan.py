@@ -37,6 +37,10 @@ MAX_EXACT_COUNT = 10_000
 SAMPLED_VALUE_BYTES = 16 << 10
 """In a sampled key count, each multiple of this size counts as another value, to bound the bytes read.
 """
+SKIPPED_PER_VALUE = 8
+"""How many of the protocol's own records a key count skips for each value that it may decode."""
+MIN_SAMPLED_VALUES = 100
+"""A sample with this many values gives an estimate, however many other records it has."""
 
 
 def keyspace_of_pattern(pattern: bytes) -> bytes | None:
@@ -67,16 +71,26 @@ def keyspace_of(args: Sequence[bytes]) -> bytes | None:
         return None
 
 
-def count_visible_keys(walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT_COUNT) -> tuple[int, bool]:
+def count_visible_keys(
+    walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT_COUNT
+) -> tuple[int | None, bool]:
     """Count the visible client keys of a leaderless keyspace, and return (count, whether it is exact). After
     `limit` stored values, extrapolate from the hash range covered. With a limit below `MAX_EXACT_COUNT`,
     large values count as several.
+
+    The protocol's own records pile up while a replica is down. If they leave too few values in the sample,
+    the count is None.
     """
-    found = cost = 0
+    found = cost = skipped = 0
     for place, key, cell in walk(0):
-        if cost >= limit:
-            return round(found * (1 << 64) / max(place, 1)), False
-        if key[:1] == CLIENT and is_visible(cell) and not is_probe_key(key[1:]):
-            found += 1
-        cost += 1 if limit >= MAX_EXACT_COUNT else 1 + len(cell) // SAMPLED_VALUE_BYTES
+        size = 0 if limit >= MAX_EXACT_COUNT else len(cell)
+        if key[:1] != CLIENT and skipped < SKIPPED_PER_VALUE * limit:
+            skipped += 1 + SKIPPED_PER_VALUE * size // SAMPLED_VALUE_BYTES
+        elif key[:1] == CLIENT and cost < limit:
+            found += is_visible(cell) and not is_probe_key(key[1:])
+            cost += 1 + size // SAMPLED_VALUE_BYTES
+        elif cost >= min(limit // 2, MIN_SAMPLED_VALUES):
+            return round(found * HASH_SPACE_SIZE / max(place, 1)), False
+        else:
+            return None, False
     return found, True

@@ -147,6 +147,18 @@ def test_key_count_is_exact_below_limit_and_estimated_above() -> None:
     assert count_visible_keys(Cells(0).walk, is_live) == (0, True)
 
 
+@pytest.mark.parametrize(
+    ("keys", "others", "expected"),
+    [(50, 1500, (45, True)), (50, 30_000, (None, False)), (5000, 20_000, None)],
+)
+def test_records_for_an_absent_replica_never_change_the_key_count(keys, others, expected) -> None:
+    cells = Cells(keys)
+    before = count_visible_keys(cells.walk, is_live, limit=256)
+    names = [b"delta%d" % number for number in range(others)]
+    cells.sorted = sorted([*cells.sorted, *((xxh3_64_intdigest(name), name) for name in names)])
+    assert count_visible_keys(cells.walk, is_live, limit=256) == (expected or before)
+
+
 def test_sampled_key_count_reads_few_large_values() -> None:
     read = []
 

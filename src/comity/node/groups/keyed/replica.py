@@ -132,6 +132,8 @@ class KeyedReplica(KeyedReplicaBase):
         self.core = core
         self.machine = machine
         self.semantics = semantics
+        self.last_key_count = 0
+        """The last number that `count_keys` has returned."""
         self.bounds = self.context.bounds
         self.max_batch_output_bytes = self.bounds.register_bytes // BATCH_BUDGET_DIVISOR
         """The limit on the estimated size of the values and replies of one batch."""
@@ -373,7 +375,10 @@ class KeyedReplica(KeyedReplicaBase):
                 )
 
     def count_keys(self, limit: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
-        return scan.count_visible_keys(self.machine.peek_walk, self._record_has_value, limit)
+        keys, is_exact = scan.count_visible_keys(self.machine.peek_walk, self._record_has_value, limit)
+        if keys is not None:
+            self.last_key_count = keys
+        return keys, is_exact
 
     def _record_has_value(self, cell: bytes) -> bool:
         value = self.core.client_value(cell)
