@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from typing import Annotated, Any
 
@@ -131,6 +132,7 @@ def add(
     invitation = execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node)) if needs_token else ""
     body = {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}
     _send_change(leader, body, f"node {node} was added as a learner")
+    _warn_of_wrong_addresses(leader, node, peer, redis)
     if not redis:
         typer.echo(
             f"note: node {node} has no Redis address, so tools and clients cannot discover it; "
@@ -141,6 +143,17 @@ def add(
         typer.echo(_start_hint(leader, node, peer, redis, invitation))
     elif keyspace == "default":
         typer.echo(_start_hint(leader, node, peer, redis, ""), err=True)
+
+
+def _warn_of_wrong_addresses(leader: NodeStatus, node: int, peer: str, redis: str) -> None:
+    from comity.ops.member_checks import address_mistake
+
+    others = (addresses for each, addresses in leader.addresses.items() if each != node)
+    if mistake := address_mistake(peer, redis, others):
+        right = f"{redis} {peer}" if redis not in ("", peer) else "PEER REDIS"
+        typer.echo(
+            f"warning: {mistake}; to correct them, run `comity member update {node} {right}`", err=True
+        )
 
 
 def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str) -> str:
@@ -190,6 +203,7 @@ def move(node: NodeNumber, peer: Peer, redis: Redis, url: Url = "", keyspace: Ke
         {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace},
         f"the addresses of node {node} were updated",
     )
+    _warn_of_wrong_addresses(leader, node, peer, redis)
 
 
 @app.command()
@@ -252,8 +266,17 @@ def _await_agreement(url: str, keyspace: str, timeout_s: float) -> None:
 
 
 @app.command()
-def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> None:
+def remove(
+    node: NodeNumber,
+    url: Url = "",
+    keyspace: Keyspace = "default",
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Remove a node that is down even if a keyspace is lost with it.")
+    ] = False,
+) -> None:
     """Remove a member from the cluster. Do not reuse its node ID.
+
+    If the node is down, and a keyspace would lose its data or its majority, this asks first.
 
     \b
     Example:
@@ -269,6 +292,8 @@ def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> N
             f"was changed; start node {down[0]}, or remove it first with `comity member remove {down[0]}`",
             1,
         )
+    if keyspace == "default" and node in leader.addresses:
+        leader = _confirm_losses(node, leader, url, yes)
     _send_change(leader, {"action": "remove", "node": node, "keyspace": keyspace}, f"node {node} was removed")
     if keyspace == "default":
         if current().secure:
@@ -278,6 +303,33 @@ def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> N
             )
         else:
             typer.echo("to replace it, add a node with a new ID: comity member add ID PEER REDIS", err=True)
+
+
+def _confirm_losses(node: int, leader: NodeStatus, url: str, yes: bool) -> NodeStatus:
+    """Exit unless the removal loses nothing, or the operator accepts the loss. Return the current leader."""
+    import redis
+
+    from comity.ops.member_checks import removal_losses
+
+    try:
+        losses = removal_losses(node, leader, query_members(url))
+    except (NoNodeReachableError, redis.RedisError, OSError) as error:
+        typer.echo(f"warning: cannot check which keyspaces need node {node}: {error}", err=True)
+        return leader
+    if not losses:
+        return leader
+    typer.echo(f"node {node} is down, and cannot return once it is removed:", err=True)
+    for loss in losses:
+        typer.echo(f"  {loss}", err=True)
+    question = f"Remove node {node}, and lose these keyspaces?"
+    if not (yes or (sys.stdin is not None and sys.stdin.isatty() and typer.confirm(question, err=True))):
+        fail(
+            "member",
+            f"nothing was changed; start node {node} first, so that its replicas can move. If it is lost for "
+            "good, pass --yes, and restore these keyspaces from a backup",
+            1,
+        )
+    return _leader(url, "default")
 
 
 @app.command()
