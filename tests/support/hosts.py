@@ -224,6 +224,7 @@ class Hosts:
         steps = f"""ip netns add host-{host}
             ip link add port{host} up master bridge type veth peer eth0 netns host-{host}
             ip -n host-{host} address add 10.0.0.{host}/24 dev eth0
+            ip -n host-{host} link set lo up
             ip -n host-{host} link set eth0 up"""
         subprocess.run([self.directory / "shell", steps], check=True)
 
