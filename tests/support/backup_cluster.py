@@ -32,6 +32,9 @@ class MemoryTarget:
         self.objects: dict[str, bytes] = {}
         self.trouble = ""
 
+    def fail_fast(self) -> None:
+        """Do nothing: no request is repeated."""
+
     def put(self, name: str, data: bytes) -> None:
         if self.trouble:
             raise TargetError(self.trouble)

@@ -15,7 +15,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import accumulate, pairwise
@@ -24,7 +24,14 @@ from typing import TypeVar
 import msgspec
 from xxhash import xxh3_128
 
-from comity.backup.errors import BackupError, DamageError, NoBackupError, TargetError, format_time
+from comity.backup.errors import (
+    BackupError,
+    DamageError,
+    NoBackupError,
+    OutageError,
+    TargetError,
+    format_time,
+)
 from comity.backup.format import (
     DATA,
     WHOLE,
@@ -35,6 +42,7 @@ from comity.backup.format import (
     parse_bundle_name,
     parse_pack_name,
 )
+from comity.backup.request_policy import CONCURRENCY, TransferPool
 from comity.backup.targets import Target
 from comity.formats.versions import SUPPORTED
 from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
@@ -57,8 +65,6 @@ MAX_BODY_BYTES = 1 << 30
 """The size limit of a decompressed object. It is far above the usual size of a backup segment, because a
 segment may end with the largest log entry or value that a node accepts.
 """
-PREFETCH_PACKS = 8
-"""The number of backup segments that are fetched in parallel."""
 PREFETCH_BYTES = 32 << 20
 """The most stored bytes that a reader fetches ahead, unless a single segment is larger."""
 CACHED_BUNDLES = 2
@@ -236,23 +242,27 @@ class Archive:
         """Return the size in bytes of each backup segment (pack) by name, ordered by backup run and segment
         number. Raise `BackupError` if the target holds no backup.
         """
-        found, _ = self.list_objects()
+        found, earlier = self.list_objects()
         # A listing is not atomic: during compaction, it can miss both a segment and its new bundle. That
         # bundle exists by the time that the listing ends, so a second listing has it.
-        bundles, self.damaged_bundles = self._list_bundles(), {}
-        with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
-            for bundle, index in [(each, pool.submit(self.read_index, each)) for each in bundles]:
-                try:
-                    found |= self.surviving_segments(bundle, index.result())
-                    if not index.result().keys() <= found.keys():
-                        raise DamageError(f"{self.url}/{bundle} is corrupt: it is truncated")
-                except DamageError as error:
-                    self.damaged_bundles[bundle] = str(error)
-        if self.damaged_bundles:  # A bundle that has expired in the meantime is not damaged.
+        unread = seen = {*earlier, *self._list_bundles()}
+        damaged: dict[BundleName, str] = {}
+        while unread:
+            with TransferPool() as pool:
+                for bundle, index in [(each, pool.submit(self.read_index, each)) for each in sorted(unread)]:
+                    try:
+                        found |= self.surviving_segments(bundle, index.result())
+                        if not index.result().keys() <= found.keys():
+                            raise DamageError(f"{self.url}/{bundle} is corrupt: it is truncated")
+                    except DamageError as error:
+                        damaged[bundle] = str(error)
+            if unread.isdisjoint(damaged):
+                break
+            # A bundle that has expired in the meantime, or was merged into a new one, is not damaged.
             present = set(self._list_bundles())
-            self.damaged_bundles = {
-                each: why for each, why in self.damaged_bundles.items() if each in present
-            }
+            damaged = {each: why for each, why in damaged.items() if each in present}
+            unread, seen = present - seen, present | seen
+        self.damaged_bundles = damaged
         if not found:
             self._raise_if_damaged(self.damaged_bundles)
         self._listed_sizes = listing = dict(sorted(found.items()))
@@ -272,7 +282,7 @@ class Archive:
                 return is_intact(str(name), self._fetch_pack(name)[0])
             return False
 
-        with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
+        with TransferPool() as pool:
             return [name for name, sound in zip(names, pool.map(is_sound, names), strict=True) if not sound]
 
     def _raise_if_damaged(self, bundles: Iterable[BundleName]) -> None:
@@ -297,6 +307,8 @@ class Archive:
         """Return the size of each segment in a bundle, without fetching the segments."""
         try:
             start = self.target.get_start(str(bundle), bundle.index_bytes)
+        except OutageError:
+            raise
         except TargetError:  # S3 rejects every range of an object that was truncated to nothing.
             start = self.target.get(str(bundle))
         return self._decode_index(bundle, start)
@@ -373,10 +385,10 @@ class Archive:
         A segment is decoded only in its turn, because it may then be many times larger.
         """
         sizes, unrequested, coming_bytes = self._listed_sizes, deque(names), 0
-        with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
+        with TransferPool() as pool:
             coming: deque[Future[tuple[bytes, str]]] = deque()
             for name in names:
-                while unrequested and len(coming) < PREFETCH_PACKS:
+                while unrequested and len(coming) < CONCURRENCY:
                     size = sizes.get(unrequested[0], 0)
                     if coming and coming_bytes + size > PREFETCH_BYTES:
                         break

@@ -18,6 +18,10 @@ class TargetError(BackupError):
     """The backup target is currently unusable."""
 
 
+class OutageError(TargetError):
+    """A request to the target was repeated for as long as the policy allows."""
+
+
 class NoBackupError(BackupError):
     """The target `url` has no objects of a backup, as far as this host can see."""
 

@@ -2,18 +2,17 @@
 
 Compaction copies segments byte for byte, so it keeps every recovery point and encrypts no data again. It
 writes a bundle, reads it back, and only then deletes the segments. A crash in between leaves both copies, and
-the next pass finishes the work. A bundle is never merged with another, so it stays in place until it expires.
+the next pass finishes the work. The small bundles that the spool writes to a slow target are merged in the
+same way. Any other bundle stays in place until it expires.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import chain, groupby
 
 from comity.backup.archive import (
-    PREFETCH_PACKS,
     Archive,
     expired_packs,
     is_intact,
@@ -22,6 +21,7 @@ from comity.backup.archive import (
 )
 from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import DATA, WHOLE, BundleName, PackName
+from comity.backup.request_policy import TransferPool
 
 INTERVAL_S = 600
 """The pause between passes, unless the retention period is shorter than two pauses."""
@@ -29,32 +29,49 @@ BUNDLE_SEGMENTS, BUNDLE_BYTES = 1000, 32 << 20
 """A bundle is full at this many segments or bytes."""
 LARGE_SEGMENT_BYTES = 1 << 20
 """A segment of this size stays an object of its own: copying it would cost more than the object does."""
+SMALL_BUNDLE_SEGMENTS = 100
+"""A bundle of fewer segments is merged with its neighbours, unless it is as large as a large segment."""
 
 
 def plan_bundles(
-    loose: Mapping[PackName, int], snapshot_starts: Collection[tuple[str, int]], run: str
+    loose: Mapping[PackName, int],
+    snapshot_starts: Collection[tuple[str, int]],
+    run: str,
+    attached: Collection[PackName] = (),
 ) -> Iterator[list[PackName]]:
     """Yield the consecutive segments of each bundle that can be written now.
 
     `loose` has the sizes of the segments that are objects of their own, and `run` is the current run, whose
     last bundle waits until it is full. A bundle ends before each (run, number) of `snapshot_starts`, because
-    that is where retention cuts.
+    that is where retention cuts. No bundle ends before a segment of `attached`.
     """
     batch: list[PackName] = []
     batch_bytes = 0
     for name, size in sorted(loose.items()):
         place, is_large = (name.run, name.number), size >= LARGE_SEGMENT_BYTES
-        if batch and (is_large or place != (batch[-1].run, batch[-1].number + 1) or place in snapshot_starts):
+        is_cut = is_large or place in snapshot_starts or _is_full(len(batch), batch_bytes)
+        if batch and name not in attached and (is_cut or place != (batch[-1].run, batch[-1].number + 1)):
             yield batch
             batch, batch_bytes = [], 0
         if not is_large:
             batch.append(name)
             batch_bytes += size
-        if len(batch) >= BUNDLE_SEGMENTS or batch_bytes >= BUNDLE_BYTES:
-            yield batch
-            batch, batch_bytes = [], 0
-    if batch and batch[0].run < run:
+    if batch and (batch[0].run < run or _is_full(len(batch), batch_bytes)):
         yield batch
+
+
+def _is_full(segments: int, size_bytes: int) -> bool:
+    return segments >= BUNDLE_SEGMENTS or size_bytes >= BUNDLE_BYTES
+
+
+def _lies_within(bundle: BundleName, names: Sequence[PackName]) -> bool:
+    return bundle.run == names[0].run and names[0].number <= bundle.first and bundle.last <= names[-1].number
+
+
+def _is_worth_bundling(names: Sequence[PackName], bundles: Iterable[BundleName]) -> bool:
+    """Return whether consecutive segments are several, and not yet together in a bundle of their run."""
+    first, last = names[0].number, names[-1].number
+    return first < last and not any(each.first <= first and last <= each.last for each in bundles)
 
 
 def _summarize(names: Sequence[PackName]) -> list[PackName]:
@@ -80,6 +97,8 @@ class Housekeeper:
         self._summarized_sizes: dict[BundleName, int] = {}
         self._is_sound: dict[PackName, bool] = {}
         """Whether each loose segment that retention has read or found truncated is intact."""
+        self._small: dict[BundleName, dict[PackName, int]] = {}
+        """The index of each small bundle."""
 
     def run_once(self, now_ms: int, *, compact: bool = True) -> None:
         """Make one pass. Retention comes first, because it frees the space that a new bundle needs."""
@@ -102,12 +121,20 @@ class Housekeeper:
             if each in sizes and sizes[each] == before.get(each)
         }
         self._summarized_sizes = sizes
-        for bundle in bundles:
-            if bundle not in self._summaries:
-                with suppress(DamageError):
-                    left = self.archive.surviving_segments(bundle, self.archive.read_index(bundle))
-                    self._summaries[bundle] = _summarize(list(left)) if left else []
+        self._small = {each: index for each, index in self._small.items() if each in self._summaries}
+        with TransferPool() as pool:
+            list(pool.map(self._read_index, [each for each in bundles if each not in self._summaries]))
+        self._summaries = dict(sorted(self._summaries.items()))  # Threads finish in any order.
         return list(chain(loose, *self._summaries.values()))
+
+    def _read_index(self, bundle: BundleName) -> None:
+        with suppress(DamageError):
+            index = self.archive.read_index(bundle)
+            left = self.archive.surviving_segments(bundle, index)
+            self._summaries[bundle] = _summarize(list(left)) if left else []
+            is_small = len(index) < SMALL_BUNDLE_SEGMENTS and sum(index.values()) < LARGE_SEGMENT_BYTES
+            if is_small and left == index:
+                self._small[bundle] = index
 
     def _restorable(
         self, names: Sequence[PackName], loose: Mapping[PackName, int], horizon_ms: int
@@ -149,7 +176,7 @@ class Housekeeper:
             self.report(f"removed {count:,} expired segments")
 
     def compact(self) -> None:
-        """Move small segments into bundles."""
+        """Move small segments and small bundles into larger bundles."""
         loose, bundles = self.archive.list_objects()
         starts = {(name.run, name.first) for name in self._known_segments(loose, bundles)}
         by_place = {(name.run, name.number): name for name in loose}
@@ -158,28 +185,62 @@ class Housekeeper:
                 with suppress(DamageError):
                     for name in self._delete_copied(bundle, left):
                         loose.pop(name, None)
-        for batch in plan_bundles(loose, starts, self.run):
-            if len(batch) > 1:
-                self._bundle(batch)
+        self._delete_merged(bundles)
+        bundled = {name: size for index in self._small.values() for name, size in index.items()}
+        attached = {name for index in self._small.values() for name in sorted(index)[1:]}
+        for batch in plan_bundles(loose | bundled, starts, self.run, attached):
+            sources = [each for each in self._small if _lies_within(each, batch)]
+            if _is_worth_bundling(batch, sources):
+                self._bundle(batch, [name for name in batch if name in loose], sources)
 
-    def _bundle(self, names: Sequence[PackName]) -> None:
-        """Replace consecutive segments with a bundle. A corrupt segment stays, and splits the bundle."""
-        target = self.archive.target
+    def _delete_merged(self, bundles: Sequence[BundleName]) -> None:
+        """Delete the small bundles of which a larger one has intact copies, as an interrupted pass leaves."""
+        for larger in bundles:
+            inner = [
+                each
+                for each in self._small
+                if each.run == larger.run
+                and larger.first <= each.first <= each.last <= larger.last
+                and each.numbers != larger.numbers
+            ]
+            copies = self._intact_copies(larger) if inner else {}
+            if merged := [each for each in inner if self._small[each].keys() <= copies.keys()]:
+                self.archive.delete(merged)
+                for each in merged:
+                    del self._small[each]
 
-        def fetch(part: Sequence[PackName]) -> list[tuple[PackName, bytes]]:
-            return [(name, target.get(str(name)) or b"") for name in part]
-
-        with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
-            parts = [names[start::PREFETCH_PACKS] for start in range(PREFETCH_PACKS)]
-            fetched = sorted(chain.from_iterable(pool.map(fetch, parts)))
-        for intact, series in groupby(fetched, lambda each: is_intact(str(each[0]), each[1])):
-            segments = dict(series)
+    def _bundle(
+        self, names: Sequence[PackName], loose: Sequence[PackName], sources: Sequence[BundleName]
+    ) -> None:
+        """Replace consecutive segments, which are `loose` or in the bundles `sources`, with one bundle. A
+        corrupt segment stays, and splits the bundle.
+        """
+        fetched: dict[PackName, bytes] = {}
+        with TransferPool() as pool:
+            for copies in pool.map(self._intact_copies, [*loose, *sources]):
+                fetched |= copies
+        for intact, group in groupby(names, fetched.__contains__):
+            series = list(group)
             if not intact:
-                self.report(f"could not compact {self.archive.url}/{min(segments)}: it is corrupt or missing")
-            elif len(segments) > 1:
-                bundle = self.archive.write_bundle(segments)
-                if len(self._delete_copied(bundle, segments)) < len(segments):
+                self.report(f"could not compact {self.archive.url}/{series[0]}: it is corrupt or missing")
+            elif _is_worth_bundling(series, sources):
+                bundle = self.archive.write_bundle({name: fetched[name] for name in series})
+                copies = self.archive.read_bundle(bundle)
+                if not all(is_intact(str(name), copies.get(name, b"")) for name in series):
                     raise DamageError(f"{self.archive.url}/{bundle} is corrupt: checksum mismatch")
+                merged = [each for each in sources if _lies_within(each, series)]
+                copied = [name for name in loose if name in copies]
+                self.archive.delete([*copied, *merged])
+
+    def _intact_copies(self, source: PackName | BundleName) -> dict[PackName, bytes]:
+        """Fetch a segment or a bundle, and return the segments that are intact."""
+        copies: dict[PackName, bytes] = {}
+        if isinstance(source, PackName):
+            copies = {source: self.archive.target.get(str(source)) or b""}
+        else:
+            with suppress(DamageError):
+                copies = self.archive.read_bundle(source)
+        return {name: data for name, data in copies.items() if is_intact(str(name), data)}
 
     def _delete_copied(self, bundle: BundleName, names: Iterable[PackName]) -> list[PackName]:
         """Read a bundle from the target, and delete and return the segments of which it has intact copies."""

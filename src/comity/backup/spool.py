@@ -1,9 +1,14 @@
-"""Buffers backup segments (packs) on the local disk, and uploads them to the target in order."""
+"""Buffers backup segments (packs) on the local disk, and uploads them to the target in order.
+
+Uploads never overlap: a recovery point that arrived before an earlier segment could not be restored. If the
+target is too slow for one request per segment, the waiting segments go into one bundle instead.
+"""
 
 from __future__ import annotations
 
 import fcntl
 import threading
+import time
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
@@ -11,8 +16,13 @@ from pathlib import Path
 from comity.backup.archive import Archive, is_intact
 from comity.backup.errors import BackupError
 from comity.backup.format import WHOLE, Pack, PackName, parse_pack_name
+from comity.backup.housekeeping import BUNDLE_BYTES, BUNDLE_SEGMENTS
+from comity.formats.versions import FIRST, WITH_BACKUP_BUNDLES
 
 RETRY_S = 1.0
+"""The pause after an upload has failed for good, such as for wrong credentials or a full disk."""
+MAX_BACKLOG_S = 2.0
+"""The waiting segments are joined if uploading them one by one would take longer than this."""
 
 
 class Spool:
@@ -38,11 +48,15 @@ class Spool:
         self._packs_in_memory: dict[PackName, bytes] = {}
         """Backup segments held in memory because writing them to the local disk failed."""
         self._added_bytes, self._uploaded_bytes = sum(left.values()), 0
+        self._format = FIRST
+        """The cluster's format version, which decides whether the backup may have bundles."""
+        self._upload_times_s = deque([0.0], maxlen=2)
+        """The durations of the last uploads. One that was slow does not yet make the target slow."""
+        self._upload_error = ""
         self._wakeup = threading.Event()
         self._closed = threading.Event()
         self.newest_point: PackName | None = None
         """The newest complete recovery point that was uploaded."""
-        self.last_error = ""
         self.broken_runs: set[str] = set()
         """The IDs of the backup runs with a segment that was lost or corrupted in the spool. Their later
         segments are not uploaded.
@@ -59,6 +73,11 @@ class Spool:
         return self._added_bytes - self._uploaded_bytes
 
     @property
+    def last_error(self) -> str:
+        """Why segments cannot be uploaded, or ""."""
+        return (self.archive.target.trouble if self._upload_queue else "") or self._upload_error
+
+    @property
     def full(self) -> bool:
         """Whether capture should pause until the backlog shrinks."""
         return self.pending_bytes >= self.max_bytes or bool(self._packs_in_memory)
@@ -70,6 +89,7 @@ class Spool:
             (self.path / str(name)).write_bytes(data)
         except OSError:
             self._packs_in_memory[name] = data
+        self._format = pack.format
         self._added_bytes += len(data)
         self._upload_queue.append((name, len(data)))
         self._wakeup.set()
@@ -77,25 +97,55 @@ class Spool:
     def upload_queued(self) -> bool:
         """Upload the queued backup segments in order. Return False if the backup target fails."""
         while self._upload_queue and not self._closed.is_set():
-            name, size = self._upload_queue[0]
-            file, data = self.path / str(name), b""
-            with suppress(OSError):
-                data = self._packs_in_memory.get(name) or file.read_bytes()
-            if not is_intact(str(name), data):
-                self.broken_runs.add(name.run)
-            if name.run not in self.broken_runs:
-                try:
-                    self.archive.write_pack(name, data)
-                except BackupError as error:
-                    self.last_error = str(error)
-                    return False
-                self.newest_point, self.last_error = name if name.kind == WHOLE else self.newest_point, ""
-            with suppress(OSError):
-                file.unlink()
-            self._packs_in_memory.pop(name, None)
-            self._upload_queue.popleft()
-            self._uploaded_bytes += size
+            segments = self._read_next()
+            try:
+                self._upload(segments)
+            except BackupError as error:
+                self._upload_error = str(error)
+                return False
+            for _ in range(len(segments) or 1):  # A segment of a broken run is dropped.
+                name, size = self._upload_queue[0]
+                with suppress(OSError):
+                    (self.path / str(name)).unlink()
+                self._packs_in_memory.pop(name, None)
+                self._upload_queue.popleft()
+                self._uploaded_bytes += size
         return True
+
+    def _read_next(self) -> dict[PackName, bytes]:
+        """Return the segments for the next upload, or none if the first in the queue cannot be uploaded."""
+        waiting, (first, _) = len(self._upload_queue), self._upload_queue[0]
+        is_behind = waiting * min(self._upload_times_s) > MAX_BACKLOG_S
+        count = min(waiting, BUNDLE_SEGMENTS) if is_behind and self._format >= WITH_BACKUP_BUNDLES else 1
+        segments: dict[PackName, bytes] = {}
+        total_bytes = 0
+        for position in range(count):  # Iterating over the queue would fail if it grew meanwhile.
+            name, size = self._upload_queue[position]
+            total_bytes += size
+            follows = (name.run, name.number) == (first.run, first.number + position)
+            if name.run in self.broken_runs or not follows or (segments and total_bytes > BUNDLE_BYTES):
+                break
+            data = b""
+            with suppress(OSError):
+                data = self._packs_in_memory.get(name) or (self.path / str(name)).read_bytes()
+            if not is_intact(str(name), data):
+                if not segments:  # Otherwise, the intact segments before it go first.
+                    self.broken_runs.add(name.run)
+                break
+            segments[name] = data
+        return segments
+
+    def _upload(self, segments: dict[PackName, bytes]) -> None:
+        if not segments:
+            return
+        began_s = time.monotonic()
+        if len(segments) > 1:
+            self.archive.write_bundle(segments)
+        else:
+            self.archive.write_pack(*next(iter(segments.items())))
+        self._upload_times_s.append(time.monotonic() - began_s)
+        self._upload_error = ""
+        self.newest_point = max((name for name in segments if name.kind == WHOLE), default=self.newest_point)
 
     def upload_until_closed(self) -> None:
         """Upload backup segments, retrying after failures, until the spool is closed."""

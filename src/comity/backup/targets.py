@@ -6,12 +6,13 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from comity.backup.errors import BackupError, TargetError, explain_denial
+from comity.backup.request_policy import Advance, Requester, TransientError, attempt_timeout_s
 from comity.security.redaction import redact_url
 from comity.system.files import (
     DRAFT_SUFFIX,
@@ -19,11 +20,29 @@ from comity.system.files import (
     replace_file,
 )
 
+CHUNK_BYTES = 64 << 10
+"""A download reports its progress in steps of this size."""
+DELETE_BATCH = 250
+"""The number of objects that one request deletes."""
+TRANSIENT_CODES = re.compile(r"\b(SlowDown|InternalError|RequestTimeout|IncompleteBody|OperationAborted)\b")
+"""S3's codes for errors that pass, which also come with the statuses 200, 400 and 409."""
+PERMANENT_5XX = (501, 505, 507)
+"""Not implemented, unsupported HTTP version, and out of space."""
+
+T = TypeVar("T")
+
 
 class Target(Protocol):
     """An object store that holds a backup. Its methods raise `TargetError`."""
 
     url: str
+
+    @property
+    def trouble(self) -> str:
+        """Why a request that is under way is being repeated, or ""."""
+
+    def fail_fast(self) -> None:
+        """Stop waiting out outages, for a caller that polls and has other work to do meanwhile."""
 
     def put(self, name: str, data: bytes) -> None:
         """Store an object durably."""
@@ -57,7 +76,25 @@ def _reason(error: Exception) -> str:
     text = getattr(error, "strerror", None) or str(error).partition("\n\nDebug source:")[0]
     summary, *body = re.split(r"(?=<\?xml|<Error>)", text, maxsplit=1)
     fields = re.findall(r"<(?:Code|Message)>([^<]*)", "".join(body))
+    # Only the debugging text says why a connection failed.
+    fields = fields or re.findall(r'(?<=message: ")[^"]+|InvalidCertificate|dns error', str(error))[:1]
     return " ".join(": ".join(part.rstrip(".: \ufeff") for part in [*fields, summary]).split())[:500]
+
+
+def _as_transient(error: Exception) -> TransientError | None:
+    """Return an error of obstore as a transient one, unless it is permanent. Only its text tells."""
+    text = str(error).partition("\n\nDebug source:")[0]
+    found = re.search(r"status code: (\d{3})", text)
+    status = int(found[1]) if found else 0
+    if (
+        status in (408, 429)
+        or (status >= 500 and status not in PERMANENT_5XX)
+        or TRANSIENT_CODES.search(text)
+    ):
+        return TransientError(_reason(error), is_reply=True)
+    if not found and re.search("HTTP error|error sending request|response body", text):
+        return TransientError(_reason(error), is_reply=False)
+    return None
 
 
 class Folder:
@@ -67,10 +104,15 @@ class Folder:
     its disk may have been unmounted.
     """
 
+    trouble = ""
+
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
         self.url = self.path.as_uri()
         self._device: int | None = None
+
+    def fail_fast(self) -> None:
+        """Do nothing: a request to a directory is never repeated."""
 
     def put(self, name: str, data: bytes) -> None:
         with _as_target_error(self.url):
@@ -109,7 +151,10 @@ class Folder:
 
 
 class Bucket:
-    """A target in S3, Google Cloud Storage or Azure, using obstore and each provider's usual credentials."""
+    """A target in S3, Google Cloud Storage or Azure, using obstore and each provider's usual credentials.
+
+    Its requests follow `comity.backup.request_policy`.
+    """
 
     def __init__(self, url: str) -> None:
         try:
@@ -117,42 +162,122 @@ class Bucket:
             from obstore.store import from_url
         except ImportError:
             raise BackupError(f"{url} requires comity's 'backup' extra: pip install obstore") from None
-        self.url, self._errors = url, (BaseError, ValueError)
+        self.url, self._errors = url, (BaseError, ValueError, OSError)
+        self._requester = Requester(url)
         endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
-        with _as_target_error(url, *self._errors):
-            self._store: Any = from_url(
-                url,
-                client_options={"allow_http": endpoint.startswith("http://"), "timeout": "2m"},
-                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},
-            )
+
+        @cache
+        def store_with(timeout_s: int) -> Any:
+            with _as_target_error(url, *self._errors):
+                return from_url(
+                    url,
+                    client_options={"allow_http": endpoint.startswith("http://"), "timeout": f"{timeout_s}s"},
+                    retry_config={"max_retries": 0},
+                )
+
+        self._store_with = store_with
+        self._store = store_with(attempt_timeout_s(0))
+
+    @property
+    def trouble(self) -> str:
+        return self._requester.trouble
+
+    def fail_fast(self) -> None:
+        self._requester.waits_out_outages = False
+
+    def _request(self, request: Callable[[Advance], T], upload_bytes: int = 0) -> T:
+        def attempt(advance: Advance) -> T:
+            with _as_target_error(self.url, *self._errors):
+                try:
+                    return request(advance)
+                except self._errors as error:
+                    if transient := _as_transient(error):
+                        raise transient from error
+                    raise
+
+        return self._requester.run(attempt, upload_bytes)
 
     def put(self, name: str, data: bytes) -> None:
         """Upload an object in a single request."""
-        with _as_target_error(self.url, *self._errors):
-            self._store.put(name, data, use_multipart=False)
+        store = self._store_with(attempt_timeout_s(len(data)))
+        self._request(lambda _: store.put(name, data, use_multipart=False), len(data))
 
     def get(self, name: str) -> bytes | None:
-        return self._read(lambda: self._store.get(name).bytes())
+        """Download an object. After an interruption, only the rest is requested."""
+        latest: tuple[str | None, list[bytes]] = (None, [])  # The ETag, and what has arrived.
+
+        def download(advance: Advance) -> bytes:
+            nonlocal latest
+            chunks = latest[1].copy()
+            size = sum(map(len, chunks))
+            if (reply := self._get_rest(name, latest[0], size)) is None:
+                reply, chunks, size = self._store.get(name), [], 0
+            latest = reply.meta["e_tag"], chunks
+            for chunk in reply.stream(min_chunk_size=CHUNK_BYTES):
+                chunks.append(chunk)
+                size += len(chunk)
+                advance(size)
+            return b"".join(chunks)
+
+        return self._request(partial(_unless_missing, download))
+
+    def _get_rest(self, name: str, e_tag: str | None, offset: int) -> Any:
+        """Request an object from `offset` on. Return None if the download must begin again."""
+        try:
+            if e_tag and offset:
+                return self._store.get(name, options={"range": {"offset": offset}, "if_match": e_tag})
+        except self._errors as error:  # The object has changed, or the store does not serve ranges.
+            if _as_transient(error):
+                raise
+        return None
 
     def get_start(self, name: str, size: int) -> bytes | None:
-        return self._read(lambda: self._store.get_range(name, start=0, end=size))
+        def download(_: Advance) -> bytes:
+            return bytes(self._store.get_range(name, start=0, end=size))
 
-    def _read(self, request: Callable[[], Any]) -> bytes | None:
-        with _as_target_error(self.url, *self._errors):
-            try:
-                return bytes(request())
-            except FileNotFoundError as error:
-                if re.search("<Code>(NoSuchBucket|ContainerNotFound)<", str(error)):
-                    raise
-                return None
+        return self._request(partial(_unless_missing, download))
 
     def sizes(self) -> dict[str, int]:
-        with _as_target_error(self.url, *self._errors):
-            return {each["path"]: each["size"] for page in self._store.list(chunk_size=1000) for each in page}
+        """List the objects. After an interruption, only the rest is requested."""
+        latest: dict[str, int] = {}
+
+        def list_rest(advance: Advance) -> dict[str, int]:
+            nonlocal latest
+            found = latest.copy()
+            if list(found) != sorted(found):  # Some stores list in no order, and so have no "rest".
+                found = {}
+            latest = found
+            for page in self._store.list(offset=max(found, default=None), chunk_size=1000):
+                found.update({each["path"]: each["size"] for each in page})
+                advance(len(found))
+            return found
+
+        return self._request(list_rest)
 
     def delete(self, names: Sequence[str]) -> None:
-        with _as_target_error(self.url, *self._errors):
-            self._store.delete(list(names))
+        for start in range(0, len(names), DELETE_BATCH):
+            batch = list(names[start : start + DELETE_BATCH])
+            # Some stores stop at an object that is missing, as it is if a request was repeated.
+            if not self._delete_all(batch) and len(batch) > 1:
+                for name in batch:
+                    self._delete_all([name])
+
+    def _delete_all(self, names: list[str]) -> bool:
+        def delete(_: Advance) -> bool:
+            self._store.delete(names)
+            return True
+
+        return bool(self._request(partial(_unless_missing, delete)))
+
+
+def _unless_missing(request: Callable[[Advance], T], advance: Advance) -> T | None:
+    """Make a request, and return None if its object is missing from a bucket that exists."""
+    try:
+        return request(advance)
+    except FileNotFoundError as error:
+        if re.search("<Code>(NoSuchBucket|ContainerNotFound)<", str(error)):
+            raise
+        return None
 
 
 def target_at(url: str) -> Target:

@@ -13,6 +13,7 @@ from comity.backup.archive import Archive, newest_recovery_point, restorable_poi
 from comity.backup.errors import BackupError, TargetError, format_time
 from comity.backup.format import WHOLE, BundleName, PackName
 from comity.backup.node_client import Nodes
+from comity.backup.request_policy import FIRST_NOTICE_S
 from comity.units import HOUR_S
 
 INTERVAL_S, OBJECTS_PER_REQUEST = 10, 1000
@@ -67,6 +68,8 @@ class TargetWatch:
     def trouble(self) -> str:
         """Why the state of the target is unknown, or ""."""
         waited_s = self._nodes.now_s() - self._began_s
+        if waited_s > FIRST_NOTICE_S and (outage := self._archive.target.trouble):
+            return outage
         if not self._error and waited_s > LISTING_TIMEOUT_S + self.interval_s:
             return f"{self._archive.url} has not answered for {waited_s:,.0f} s"
         return self._error

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import re
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -13,9 +12,10 @@ import pytest
 from tests.support.backup_cluster import BackupHarness, MemoryTarget, image_contents
 from tests.support.memory_cluster import Cluster
 
-from comity.backup.archive import PREFETCH_PACKS, Archive, expired_packs
+from comity.backup.archive import Archive, expired_packs
 from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import DATA, PARTIAL, WHOLE, DigestSample, Pack, PackName
+from comity.backup.request_policy import CONCURRENCY, TransferPool
 from comity.backup.spool import Spool
 from comity.system.limits import scaled_cache_bytes
 
@@ -101,7 +101,7 @@ def test_retention_by_a_replaced_process_keeps_the_first_snapshots_of_its_succes
     assert not expired_packs([PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], 5, "a")
 
 
-@pytest.mark.parametrize(("limit_bytes", "most_ahead"), [(1, 1), (35_000, 3), (1 << 20, PREFETCH_PACKS)])
+@pytest.mark.parametrize(("limit_bytes", "most_ahead"), [(1, 1), (35_000, 3), (1 << 20, CONCURRENCY)])
 def test_prefetching_is_limited_by_bytes_and_by_count(monkeypatch, limit_bytes: int, most_ahead: int) -> None:
     monkeypatch.setattr("comity.backup.archive.PREFETCH_BYTES", limit_bytes)
     archive, requested = Archive(MemoryTarget()), []
@@ -113,8 +113,8 @@ def test_prefetching_is_limited_by_bytes_and_by_count(monkeypatch, limit_bytes: 
     }
     for name, pack in packs.items():
         archive.target.put(str(name), archive.encode(str(name), pack))
-    names, submit = list(archive.list_packs()), ThreadPoolExecutor.submit
-    monkeypatch.setattr(ThreadPoolExecutor, "submit", lambda *args: requested.append(args) or submit(*args))
+    names, submit = list(archive.list_packs()), TransferPool.submit
+    monkeypatch.setattr(TransferPool, "submit", lambda *args: requested.append(args) or submit(*args))
     ahead = []
     for done, pack in enumerate(archive.read_packs(names)):
         assert pack == packs[names[done]]

@@ -72,10 +72,17 @@ def _recorded() -> tuple[dict[str, bytes], Contents]:
     return backup.shelf.objects, contents
 
 
-def recorded() -> tuple[dict[str, bytes], Contents]:
-    """Return the objects of an encrypted backup, and the keys at each of its recovery points."""
-    objects, contents = _recorded()
-    return dict(objects), contents
+def recorded(*, joined: bool = False) -> tuple[dict[str, bytes], Contents]:
+    """Return the objects of an encrypted backup, and the keys at each of its recovery points. If `joined` is
+    set, some segments are in small bundles, as in a slow target.
+    """
+    objects, contents = dict(_recorded()[0]), _recorded()[1]
+    if joined:
+        archive = Archive(SteppedTarget(objects), KEY)
+        names = list(archive.list_packs())
+        for pair in (names[:2], names[-2:]):
+            archive.write_bundle({name: objects.pop(str(name)) for name in pair})
+    return objects, contents
 
 
 def compact(target: Target) -> list[str]:
@@ -127,7 +134,7 @@ def test_crash_at_any_step_loses_nothing_and_the_next_pass_finishes() -> None:
         raise CrashError
 
     for step in count():
-        objects, contents = recorded()
+        objects, contents = recorded(joined=True)
         with suppress(CrashError):
             compact(SteppedTarget(objects, at_step(step, crash)))
             break
@@ -141,10 +148,11 @@ def test_crash_at_any_step_loses_nothing_and_the_next_pass_finishes() -> None:
 @pytest.mark.slow
 def test_restore_and_verification_succeed_if_compaction_runs_at_any_of_their_steps() -> None:
     for step in count():
-        objects, contents = recorded()
+        objects, contents = recorded(joined=True)
+        before = set(objects)
         meanwhile = at_step(step, lambda objects=objects: compact(SteppedTarget(objects)))
         assert restore_all(SteppedTarget(objects, meanwhile)) == contents
-        if not bundles_in(objects):
+        if set(objects) == before:
             break
     assert step > 2 * len(contents)
 

@@ -103,6 +103,7 @@ def from_backup(url: str, encryption_key: str, primary: Options | None, target: 
     archive.list_objects()  # This reports a wrong URL or key at once.
     if target.limits.is_comity:
         _require_other_cluster(archive, target)
+    archive.target.fail_fast()  # A standby polls, and its promotion must not wait for a bucket that is gone.
     if primary is None:
         return SegmentSource(TargetOrigin(archive), _refuse_block)
     cluster = _Cluster(primary)

@@ -1,0 +1,80 @@
+"""The spool keeps up with a slow target, and uploads no recovery point before the segments that it needs."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tests.support.backup_cluster import MemoryTarget
+
+from comity.backup import spool as spool_module
+from comity.backup.archive import Archive
+from comity.backup.format import WHOLE, Pack, PackName
+from comity.backup.housekeeping import Housekeeper
+from comity.backup.spool import Spool
+from comity.formats.versions import WITH_BACKUP_BUNDLES
+
+
+class SlowTarget(MemoryTarget):
+    """Needs `put_s` of virtual time for each upload, while its spool gains a recovery point each second."""
+
+    def __init__(self, path: Path, monkeypatch, put_s: float, points: int, version=WITH_BACKUP_BUNDLES):
+        super().__init__()
+        self.put_s, self.points, self.version = put_s, points, version
+        self.now_s, self.names, self.worst_lag_s = 0.0, [], 0.0
+        monkeypatch.setattr(spool_module, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        self.spool = Spool(Archive(self), path, 1 << 20)
+
+    def pass_time(self, seconds: float) -> None:
+        self.now_s += seconds
+        for number in range(len(self.names) + 1, min(int(self.now_s), self.points) + 1):
+            self.names.append(PackName("run", number, 1, 1000 * number, WHOLE))
+            self.spool.add(self.names[-1], Pack(self.version, [], None))
+        self.worst_lag_s = max(self.worst_lag_s, self.now_s - self.spool.newest_ms / 1000)
+
+    def put(self, name: str, data: bytes) -> None:
+        self.pass_time(self.put_s)
+        stored = self.stored()
+        assert stored == self.names[: len(stored)]
+        assert self.spool.newest_ms == 1000 * len(stored)
+        super().put(name, data)
+
+    def stored(self) -> list[PackName]:
+        return list(Archive(self).list_packs()) if self.objects else []
+
+    def run(self) -> None:
+        while len(self.names) < self.points:
+            self.pass_time(1)
+            assert self.spool.upload_queued()
+        self.spool.close()
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("put_s", [10, 2, 1.2])
+def test_lag_stays_bounded_and_compaction_merges_the_small_bundles(tmp_path, monkeypatch, put_s):
+    target = SlowTarget(tmp_path, monkeypatch, put_s, 60)
+    target.run()
+    assert target.worst_lag_s <= 4 * put_s + 1
+    assert target.stored() == target.names
+    later = MemoryTarget()
+    later.objects = target.objects
+    Housekeeper(Archive(later), "the_next_run", 1, pytest.fail).compact()
+    assert (len(later.objects), target.stored()) == (1, target.names)
+
+
+@pytest.mark.parametrize(("put_s", "version"), [(0.9, WITH_BACKUP_BUNDLES), (3, WITH_BACKUP_BUNDLES - 1)])
+def test_segments_are_not_joined_without_need_or_in_an_old_format(tmp_path, monkeypatch, put_s, version):
+    target = SlowTarget(tmp_path, monkeypatch, put_s, 10, version)
+    target.run()
+    assert list(target.objects) == list(map(str, target.names))
+
+
+def test_joined_segments_are_limited_in_size_and_end_before_a_corrupt_one(tmp_path, monkeypatch):
+    target = SlowTarget(tmp_path, monkeypatch, 5, 12)
+    target.pass_time(12)
+    monkeypatch.setattr(spool_module, "BUNDLE_BYTES", target.spool.pending_bytes // 4)
+    (tmp_path / str(target.names[10])).write_bytes(b"torn")
+    assert target.spool.upload_queued()
+    target.spool.close()
+    assert [len(each.numbers) for each in Archive(target).list_objects()[1]] == [3, 3, 2]
+    assert (target.stored(), target.spool.broken_runs) == (target.names[:10], {"run"})
+    assert (target.spool.newest_ms, target.spool.pending_bytes) == (10_000, 0)
