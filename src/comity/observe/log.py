@@ -49,6 +49,7 @@ WARNINGS = frozenset(
         "compaction failed and will be retried",
         "the clock of a peer is far ahead",
         "torn end of the log cut",
+        "tracing option ignored",
     }
 )
 """Events that are logged at the warning level, unless they are planned."""

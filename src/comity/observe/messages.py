@@ -142,6 +142,7 @@ MESSAGES = {
     "this node was removed from the cluster": "This node was removed from the cluster",
     "torn end of the log cut": "Truncated an incomplete record at the end of the WAL",
     "traces failed to be sent": "Could not export traces",
+    "tracing option ignored": "Ignoring a tracing option",
     "transaction left undecided": "Resolving an in-doubt transaction",
     "user cannot be read, and may do nothing": "Invalid ACL rules; denying all commands to this user",
     "users file is not stored until the upgrade is finalized": (

@@ -37,17 +37,23 @@ def open_url(
 
 
 def post_json(url: str, body: bytes, timeout_s: float) -> None:
-    """POST a JSON document. Raises `OSError` or `HTTPException` unless the server accepts it.
+    """POST a JSON document. Raises `OSError` or `HTTPException` unless the server accepts it."""
+    post(url, body, {"Content-Type": "application/json"}, timeout_s).close()
+
+
+def post(
+    url: str, body: bytes, headers: dict[str, str], timeout_s: float, context: ssl.SSLContext | None = None
+) -> Any:
+    """POST `body` to a URL that a user has configured, and return the response as `open_url` does.
 
     Credentials in the URL are sent as Basic authentication (RFC 7617). urllib would take them for a part of
     the host name, and repeat them in its error.
     """
-    headers = {"Content-Type": "application/json"}
     parts = urlsplit(url)
     if parts.username is not None:
         credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
-        headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
+        headers = {**headers, "Authorization": f"Basic {base64.b64encode(credentials).decode()}"}
     # urllib rejects spaces and control characters with an error that repeats the query and its secrets.
     path, query = quote(parts.path, string.punctuation), quote(parts.query, string.punctuation)
     url = parts._replace(netloc=parts.netloc.rpartition("@")[2], path=path, query=query).geturl()
-    open_url(url, body, headers, timeout_s).close()
+    return open_url(url, body, headers, timeout_s, context)

@@ -1,4 +1,4 @@
-"""Exports trace spans to an OpenTelemetry collector, using OTLP over HTTP with JSON.
+"""Exports trace spans to an OpenTelemetry collector, using OTLP over HTTP.
 
 See https://opentelemetry.io/docs/specs/otlp/. Each node exports its own spans, and the collector joins them.
 
@@ -8,23 +8,24 @@ simulation. A node keeps its last 4,096 spans as plain values instead.
 
 from __future__ import annotations
 
-import json
-from collections.abc import Sequence
-from http.client import HTTPException
+import os
+import random
+from collections.abc import Mapping, Sequence
 from typing import Any
-from urllib.parse import urlsplit
 
 from comity.node.runtime.messages import Span
 from comity.node.runtime.spans import parse_traceparent
-from comity.observe.log import error_text
 from comity.server.host_loop import HostLoop
-from comity.server.http_client import post_json
+from comity.server.otlp.collector import Collector, Outcome
+from comity.server.otlp.environment import Environment
 from comity.server.threads import Worker
 from comity.version import __version__
 
 EXPORT_INTERVAL_S = 1.0
-TIMEOUT_S = 5.0
-OTLP_TRACES_PATH = "/v1/traces"
+FIRST_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
+"""The pause after a failure. It doubles with each failure, and up to half of it is left out at random."""
+MAX_RETRY_S = 300.0
+"""For how long the same spans are sent again."""
 INTERNAL, SERVER = 1, 2
 """OTLP span kinds."""
 STATUS_ERROR = 2
@@ -38,79 +39,116 @@ OTEL_ATTRIBUTE_NAMES = {
 
 
 class Exporter:
-    """Periodically exports a node's spans to the collector in the setting `comity-traces-to`, if any."""
+    """Periodically exports a node's spans to the collector of `comity-traces-to` or of the environment.
+
+    It holds one batch until the collector has taken it. Meanwhile, new spans wait in the tracer's bounded
+    queue.
+    """
 
     def __init__(self, cluster: str, driver: HostLoop) -> None:
-        self.cluster = cluster
         self.driver = driver
-        self._collector_url = ""
+        self._context = driver.host.context
+        self._environment = Environment(os.environ)
+        self._resource = {
+            "service.name": "comity",
+            "service.namespace": cluster,
+            "service.instance.id": str(self._context.node),
+            **self._environment.resource,
+        }
+        self._setting: str | None = None
+        self._collector: Collector | None = None
         self._worker: Worker | None = None
-        self._failing = False
-        """Whether the last export failed. Only the first of consecutive failures is logged."""
+        self._batch: list[Span] = []
+        self._give_up_s = self._paused_until_s = 0.0
+        """The loop's time from which a failure drops the batch, and before which nothing is sent."""
+        self._backoff_s = FIRST_BACKOFF_S
+        self._last_failure: tuple[bool, bool] | None = None
+        """The kind of the last export's failure. Only the first of a series of one kind is logged."""
         self._scheduled = False
         """Whether the next export is scheduled. Without a collector, no timer runs."""
 
     def start(self) -> None:
         """Export periodically whenever a collector is configured."""
-        self.driver.host.context.settings.watch(self._configure)
+        for name, reason in self._environment.ignored.items():
+            self._log_ignored(name, reason)
+        self._context.settings.watch(self._configure)
+
+    def _log_ignored(self, name: str, reason: str) -> None:
+        self.driver.log_event("tracing option ignored", option=name, reason=reason)
 
     def _configure(self) -> None:
-        self._collector_url = self.driver.host.context.settings.text("comity-traces-to")
-        self.driver.host.context.tracer.set_export(wanted=bool(self._collector_url))
+        setting = self._context.settings.text("comity-traces-to")
+        if setting == self._setting:
+            return
+        self._setting, self._collector = setting, self._environment.collector(setting)
+        if setting and self._collector is None:
+            self._log_ignored(
+                "comity-traces-to", "OTEL_SDK_DISABLED or OTEL_TRACES_EXPORTER turns export off"
+            )
+        elif self._environment.collector("") not in (None, self._collector):
+            self._log_ignored(
+                "OTEL_EXPORTER_OTLP_ENDPOINT", "comity-traces-to replaces it and its credentials"
+            )
+        self._paused_until_s, self._backoff_s, self._last_failure = 0.0, FIRST_BACKOFF_S, None
+        if self._collector is None:
+            self._batch = []
+        self._context.tracer.set_export(wanted=self._collector is not None)
         self._schedule_export()
 
     def _schedule_export(self) -> None:
-        if self._collector_url and not self._scheduled:
+        if self._collector is not None and not self._scheduled:
             self._scheduled = True
             self.driver.loop.call_later(EXPORT_INTERVAL_S, self._export_spans)
 
     def _export_spans(self) -> None:
         self._scheduled = False
-        if self.driver.ended.is_set():
+        collector, now_s = self._collector, self.driver.loop.time()
+        if self.driver.ended.is_set() or collector is None:
             return
         self._schedule_export()
-        if self._worker is not None and self._worker.pending_tasks:
-            return  # The collector is slow, so the spans stay in the tracer's bounded queue.
-        spans = self.driver.host.context.tracer.drain()
-        if not spans:
+        if now_s < self._paused_until_s or (self._worker is not None and self._worker.pending_tasks):
+            return
+        if not self._batch:
+            self._batch, self._give_up_s = self._context.tracer.drain(), now_s + MAX_RETRY_S
+        if not (spans := self._batch):
             return
         if self._worker is None:
             self._worker = Worker(self.driver.loop, "comity-traces")
-        address, node = self._collector_url, str(self.driver.host.context.node)
+        outcomes: list[Outcome] = []
 
         def sent(error: BaseException | None) -> None:
-            if error is not None:
-                self.driver.host.context.tracer.dropped += len(spans)
-                if not self._failing:
-                    host = urlsplit(address).hostname
-                    self.driver.log_event("traces failed to be sent", to=host, error=error_text(error))
-            self._failing = error is not None
+            # The text of an unexpected error could hold a header.
+            self._on_outcome(collector, outcomes[0] if error is None else Outcome(type(error).__name__))
 
-        self._worker.submit(lambda: post(address, encode(spans, self.cluster, node)), sent)
+        self._worker.submit(lambda: outcomes.append(collector.export(encode(spans, self._resource))), sent)
+
+    def _on_outcome(self, collector: Collector, outcome: Outcome) -> None:
+        now_s, count = self.driver.loop.time(), len(self._batch)
+        if not outcome.is_retryable or now_s >= self._give_up_s:
+            rejected = count if outcome.rejected_spans is None else min(count, outcome.rejected_spans)
+            self._context.tracer.dropped += rejected
+            self._batch = []
+        if collector is not self._collector:
+            return
+        if outcome.is_retryable:
+            backoff_s = random.uniform(0.5, 1.0) * self._backoff_s
+            self._paused_until_s = now_s + max(backoff_s, outcome.retry_after_s)
+        self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S) if outcome.is_retryable else FIRST_BACKOFF_S
+        failure = (outcome.is_retryable, outcome.rejected_spans is None) if outcome.error else None
+        if failure not in (None, self._last_failure):
+            self.driver.log_event("traces failed to be sent", to=collector.host, error=outcome.error)
+        self._last_failure = failure
 
 
-def post(address: str, data: bytes) -> None:
-    """Send an encoded request to a collector. Raises `OSError`."""
-    parts = urlsplit(address)
-    url = parts._replace(
-        path=parts.path.rstrip("/").removesuffix(OTLP_TRACES_PATH) + OTLP_TRACES_PATH
-    ).geturl()
-    try:
-        post_json(url, data, TIMEOUT_S)
-    except HTTPException as error:
-        raise OSError(f"{error!r}") from error
-
-
-def encode(spans: Sequence[Span], cluster: str, node: str) -> bytes:
-    """Encode spans as an `ExportTraceServiceRequest`."""
-    resource = {"service.name": "comity", "service.namespace": cluster, "service.instance.id": node}
+def encode(spans: Sequence[Span], resource: Mapping[str, str]) -> dict[str, Any]:
+    """Return the JSON form of an `ExportTraceServiceRequest`."""
     scope = {
         "scope": {"name": "comity", "version": __version__},
         "spans": [_encode_span(span) for span in spans],
     }
-    return json.dumps(
-        {"resourceSpans": [{"resource": {"attributes": _encode_attributes(resource)}, "scopeSpans": [scope]}]}
-    ).encode()
+    return {
+        "resourceSpans": [{"resource": {"attributes": _encode_attributes(resource)}, "scopeSpans": [scope]}]
+    }
 
 
 def _encode_span(span: Span) -> dict[str, Any]:
@@ -134,7 +172,7 @@ def _encode_span(span: Span) -> dict[str, Any]:
     }
 
 
-def _encode_attributes(fields: dict[str, Any]) -> list[dict[str, Any]]:
+def _encode_attributes(fields: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [
         {"key": name, "value": {"intValue": str(value)} if isinstance(value, int) else {"stringValue": value}}
         for name, value in fields.items()

@@ -9,8 +9,9 @@ import pytest
 from tests.support.notifications import send_alert, serving
 
 from comity.ops import admin_http
-from comity.server import certificates, notifier, tracing
+from comity.server import certificates, notifier
 from comity.server.http_client import post_json
+from comity.server.otlp.collector import Collector, traces_url
 
 
 @pytest.fixture(autouse=True)
@@ -36,8 +37,7 @@ def test_redirected_post_counts_as_failed(status):
         delivered, (note,) = send_alert(f"http://127.0.0.1:{port}/hook")
         assert not delivered
         assert str(status) in note["error"]
-        with pytest.raises(OSError, match=str(status)):
-            tracing.post(f"http://127.0.0.1:{port}", b"{}")
+        assert str(status) in Collector(f"http://127.0.0.1:{port}").export({}).error
         assert admin_http.post_json(f"127.0.0.1:{port}", "/members", {})[0] == status
 
 
@@ -129,7 +129,7 @@ def test_only_requests_to_other_machines_use_the_proxy(monkeypatch):
 def test_collector_url_keeps_its_query(path):
     paths = []
     with serving(path_recorder(paths)) as port:
-        tracing.post(f"http://127.0.0.1:{port}{path}?token=a/", b"{}")
+        Collector(traces_url(f"http://127.0.0.1:{port}{path}?token=a/")).export({})
     assert paths == ["/v1/traces?token=a/"]
 
 
