@@ -57,6 +57,16 @@ groups:
         for: 0s
         annotations:
           summary: "A node's TLS certificate expires within 14 days or has expired. Peers and clients reject an expired certificate. Run `comity deploy renew`, or `comity certs renew` if you installed the nodes yourself. Nodes reload certificates without a restart."
+      - alert: ComityOpenAccess
+        expr: "max(comity_open_access) > 0"
+        for: 0s
+        annotations:
+          summary: "The nodes use TLS, but the user `default` can read or write all keys, or change users, without a password. Give your clients their own users and create an admin with `comity user add admin`. Then run `comity cli ACL SETUSER default off resetpass`. If open access is intended, start the nodes with `--insecure`."
+      - alert: ComityUsersOutdated
+        expr: "max by (outdated_node) (comity_users_outdated) > 0"
+        for: 0s
+        annotations:
+          summary: "A node has missed the deletion of a user, or another change that takes access away. It still admits that user to keyspaces that stay available in a partition. Reconnect the node, or keep it stopped until it can reach the others. The alert ends once the node has caught up."
       - alert: ComityVersionsDiffer
         expr: "count(count by (version) (comity_build_info)) > 1 or count(comity_ready) > count(comity_build_info)"
         for: 3600s

@@ -8,6 +8,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit, exit_on_invalid_value
 from comity.cli.options import Url
+from comity.cli.user_changes import execute_and_warn
 from comity.parsing.scalars import parse_whole_duration
 
 app = typer.Typer(add_completion=False, help="Issue or revoke expiring access tokens.")
@@ -43,5 +44,5 @@ def revoke(
     Example:
       comity token revoke TOKEN_ID
     """
-    execute_or_exit("token", url, "COMITY.TOKEN", "REVOKE", number)
+    execute_and_warn("token", url, "COMITY.TOKEN", "REVOKE", number)
     typer.echo(f"revoked: {number}")

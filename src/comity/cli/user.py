@@ -10,6 +10,7 @@ import typer
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
 from comity.cli.password_input import ask_password
+from comity.cli.user_changes import execute_and_warn
 from comity.observe.tables import format_table
 
 app = typer.Typer(add_completion=False, help="Manage users and their passwords.")
@@ -66,7 +67,7 @@ def _set_password(name: str, url: str, rules: list[str]) -> None:
     from comity.security.passwords import argon2_hash
 
     given = ask_password("user", "comity user add NAME", twice=True)
-    execute_or_exit("user", url, "ACL", "SETUSER", name, *rules, argon2_hash(given))
+    execute_and_warn("user", url, "ACL", "SETUSER", name, *rules, argon2_hash(given))
 
 
 @app.command("list")
@@ -78,7 +79,7 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
       comity user list
     """
     rows = [("user", "rules")]
-    for line in execute_or_exit("user", url, "ACL", "LIST"):
+    for line in execute_and_warn("user", url, "ACL", "LIST"):
         _, name, rules = line.split(" ", 2)
         rows.append((name, " ".join(word for word in rules.split() if word[0] not in "#$")))
     if as_json:
@@ -92,10 +93,12 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
 def remove(name: Name, url: Url = "") -> None:
     """Delete a user and close that user's connections on all nodes.
 
+    Warns of each node that has missed the deletion, and still serves some keyspaces to the user.
+
     \b
     Example:
       comity user remove analyst
     """
-    if not execute_or_exit("user", url, "ACL", "DELUSER", name):
+    if not execute_and_warn("user", url, "ACL", "DELUSER", name):
         fail("user", f"there is no user {name!r}; see comity user list", 2)
     typer.echo(f"removed: {name}")

@@ -444,6 +444,7 @@ class Components:
             self.access.gate,
             unavailable,
             hooks.send_alert,
+            local.is_open,
             self.history.tick,
         )
 

@@ -394,6 +394,14 @@ class _Collector:
             "Settings that have no effect in the replication mode of a keyspace, counted per keyspace.",
             value=sum(map(len, host.cluster_status.ineffective_settings().values())),
         )
+        text = "1 if this node uses TLS without `--insecure`, but the user `default` needs no password."
+        yield GaugeMetricFamily("comity_open_access", text, value=host.alerts.is_open())
+        text = "1 for a member that has missed a change that takes access away from a user."
+        outdated = GaugeMetricFamily("comity_users_outdated", text, labels=["outdated_node"])
+        recorded = host.alerts.outdated_users()
+        for node in sorted({host.config.node, *recorded}):
+            outdated.add_metric([str(node)], node in recorded)
+        yield outdated
         yield GaugeMetricFamily(
             "comity_hottest_key_share",
             "Fraction of this node's commands that access its hottest key; 0 if no key is hot.",

@@ -303,6 +303,30 @@ def _commands_named_by(name: str) -> frozenset[str]:
     return SUBCOMMANDS.get(name, frozenset()) | ({name} & ALL_ACL_NAMES)
 
 
+def keeps_passwords(before: User, after: User) -> bool:
+    """Return whether a changed user accepts every password that it accepted before."""
+    return after.nopass or (not before.nopass and set(before.passwords) <= set(after.passwords))
+
+
+def keeps_access(before: User, after: User) -> bool:
+    """Return whether a change of a user certainly takes nothing away. Patterns are compared as text."""
+    keeps_logins = not before.enabled or (after.enabled and keeps_passwords(before, after))
+    return keeps_logins and all(
+        any(_covers(new, old) for new in (after.root, *after.selectors))
+        for old in (before.root, *before.selectors)
+    )
+
+
+def _covers(new: Selector, old: Selector) -> bool:
+    return (
+        old.allowed_commands() <= new.allowed_commands()
+        and old.allowed_first_arguments() <= new.allowed_first_arguments()
+        and (new.all_keys or (not old.all_keys and set(old.keys) <= set(new.keys)))
+        and (new.all_channels or (not old.all_channels and set(old.channels) <= set(new.channels)))
+        and (new.databases is None or (old.databases is not None and {*old.databases} <= {*new.databases}))
+    )
+
+
 def redact_rule(rule: bytes) -> bytes:
     """Return a rule in a form that is safe to log: a possible password is cut after its first byte."""
     word = rule.lower()

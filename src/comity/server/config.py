@@ -165,6 +165,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 admin=self.admin,
                 users=self._users(),
                 insecure=self.insecure,
+                has_tls=bool(self.secrets),
                 invitation=self.invitation,
                 records_destructive=not self.charters_only,
                 charters=charters,

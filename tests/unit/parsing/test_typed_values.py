@@ -158,7 +158,7 @@ def test_ambiguous_time_is_rejected(text):
 @pytest.fixture
 def sent(monkeypatch):
     commands = []
-    monkeypatch.setattr(user, "execute_or_exit", lambda *words: commands.append(words))
+    monkeypatch.setattr(user, "execute_and_warn", lambda *words: commands.append(words))
     monkeypatch.setattr("comity.security.passwords.argon2_hash", lambda password: f"hash of {password}")
     return commands
 

@@ -110,6 +110,12 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     ),
     "disk full": ({"comity_disk_free_bytes": 5}, {}, {"DiskFullSoon": A}),
     "certificate": ({"comity_certificate_ends_seconds": 1000}, {}, {"CertificateEnds": A}),
+    "open access": ({"comity_open_access": 1}, {}, {"OpenAccess": ""}),
+    "missed revocation": (
+        {"comity_users_outdated outdated_node='1'": 0},
+        {"comity_users_outdated outdated_node='1'": 1},
+        {"UsersOutdated": ""},
+    ),
     "violation": ({f"comity_promise_holds {ORDERS}": 0}, {}, {"PromiseBroken": ORDERS}),
     "clock ahead": ({"comity_time_seconds": lambda t: t + 3}, {}, {"ClocksDiffer": A}),
     "clock behind": ({"comity_time_seconds": lambda t: t - 3}, {}, {"ClocksDiffer": A}),

@@ -23,7 +23,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security.names import name_of
 from comity.security.rights import CHANNEL, COMMAND, Denial, Permissions
-from comity.security.users import DEFAULT_USER, RuleError, User, read
+from comity.security.users import DEFAULT_USER, RuleError, User, keeps_passwords, read
 from comity.store.command import Command
 from comity.store.command_table import TABLE, find_subcommand
 from comity.store.compat import replies
@@ -385,8 +385,7 @@ class AccessControl:
 
 def _revokes_login(before: User, after: User) -> bool:
     """Return whether a change of a user ends one of its ways to log in."""
-    keeps_passwords = after.nopass or (not before.nopass and set(before.passwords) <= set(after.passwords))
-    return not (after.enabled and keeps_passwords)
+    return not (after.enabled and keeps_passwords(before, after))
 
 
 def denial_text(user: bytes, denied: Denial) -> bytes:

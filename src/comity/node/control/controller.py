@@ -34,6 +34,7 @@ from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.coordinator import MigrationCoordinator
 from comity.node.control.migration.external_source import NamespaceCleaner
+from comity.node.control.outdated_users import OutdatedUsers
 from comity.node.control.rebalancer import Rebalancer
 from comity.node.control.split_merge import SplitMergePolicy
 from comity.node.control.swap_coordinator import SwapCoordinator
@@ -130,6 +131,7 @@ class Controller:
         self.rebalancer = Rebalancer(self.context, SplitMergePolicy(self.context, self.candidate_nodes))
         self.swaps = SwapCoordinator(self.context, self.metadata, self.router, self._run_now)
         self.namespace_cleaner = NamespaceCleaner(self.context)
+        self.outdated_users = OutdatedUsers(self.metadata, self._confirmed_versions)
         self.migrations = MigrationCoordinator(
             self.context,
             self.reports,
@@ -151,6 +153,7 @@ class Controller:
 
     def on_catalogue_changed(self) -> None:
         """Schedule the controller to run at once, because the new catalogue may require further changes."""
+        self.outdated_users.on_catalogue_changed()
         self._proposal_deadline_ns = 0
         self._set_deadline(self.context.now_ns)
 
@@ -288,9 +291,10 @@ class Controller:
     def _next_change(self, catalogue: Catalogue) -> Catalogue | None:
         """Return the catalogue with the next required change applied, or None if no change is needed."""
         if catalogue.users_changed and self._acl_change_propagated(catalogue):
-            return definition.with_acl_change_confirmed(catalogue)
+            return self.outdated_users.with_missing_nodes(definition.with_acl_change_confirmed(catalogue))
         change = (
-            self.swaps.next_change(catalogue)
+            self.outdated_users.next_change(catalogue)
+            or self.swaps.next_change(catalogue)
             or self.migrations.next_change(catalogue)
             or self._update_machine_labels(catalogue)
         )

@@ -26,6 +26,11 @@ _LAST_FAST_BUCKET = bisect_left(BUCKETS_NS, SLOW_FSYNC_NS)
 MIN_SLOW_FSYNCS = 3
 """Slow WAL fsyncs required between two evaluations. One or two may be just a brief disk stall."""
 DISK_STALLED_ALERT = "disk-stalled"
+USERS_OUTDATED_ALERT = "users-outdated"
+USERS_OUTDATED_TEXT = (
+    "has missed a change that takes access away from a user. While it runs, it admits that user to the "
+    "keyspaces that stay available in a partition"
+)
 DISK_FREE_DIVISOR = 10
 """A disk is nearly full if its free space is below its size divided by this number."""
 CERTIFICATE_WARNING_S = 14 * 86_400
@@ -72,6 +77,10 @@ class AlertInput(NamedTuple):
     cluster_format: int = 0
     newest_formats: Mapping[int, int] = {}
     """By node, the newest cluster format version that it supports."""
+    is_open: bool = False
+    """Whether a node that should be secure admits clients without a login."""
+    outdated_users: Sequence[int] = ()
+    """The members that have missed a revocation."""
 
 
 Findings = dict[str, str]
@@ -214,6 +223,17 @@ def certificate_expiring(cluster: AlertInput) -> Findings:
             ended = "has expired" if left_s <= 0 else f"expires in {int(left_s // DAY_S)} days"
             found[f"node {node}"] = f"its certificate {ended}"
     return found
+
+
+def open_access(cluster: AlertInput) -> Findings:
+    """Report a cluster that has TLS, but needs no login."""
+    text = "the user default needs no password, so anyone who can reach a port has access"
+    return {"cluster": text} if cluster.is_open else {}
+
+
+def users_outdated(cluster: AlertInput) -> Findings:
+    """Find members that have missed a revocation."""
+    return {f"node {node}": USERS_OUTDATED_TEXT for node in cluster.outdated_users}
 
 
 def guarantee_violated(cluster: AlertInput) -> Findings:
@@ -505,6 +525,29 @@ RULES = (
         certificate_expiring,
         0,
         topic="tls",
+    ),
+    Rule(
+        "open-access",
+        "The nodes use TLS, but the user `default` can read or write all keys, or change users, without a "
+        "password.",
+        "Give your clients [their own users](../operating/access-control.md) and create an admin with "
+        "`comity user add admin`. Then run `comity cli ACL SETUSER default off resetpass`. If open access is "
+        "intended, start the nodes with `--insecure`.",
+        "max(comity_open_access) > 0",
+        open_access,
+        0,
+        topic="security",
+    ),
+    Rule(
+        USERS_OUTDATED_ALERT,
+        "A node has missed the deletion of a user, or another change that takes access away. It still admits "
+        "that user to keyspaces that stay available in a partition.",
+        "Reconnect the node, or keep it stopped until it can reach the others. The alert ends once the node "
+        "has [caught up](../operating/access-control.md#when-changes-take-effect).",
+        "max by (outdated_node) (comity_users_outdated) > 0",
+        users_outdated,
+        0,
+        topic="security",
     ),
     Rule(
         "versions-differ",

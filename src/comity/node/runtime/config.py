@@ -177,6 +177,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     audit: bool = False
     # Whether the operator has declared that anyone who can reach the ports may do everything.
     insecure: bool = False
+    # Whether the node has a certificate, so that its operator expects clients to log in.
+    has_tls: bool = False
     # The secret seed from which passwords and keys are generated.
     entropy: bytes = b""
     # Where this node runs, as advertised to its peers.

@@ -18,7 +18,14 @@ from comity.keyspaces.catalogue import Alert, with_alerts
 from comity.node.auth.write_gate import WriteGate
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.runtime.alert_rules import DISK_STALLED_ALERT, KEYSPACE_UNAVAILABLE, RULES, AlertInput
+from comity.node.control.outdated_users import nodes_with_outdated_users
+from comity.node.runtime.alert_rules import (
+    DISK_STALLED_ALERT,
+    KEYSPACE_UNAVAILABLE,
+    RULES,
+    USERS_OUTDATED_ALERT,
+    AlertInput,
+)
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
 from comity.node.runtime.timers import TimerId
@@ -49,6 +56,8 @@ class AlertManager:
     unavailable: AvailabilityAlert
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None]
     """Sends a notification, see `DriverHooks.send_alert`."""
+    is_open: Callable[[], bool]
+    """Returns whether this node should be secure, but admits clients without a login."""
     on_tick: Callable[[], None] = lambda: None
     """Called on every node at each evaluation, for periodic work that needs no wake-up of its own."""
     _detected_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
@@ -111,6 +120,10 @@ class AlertManager:
             if not alert.notified and name not in self._notifications_in_flight | self._notified_alerts:
                 self._notify(name, alert)
 
+    def outdated_users(self) -> list[int]:
+        """Return the members that have missed a revocation."""
+        return nodes_with_outdated_users(self.metadata.catalogue)
+
     def _check_leader(self, now_ns: int) -> None:
         """Send one alert if this node has known no metadata leader for `NO_LEADER_TIMEOUT_NS`."""
         leader = self.metadata.router.default.leader
@@ -146,6 +159,9 @@ class AlertManager:
             since_ns, last_ns = self._detected_ns.get(name, (now_ns, now_ns))
             interrupted = name not in known and now_ns - last_ns > 2 * EVALUATION_INTERVAL_NS
             self._detected_ns[name] = (now_ns if interrupted else since_ns, now_ns)
+        for name in sorted(self._firing_conditions.keys() - known.keys()):
+            if name.startswith(USERS_OUTDATED_ALERT):  # The controller ends these.
+                self._send(name, "resolved", self.context.wall_ms, firing=False)
         self._firing_conditions = found
 
     def _update_catalogue(self, now_ns: int) -> None:
@@ -214,6 +230,8 @@ class AlertManager:
             absences=self.cluster_status.absences(),
             cluster_format=self.context.format,
             newest_formats=self.cluster_status.newest_formats(),
+            is_open=self.is_open(),
+            outdated_users=self.outdated_users(),
             standby_lag_ms=self.gate.latest.lag_ms(self.context.wall_ms),
         )
 

@@ -12,6 +12,7 @@ from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.manager import ClientManager
 from comity.node.control.disk_stalls import DiskStalls
+from comity.node.control.outdated_users import nodes_with_outdated_users
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
@@ -23,6 +24,7 @@ from comity.node.status.quorum import quorum_loss
 from comity.node.status.readiness import Readiness
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
+from comity.security.rights import is_open
 from comity.units import SECOND_NS
 
 SHOWN_STALL_NS = 5 * SECOND_NS
@@ -55,6 +57,14 @@ class LocalStatus:
         """
         default = self.access.users[DEFAULT_USER_NAME]
         return self.config.insecure and default.unrestricted and default.user.nopass
+
+    def is_open(self) -> bool:
+        """Return whether the node has TLS and no --insecure, but admits clients without a login."""
+        return (
+            self.config.has_tls
+            and not self.config.insecure
+            and is_open(self.access.users[DEFAULT_USER_NAME].user)
+        )
 
     def health(self) -> tuple[bool, str]:
         """Return whether this node can serve every keyspace, and a message that explains its state."""
@@ -127,6 +137,8 @@ class LocalStatus:
             "quorum_lost": quorum_loss(config.node, self.reconciler.metadata.members, self.peers),
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,
+            "open_access": self.is_open(),
+            "outdated_users": nodes_with_outdated_users(catalogue),
             "encrypted": wal.cipher is not None,
             "needs_join_token": catalogue.acl_enforced,
             "stopping": context.stopping,

@@ -187,6 +187,8 @@ class Survey:
             ineffective_settings=view.get("ineffective_settings", {}),
             disk_stalls={int(n): text for each in answers for n, text in each.get("disk_stalls", {}).items()},
             standby_lag_ms=min((each.get("standby_lag_ms", 0) for each in answers), default=0),
+            is_open=any(each.get("open_access") for each in answers),
+            outdated_users=self.newest_answer.get("outdated_users", ()),
             absences=dict(sorted(self.absences.items())),
             cluster_format=0
             if self.unchecked

@@ -9,6 +9,7 @@ from comity.node.status.survey import Report, name_nodes
 from comity.node.status.verdict import judge
 from comity.ops import admin_http
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
+from comity.ops.login import current
 from comity.ops.node_status import NodeStatus
 from comity.ops.scrub import ClusterIntegrity, describe_repair
 from comity.version import __version__
@@ -60,6 +61,8 @@ def check_this_machine(seen: Sequence[NodeStatus], reports: Sequence[Report]) ->
     for each in seen:
         if each.status is None:
             continue
+        if each.admin and current().is_certificate_only:
+            continue  # An admin port would need a token, and issuing one can change the catalogue.
         if not each.admin or (admin_http.ask(each.admin, "/status") or {}).get("node") != each.node:
             text = f"the admin port of node {each.node} cannot be queried from this machine"
             remedy = (
