@@ -95,8 +95,8 @@ class TargetWatch:
         began_s = self._began_s = self._nodes.now_s()
         own = point if point is not None and point.run == self._run else None
         try:
-            self._find_losses(own.first if own else 0)
-            if self._archive.repair_label():
+            has_lost = self._find_losses(own.first if own else 0)
+            if self._archive.repair_label() and not has_lost:
                 self._note_loss(f"{self._archive.url}/label was deleted or damaged, and has been rewritten")
             self._obstacle = self._key_problem()
             if own is None and began_s >= self._next_earlier_check_s:
@@ -110,7 +110,8 @@ class TargetWatch:
             self._error, self.checked_s = "", began_s
         self._began_s = math.inf
 
-    def _find_losses(self, first_needed: int) -> None:
+    def _find_losses(self, first_needed: int) -> bool:
+        """Note the stored objects that are missing or have another size, and return whether there are any."""
         archive = self._archive
         stored = archive.stored_sizes.copy()
         listed = archive.target.sizes()
@@ -133,6 +134,7 @@ class TargetWatch:
             else:
                 archive.stored_sizes.pop(name, None)
         self._lost = (max(needed), loss) if needed else (0, "")
+        return bool(lost)
 
     def _note_loss(self, loss: str) -> None:
         if not self.recent_loss.startswith(f"{loss} ("):

@@ -216,6 +216,8 @@ def stop(url: Url = "") -> None:
         else "the backup has no recovery point"
     )
     typer.echo(f"stopped; {newest}")
+    if progress.recent_loss:
+        typer.echo(f"warning: older recovery points may be lost: {progress.recent_loss}", err=True)
     if shortfall := describe_shortfall(progress, is_complete=whole):
         fail(
             "backup stop",
