@@ -70,9 +70,10 @@ class TargetWatch:
         waited_s = self._nodes.now_s() - self._began_s
         if waited_s > FIRST_NOTICE_S and (outage := self._archive.target.trouble):
             return outage
-        if not self._error and waited_s > LISTING_TIMEOUT_S + self.interval_s:
+        trouble = (self._archive.target.trouble if waited_s >= 0 else "") or self._error
+        if not trouble and waited_s > LISTING_TIMEOUT_S + self.interval_s:
             return f"{self._archive.url} has not answered for {waited_s:,.0f} s"
-        return self._error
+        return trouble
 
     @property
     def recent_loss(self) -> str:

@@ -191,6 +191,15 @@ def test_idle_backup_ages_while_its_target_cannot_be_listed(monkeypatch, tmp_pat
     assert (site.check().newest_ms, before.trouble) == (before.newest_ms, "the target is down")
 
 
+def test_check_that_waits_out_an_outage_reports_its_cause(monkeypatch, tmp_path) -> None:
+    site, seen = Site(tmp_path), []
+    site.settle()
+    shelf, sizes = site.backup.shelf, site.backup.shelf.sizes()
+    monkeypatch.setattr(shelf, "trouble", "SlowDown")
+    monkeypatch.setattr(shelf, "sizes", lambda: seen.append(site.service.progress().trouble) or sizes)
+    assert (site.check().trouble, seen) == ("", ["SlowDown"])
+
+
 def test_node_passes_on_a_request_for_a_check_and_notices_an_old_process(tmp_path) -> None:
     site = Site(tmp_path)
     capture = site.service.capture

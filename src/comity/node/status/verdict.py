@@ -89,6 +89,8 @@ def _backup(survey: Survey) -> str:
         # Only a node that is in touch with the majority is sure to know of a backup.
         is_known = any(status.ready for status in survey.measured.values())
         return "none is running" if is_known else UNKNOWN
+    if any(each.damage for each in backups):
+        return "the newest recovery point cannot be restored"
     newest = min(backups, key=lambda each: (not each.newest_ms, each.age_ms))
     if not newest.newest_ms:
         return "running, but it has no recovery point yet"

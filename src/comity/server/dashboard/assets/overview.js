@@ -9,6 +9,7 @@ import { topology } from "./topology.js";
 function backupTile(cluster, statuses) {
   const [backup] = statuses.flatMap((status) => status.backup ?? []).sort((a, b) => a.age_ms - b.age_ms);
   if (!backup) return ["Backup age", statuses.length ? styledText("faint", cluster.verdict.areas.backup === "unknown" ? "unknown" : "no backup") : "–"];
+  if (backup.damage) return ["Backup age", styledText("bad", "damaged"), backup.damage];
   if (!backup.newest_ms) return ["Backup age", styledText("warn", "none yet"), backup.trouble];
   const isBad = cluster.verdict.problems.some(({ topic, level }) => topic === "backup" && level === "problem");
   return ["Backup age", styledText(isBad && "bad", formatDuration(backup.age_ms / 1000)), backup.trouble];
