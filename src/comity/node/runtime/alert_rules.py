@@ -693,6 +693,7 @@ RULES = (
         "max(comity_backup_damaged) > 0",
         backup_damaged,
         0,
+        topic="backup",
     ),
     Rule(
         "backup-outdated",
@@ -700,6 +701,7 @@ RULES = (
         "Restart the backup process with the nodes' version.",
         "max(comity_backup_outdated) > 0",
         backup_outdated,
+        topic="backup",
     ),
     Rule(
         "scrub-overdue",
