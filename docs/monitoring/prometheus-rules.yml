@@ -76,7 +76,7 @@ groups:
         expr: "min(comity_newest_format) > max(comity_cluster_format) and count(comity_newest_format) == count(up{job='comity'})"
         for: 86400s
         annotations:
-          summary: "All nodes have been upgraded, but the features that need the new cluster format are still off. Once you no longer want to roll back, run `comity upgrade finalize`."
+          summary: "All nodes have been upgraded, but the features that need the new cluster format are still off. Once you no longer want to roll back, run `comity upgrade finalize` or `comity deploy upgrade --finalize`."
       - alert: ComityPromiseBroken
         expr: "min by (keyspace) (comity_promise_holds) == 0"
         for: 0s

@@ -36,6 +36,7 @@ class FakePeers:
         self.announced: dict[int, str] = {}
         self.rejection_reason = ""
         self.rejected: dict[int, str] = {}
+        self.seen_without_data_ns: dict[int, int] = {}
 
     def directory_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         return self.rejection_reason

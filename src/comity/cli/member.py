@@ -288,8 +288,8 @@ def remove(
     if node in voters and down and 2 * len(down) >= len(voters) - 1:
         fail(
             "member",
-            f"without node {node}, the cluster would have no quorum, because node {down[0]} is down; nothing "
-            f"was changed; start node {down[0]}, or remove it first with `comity member remove {down[0]}`",
+            f"without node {node}, the cluster would have no quorum, because node {down[0]} is down or cut "
+            f"off; nothing was changed; bring it back, or first run `comity member remove {down[0]}`",
             1,
         )
     if keyspace == "default" and node in leader.addresses:

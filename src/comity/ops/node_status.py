@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 STATUS_TIMEOUT_S = 2.0
 MAX_CONCURRENT_QUERIES = 16
+RELAY_WAIT_S = 0.5
+"""The time that the nodes get to fetch the status of a peer that has not answered this machine."""
 
 
 class NoNodeReachableError(RuntimeError):
@@ -94,8 +96,13 @@ def query_addresses(
 
 def query_reports(seen: Sequence[NodeStatus]) -> list[Report]:
     """Ask the members that have responded for what else `comity.node.status.verdict.judge` needs."""
+    missing = [str(each.node) for each in seen if each.status is None]
     with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
-        return list(pool.map(_report, seen))
+        reports = list(pool.map(_report, seen))
+        if any(each.status and each.status.get("links", {}).get(node) for each in seen for node in missing):
+            time.sleep(RELAY_WAIT_S)
+            reports = list(pool.map(_report, seen))
+    return reports
 
 
 def _report(seen: NodeStatus) -> Report:

@@ -210,6 +210,7 @@ def explain_error(error: Exception) -> str:
 
 LOGIN_REQUIRED = "authentication required; run `comity login HOST:PORT`, or set COMITY_URL"
 _WRONG_LOGIN = "wrong user name or password; run `comity login` again, or check --url and COMITY_URL"
+_TIMED_OUT = "the connection timed out; the machine may be down, or a firewall may block it"
 _ADVICE = {
     "wrongpass": _WRONG_LOGIN,
     "invalid username-password": _WRONG_LOGIN,
@@ -228,7 +229,7 @@ _ADVICE = {
     "record layer failure": "the server does not use TLS; use redis:// instead of rediss://",
     "connection closed by server": "the server closed the connection; if it uses TLS, run `comity login "
     "HOST:PORT`, or use rediss:// in --url or COMITY_URL",
-    "timeout connecting": "the connection timed out; the machine may be down, or a firewall may block it",
+    "timeout connecting": _TIMED_OUT,
 }
 """Maps a lowercase fragment of an error message to advice for the operator."""
 
@@ -237,8 +238,8 @@ def unreachable_message(addresses: list[str], *causes: str) -> str:
     """Return the error message for a cluster in which no node could be queried. `causes` are the nodes'
     errors, of which that of a running node explains most.
     """
-    if cause := next((each for each in causes if each and "refused" not in each), ""):
-        return f"cannot query any node: {cause}"
+    if telling := [each for each in causes if each and "refused" not in each]:
+        return f"cannot query any node: {min(telling, key=lambda each: each.endswith(_TIMED_OUT))}"
     # Other addresses may be those of a production cluster, which `comity up` does not start.
     is_local = set(addresses) <= set(DEFAULT_NODES)
     start = "start a local cluster with `comity up`" if is_local else "start the cluster"

@@ -41,6 +41,11 @@ def test_slow_disk_is_reported_after_few_samples(tmp_path: Path, monkeypatch: py
     assert "median 250.0 ms, max 250.0 ms (4 samples)" in speed.text
 
 
+def test_error_of_a_running_node_is_preferred_to_a_timeout() -> None:
+    causes = [explain_error(OSError(each)) for each in ("Timeout connecting to server", "WRONGPASS")]
+    assert "password" in unreachable_message(["a:1", "b:1"], *causes)
+
+
 def test_local_launcher_is_advised_only_for_its_own_addresses() -> None:
     assert "comity up" in unreachable_message(list(DEFAULT_NODES))
     assert "comity up" not in unreachable_message(["10.0.0.1:7001", "10.0.0.2:7001"])

@@ -159,7 +159,7 @@ class ClusterVersion:
         for node in self.metadata.members.everyone():
             if node != self.context.node and (node not in peers.up or node not in peers.formats_by_node):
                 raise KeyspaceError(
-                    f"nothing was finalized: node {node} is unreachable; start it, or remove it"
+                    f"nothing was finalized: node {node} is unreachable; start, reconnect or remove it"
                 )
             if not peers.formats_by_node[node].include(self.newest_format):
                 raise KeyspaceError(

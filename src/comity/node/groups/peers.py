@@ -38,6 +38,15 @@ each.
 """
 
 
+def lost_state_rejection(peer: NodeId) -> str:
+    """Return the rejection of a peer that has come back without its data."""
+    return (
+        f"node {peer} {LOST_STATE}, or an old copy of it, so it has lost acknowledged writes "
+        "and votes. Start it with its own data directory, or rebuild it from the others with "
+        "`comity rebuild`"
+    )
+
+
 class PeerListener(Protocol):
     """The receiver of the events about peers that higher layers must handle before the next message."""
 
@@ -318,11 +327,7 @@ class Peers:
         if not (replaced or stale):
             return ""
         self.seen_without_data_ns[peer] = self.context.now_ns
-        return (
-            f"node {peer} {LOST_STATE}, or an old copy of it, so it has lost acknowledged writes "
-            "and votes. Start it with its own data directory, or rebuild it from the others with "
-            "`comity rebuild`"
-        )
+        return lost_state_rejection(peer)
 
     def on_handshake_rejected(self, peer: NodeId, reason: str) -> None:
         """Record that a peer has rejected this node's handshake. The I/O driver keeps retrying."""

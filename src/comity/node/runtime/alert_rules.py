@@ -564,7 +564,8 @@ RULES = (
     Rule(
         "upgrade-unfinalized",
         "All nodes have been upgraded, but the features that need the new cluster format are still off.",
-        "Once you no longer want to roll back, run `comity upgrade finalize`.",
+        "Once you no longer want to roll back, run `comity upgrade finalize` or "
+        "`comity deploy upgrade --finalize`.",
         "min(comity_newest_format) > max(comity_cluster_format) and "
         "count(comity_newest_format) == count(up{job='comity'})",
         upgrade_unfinalized,

@@ -97,7 +97,7 @@ def _quorum(survey: Survey) -> Iterator[Problem]:
 
 def _rule_findings(survey: Survey) -> Iterator[Problem]:
     """Evaluate the alert rules, and add the active alerts of those that cannot be evaluated here."""
-    rules, cluster, view = {rule.name: rule for rule in RULES}, survey.alert_input(), survey.newest_view
+    rules, cluster, view = {rule.name: rule for rule in RULES}, survey.alert_input, survey.newest_view
     found = {
         (rule.name, subject): text
         for rule in RULES
@@ -154,7 +154,7 @@ def _unfinished_work(survey: Survey) -> Iterator[Problem]:
     def warning(name: str, subject: str, text: str, remedy: str = "") -> Problem:
         return _problem(WARNING, name, "changes", subject, text, remedy)
 
-    names = survey.alert_input().names
+    names = survey.alert_input.names
     for status in survey.measured.values():
         for group in status.groups:
             for peer, progress in group.catching_up.items():
@@ -235,7 +235,7 @@ def _unknowns(survey: Survey) -> Iterator[Problem]:
             )
         elif report.status is None and report.error:
             text = f"is connected to its peers, but cannot be queried from this machine: {report.error}"
-            remedy = "Check the login, the certificate, and the way from this machine to its Redis port."
+            remedy = "Check the login, the certificate, and any firewall in front of its Redis port."
             yield _problem(PROBLEM, "query-failed", "nodes", subject, text, remedy)
         elif node in survey.unchecked:
             yield _problem(UNKNOWN, "unchecked", "nodes", subject, "has not reported its status yet")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
@@ -24,6 +25,8 @@ NO_ADDRESS = "the cluster has no Redis address for it"
 """The `Report.error` of a member that cannot be asked."""
 MAX_STATUS_AGE_MS = 15_000
 """A status that one node has from another is ignored once it is this old."""
+JUST_NOW_MS = 2_000
+_STALLED = Absence(AWAY, "unreachable: it answers neither this machine nor its peers, so it may be frozen")
 _NO_FIGURES: Json = {
     **dict.fromkeys(("incarnation", "at_ms", "uptime_s", "clients", "resent", "spent_ns"), 0),
     **dict.fromkeys(("memory_bytes", "disk_bytes", "disk_free_bytes", "certificate_ends_s"), 0),
@@ -101,10 +104,16 @@ class Survey:
         silent = [each for each in linked if str(node) in self.views.get(each, {}).get("absences", ())]
         return bool(linked) and not silent
 
+    def _has_just_answered_a_peer(self, node: int) -> bool:
+        rows = (row for view in self.views.values() for row in view["nodes"] if row["node"] == node)
+        return any(row.get("age_ms", JUST_NOW_MS) < JUST_NOW_MS for row in rows)
+
     def _absence_of(self, node: int) -> Absence | None:
         """Return why a member that has not answered is absent, or None if another is in touch with it."""
         error = self.reports[node].error
-        if self._is_in_touch(node) or not (self.answers or error):
+        if self._is_in_touch(node):
+            return _STALLED if error and self.views and not self._has_just_answered_a_peer(node) else None
+        if not (self.answers or error):
             return None
         seen = sorted(self._absences_seen(node), key=lambda each: each.cause != UNLINKED)
         return seen[0] if seen else Absence(AWAY, f"unreachable: {error}" if error else "unreachable")
@@ -138,14 +147,15 @@ class Survey:
 
     def _find_statuses(self) -> dict[int, NodeStatus]:
         rows = [
-            row
+            (row["node"] == observer, -row["age_ms"], row)
             for observer, view in self.views.items()
             for row in view["nodes"]
-            if "sight" in row and row["node"] in self.reports.keys() - self.without_data
+            if "sight" in row and row["node"] in self.reports
+            if row["node"] in self.answers or row["node"] not in self.absences
             if row["node"] == observer
             or (row["age_ms"] < MAX_STATUS_AGE_MS and self._is_in_touch(row["node"]))
         ]
-        newest = {row["node"]: row["sight"] for row in sorted(rows, key=lambda row: -row["age_ms"])}
+        newest = {row["node"]: row["sight"] for *_, row in sorted(rows, key=lambda each: each[:2])}
         return {
             node: msgspec.json.decode(msgspec.json.encode({**sight, "events": ()}), type=NodeStatus)
             for node, sight in newest.items()
@@ -166,8 +176,9 @@ class Survey:
         """The reply to COMITY.STATUS of the node with the newest catalogue."""
         return max(self.answers.values(), key=lambda each: each["catalogue"].get("version", 0), default={})
 
+    @cached_property
     def alert_input(self) -> AlertInput:
-        """Return the input for the rules that do not need the metadata leader."""
+        """The input for the rules that do not need the metadata leader."""
         view, answers = self.newest_view, self.answers.values()
         times_ms = sorted(each["at_ms"] for each in self.views.values())
         formats = {int(node): newest for node, newest in view.get("newest_formats", {}).items()}

@@ -93,15 +93,16 @@ def _backup(survey: Survey) -> str:
         return "the newest recovery point cannot be restored"
     newest = min(backups, key=lambda each: (not each.newest_ms, each.age_ms))
     if not newest.newest_ms:
-        return "running, but it has no recovery point yet"
-    return f"the newest recovery point is {newest.age_ms / 1000:.1f} s old"
+        return "; ".join(filter(None, ("running, but without a recovery point", newest.trouble)))
+    age = f"the newest recovery point is {newest.age_ms / 1000:.1f} s old"
+    return "; ".join(filter(None, (age, newest.warning, newest.trouble)))
 
 
 def _certificates(survey: Survey) -> str:
     ends_s = [status.certificate_ends_s for status in survey.measured.values() if status.certificate_ends_s]
     text = "no TLS"
     if ends_s:
-        text = f"valid for {int((min(ends_s) - survey.alert_input().wall_s) // DAY_S):,} more days"
+        text = f"valid for {int((min(ends_s) - survey.alert_input.wall_s) // DAY_S):,} more days"
     return _qualified(text, set(survey.measured), survey)
 
 

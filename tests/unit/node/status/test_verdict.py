@@ -21,7 +21,10 @@ from comity.ops.doctor.cluster import check_verdict
 
 @pytest.fixture(scope="module")
 def healthy():
-    return reports_of(started())
+    cluster = started()
+    reports_of(cluster)  # The nodes poll each other on demand.
+    cluster.run(100)
+    return reports_of(cluster)
 
 
 @pytest.fixture(params=["this release", "earlier release"])
@@ -69,6 +72,14 @@ def test_failed_queries_are_not_taken_for_a_lost_majority(reports):
     found = problems([reports[0], Report(2, error="wrong password"), Report(3, error="timed out")])
     assert list(found) == [("query-failed", "node 2"), ("query-failed", "node 3")]
     assert "wrong password" in found["query-failed", "node 2"].text
+
+
+def test_connected_node_that_answers_nobody_is_not_counted_as_ready(reports):
+    for each in reports:
+        each.cluster["nodes"][2]["age_ms"] = 4000
+    verdict = judge([*reports[:2], Report(3, error="timed out")])
+    assert verdict.headline == "degraded: 2 of 3 nodes ready, 1 problem"
+    assert "frozen" in verdict.problems[0].text
 
 
 def test_blocked_peer_port_is_not_answered_by_starting_the_node(reports):
