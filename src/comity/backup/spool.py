@@ -50,8 +50,8 @@ class Spool:
         self._added_bytes, self._uploaded_bytes = sum(left.values()), 0
         self._format = FIRST
         """The cluster's format version, which decides whether the backup may have bundles."""
-        self._upload_times_s = deque([0.0], maxlen=2)
-        """The durations of the last uploads. One that was slow does not yet make the target slow."""
+        self._last_upload_s = 0.0
+        """The duration of the last upload."""
         self._upload_error = ""
         self._wakeup = threading.Event()
         self._closed = threading.Event()
@@ -115,7 +115,7 @@ class Spool:
     def _read_next(self) -> dict[PackName, bytes]:
         """Return the segments for the next upload, or none if the first in the queue cannot be uploaded."""
         waiting, (first, _) = len(self._upload_queue), self._upload_queue[0]
-        is_behind = waiting * min(self._upload_times_s) > MAX_BACKLOG_S
+        is_behind = waiting * self._last_upload_s > MAX_BACKLOG_S
         count = min(waiting, BUNDLE_SEGMENTS) if is_behind and self._format >= WITH_BACKUP_BUNDLES else 1
         segments: dict[PackName, bytes] = {}
         total_bytes = 0
@@ -143,7 +143,7 @@ class Spool:
             self.archive.write_bundle(segments)
         else:
             self.archive.write_pack(*next(iter(segments.items())))
-        self._upload_times_s.append(time.monotonic() - began_s)
+        self._last_upload_s = time.monotonic() - began_s
         self._upload_error = ""
         self.newest_point = max((name for name in segments if name.kind == WHOLE), default=self.newest_point)
 

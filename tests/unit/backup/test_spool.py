@@ -53,7 +53,7 @@ class SlowTarget(MemoryTarget):
 def test_lag_stays_bounded_and_compaction_merges_the_small_bundles(tmp_path, monkeypatch, put_s):
     target = SlowTarget(tmp_path, monkeypatch, put_s, 60)
     target.run()
-    assert target.worst_lag_s <= 4 * put_s + 1
+    assert target.worst_lag_s <= 2 * put_s + 2
     assert target.stored() == target.names
     later = MemoryTarget()
     later.objects = target.objects
@@ -75,6 +75,6 @@ def test_joined_segments_are_limited_in_size_and_end_before_a_corrupt_one(tmp_pa
     (tmp_path / str(target.names[10])).write_bytes(b"torn")
     assert target.spool.upload_queued()
     target.spool.close()
-    assert [len(each.numbers) for each in Archive(target).list_objects()[1]] == [3, 3, 2]
+    assert [len(each.numbers) for each in Archive(target).list_objects()[1]] == [3, 3, 3]
     assert (target.stored(), target.spool.broken_runs) == (target.names[:10], {"run"})
     assert (target.spool.newest_ms, target.spool.pending_bytes) == (10_000, 0)
