@@ -174,7 +174,8 @@ class Requester:
             except CancelledError:  # A later attempt has overtaken it.
                 continue
             except TransientError as error:
-                self._waiting[attempts] = str(error)
+                if number == attempts.started:  # An earlier attempt's timeout says nothing new.
+                    self._waiting[attempts] = str(error)
                 self._has_replied |= error.is_reply
             else:
                 self._note_success(upload_bytes, took_s)
