@@ -350,6 +350,7 @@ class ClusterStatus:
                         "start": shard_start(shards, start) if shards.partition == HASH else escape(start),
                     }
                     | _placement_json(groups.get(number), default.core.members.voters)
+                    | self._ring_json(groups.get(number))
                     for start, number in zip(shards.starts, shards.groups, strict=True)
                 ],
             }
@@ -370,6 +371,13 @@ class ClusterStatus:
                     | _placement_json(None, replica.core.members.voters)
                 ],
             }
+
+    def _ring_json(self, spec: definition.GroupSpec | None) -> dict[str, int]:
+        """Return how many nodes store each key of a shard, unless all of them do."""
+        if spec is None:
+            return {}
+        copies = self.router.serving_handle(spec.number).guarantees.replication_factor
+        return {"copies_per_key": copies} if 0 < copies < min(len(spec.nodes), len(spec.view.nodes)) else {}
 
 
 def _event_json(event: Event) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, 
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
+from comity.ops.profile import has_profile
 from comity.ops.settled import POLL_S, Statuses, cancellations, refused_keyspaces, unsettled_reasons
 from comity.parsing.addresses import host_in, join_address
 
@@ -348,10 +349,14 @@ class LocalCluster:
         """Print how to connect to a node, and the address of its dashboard."""
         address, admin = self.address(node), self.address(node, 200)
         host, port = host_in(address), address.rpartition(":")[2]
+        is_found_here = self.data.resolve() == DEFAULT_DATA_DIR.resolve()
+        if has_profile():
+            where = "in other directories, comity commands" if is_found_here else "comity commands"
+            print_status(f"{where} use the cluster of `comity login` unless you set COMITY_URL")
         if self.secrets is None:
             print_status(f"connect with: redis-cli -h {host} -p {port}")
             print_status(f"dashboard: http://{admin}")
-            if address != DEFAULT_NODES[0] and self.data.resolve() != DEFAULT_DATA_DIR.resolve():
+            if has_profile() or not (is_found_here or address == DEFAULT_NODES[0]):
                 print_status(f"for other comity commands: export COMITY_URL=redis://{address}")
             return
         login = current()

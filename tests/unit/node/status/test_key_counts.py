@@ -35,3 +35,15 @@ def test_key_counts_stay_while_a_replica_is_down(replication, monkeypatch):
     if replication == "gossip":
         monkeypatch.setattr("comity.store.leaderless.scan.SKIPPED_PER_VALUE", 0)
         assert b"db0:keys=20,expires=0,avg_ttl=0,uncounted=1\r\n" in ask("INFO", "keyspace")
+
+
+@pytest.mark.slow
+def test_dashboard_learns_how_many_nodes_of_a_ring_store_each_key():
+    cluster = Cluster(3)
+    settled_cluster(cluster)
+    for name, *options in ("all",), ("ring", "OPTION", "n", 2):
+        create = "KEYSPACE", "CREATE", name, "REPLICATION", "quorum", *options
+        assert cluster.call(1, create, within_ms=8000) == b"+OK\r\n"
+    keyspaces = cluster.hosts[1].cluster_status.to_json()["keyspaces"]
+    copies = {each["name"]: each["shards"][0].get("copies_per_key") for each in keyspaces}
+    assert copies == {"default": None, "all": None, "ring": 2}

@@ -72,10 +72,19 @@ export function describeShards(cluster) {
       isUnderReplicated: !isUnknown && live < shard.replicas,
       keys: counted?.keys,
       keys_estimated: counted?.keys_estimated,
+      ...(shard.copies_per_key && ringKeys(shard, reports)),
       bytes: Math.max(0, ...reports.map((item) => item.bytes ?? 0)),
     };
   };
   return cluster.keyspaces.flatMap((keyspace) => keyspace.shards.map((shard) => describe(keyspace, shard)));
+}
+
+/** Estimates the keys of a shard whose nodes each store only a part of them. */
+function ringKeys(shard, reports) {
+  const known = reports.filter(({ node, keys }) => keys !== undefined && shard.nodes.includes(node));
+  if (!known.length) return { keys: undefined, keys_estimated: false };
+  const copies = (sumOf(known, "keys") / known.length) * shard.nodes.length;
+  return { keys: Math.round(copies / shard.copies_per_key), keys_estimated: true };
 }
 
 export const sumOf = (items, field) => items.reduce((total, item) => total + (item[field] ?? 0), 0);
@@ -83,7 +92,7 @@ export const sumOf = (items, field) => items.reduce((total, item) => total + (it
 /** Formats the total number of keys in some shards or replicas. */
 export function formatKeys(parts) {
   if (parts.every(({ keys }) => keys === undefined)) return "–";
-  const prefix = parts.some((part) => part.keys_estimated) ? "about " : parts.some(({ keys }) => keys === undefined) ? "at least " : "";
+  const prefix = parts.some(({ keys }) => keys === undefined) ? "at least " : parts.some((part) => part.keys_estimated) ? "about " : "";
   return prefix + sumOf(parts, "keys").toLocaleString("en");
 }
 
