@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -57,19 +56,17 @@ def login(
     """
     try:
         given, addresses = _parse(url if "://" in url else f"rediss://{url}", ca, cert)
-        if given.password or (given.is_certificate_only and not user):
-            is_accepted = _is_accepted(given, addresses)
-        elif not (is_accepted := _is_accepted(given, addresses) and not user):
-            user = user or "admin"
-            password = ask_password("login", "comity login URL", f"password of {user}")
-            given = given._replace(user=user, password=password)
-            is_accepted = _is_accepted(given, addresses)
-        if not is_accepted:
+        if not given.password and (user or not given.is_certificate_only):
+            # This also reports an unreachable cluster before the prompt.
+            is_open = _is_accepted(given, addresses) and bool(_responding_members(addresses))
+            if user or not is_open:
+                user = user or "admin"
+                password = ask_password("login", "comity login URL", f"password of {user}")
+                given = given._replace(user=user, password=password)
+        if not _is_accepted(given, addresses):
             wrong = "user name or password" if given.password else "certificate"
             fail("login", f"the cluster does not accept this {wrong}. Nothing was saved", 1)
-        with suppress(NoNodeReachableError):  # The user may not be allowed to list the members.
-            addresses += [each.redis for each in query_addresses(addresses) if each.status]
-        hosts = ",".join(dict.fromkeys(addresses))
+        hosts = ",".join(dict.fromkeys([*addresses, *_responding_members(addresses)]))
         path = save_profile(given.url(hosts), Path(given.ca) if given.ca else None)
     except CommandError as error:
         fail("login", str(error), error.exit_code)
@@ -112,6 +109,14 @@ def _parse(url: str, ca: Path | None, cert: Path | None) -> tuple[Login, list[st
         given = given._replace(options=(*given.options, *files))
         parse_url_option(given.url(hosts), "the URL")
     return given, hosts.split(",")
+
+
+def _responding_members(addresses: list[str]) -> list[str]:
+    """Return the Redis addresses of the members that respond, or none if the user may not ask for them."""
+    try:
+        return [each.redis for each in query_addresses(addresses) if each.status]
+    except NoNodeReachableError:
+        return []
 
 
 def _is_accepted(given: Login, addresses: list[str]) -> bool:

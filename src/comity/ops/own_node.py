@@ -1,6 +1,6 @@
 """Lets a tool on a node's machine reach that node's cluster, with the addresses and the CA of its settings.
 
-The settings hold no login. A node's certificate is none, because whoever can read it would then be an admin.
+The settings hold no login. A node's certificate is not one, because reading it would then give admin rights.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The profile: the cluster and the login that this user has saved, in a file that nobody else can read."""
+"""The profile: the cluster and the login that this user has saved, in a file that no other user can read."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def _check_users(settings: ServerConfig) -> None:
     found = {name: users.read(rules) for name, rules in read_users_file(path).items()}
     if b"default" not in found:
         problem = "has no line for the user default" if found else "defines no users"
-        raise SettingsError(f"secrets: {path} {problem}, so nobody would need to log in", _COPY_USERS)
+        raise SettingsError(f"secrets: {path} {problem}, so clients would need no login", _COPY_USERS)
     if settings.joining:
         return  # It gets the cluster's users. The file may date from the cluster's migration to TLS.
     if not any(user.enabled and _may_run_commands(user) for user in found.values()):
