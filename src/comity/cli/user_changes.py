@@ -16,7 +16,7 @@ def execute_and_warn(command: str, url: str, *args: str) -> Any:
     """Like `execute_or_exit`, but also warn of each node whose users are out of date."""
     import redis
 
-    outdated = []
+    outdated: list[int] = []
     with exit_on_error(command), one_node(url) as call:
         reply = call(*args)
         # On the same connection, because the command may have changed this user's own password.

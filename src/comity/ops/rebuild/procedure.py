@@ -302,7 +302,10 @@ def advance_rebuild(url: str, place: int, node: int) -> str:
             return step
     for name, allowed_nodes in state.placement_updates(place, node):
         args = ["ALTER", name, "NODES", ",".join(map(str, allowed_nodes))]
-        login = admin_port_login(state.leader.redis)
+        try:
+            login = admin_port_login(state.leader.redis)
+        except CommandError as error:
+            return str(error)
         _, answer = admin_http.post_json(state.leader.admin, "/keyspaces", {"words": args}, login)
         return str(answer.get("error", f"keyspace {name!r} is moving to new nodes"))
     if names := state.unfinished_keyspaces():
