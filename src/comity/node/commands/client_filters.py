@@ -12,7 +12,7 @@ from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
 ClientFields = Mapping[str, object]
-"""The fields of a connection's line in CLIENT LIST."""
+"""The fields of a connection's line in CLIENT LIST that a filter can test."""
 Condition = Callable[[ClientFields], bool]
 
 TEXT_FIELDS = {
@@ -60,7 +60,7 @@ class ClientFilter:
 
     def admits(self, fields: ClientFields) -> bool:
         """Return whether a connection passes all other filters."""
-        return all(condition(fields) for condition in self.conditions.values())
+        return not self.conditions or all(condition(fields) for condition in self.conditions.values())
 
 
 def parse_filter(words: list[bytes], *, skips_caller: bool) -> ClientFilter:

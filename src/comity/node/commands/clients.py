@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cache
 
 from comity.formats import resp
 from comity.formats.versions import WITH_PEER_CLIENT_LISTS
@@ -72,67 +71,43 @@ class ClientCommands(Commands):
 
     def describe(self, connection: Connection) -> str:
         """Return a connection's line in CLIENT LIST."""
-        return _line(self._fields(connection, self.address))
+        return _line(connection, self._fields(connection, self.address))
 
     def _fields(self, connection: Connection, address: str) -> ClientFields:
-        """Return a connection's fields in CLIENT LIST: Redis's in Redis's order, then comity's own."""
-        now, kinds = self.context.now_ns, connection.subscriber.counts
-        tracking = connection.subscriber.tracking
-        pending = connection.input.parser.pending_bytes
-        flags = {
-            "P": bool(connection.subscriber.subscriptions),
-            "x": connection.multi.commands is not None,
-            "b": connection.number in self.blocked_clients.waiters
-            or connection.number in self.feed_readers.readers
-            or connection.number in self.waits.request_by_connection,
-            "t": tracking is not None,
-            "R": tracking is not None and tracking.redirect_broken,
-            "B": tracking is not None and bool(tracking.prefixes),
-            "O": connection.number in self.clients.monitor.monitors,
-            "r": connection.options.reads_replicas,
-            "e": b"NO-EVICT" in connection.options.switches,
-            "T": b"NO-TOUCH" in connection.options.switches,
-        }
+        now, options, rights = self.context.now_ns, connection.options, connection.login.permissions
         return {
-            "id": connection.client_id,
             "addr": connection.address,
             "laddr": address,
-            "fd": connection.number,
-            "name": connection.options.name.decode("latin-1"),
+            "name": options.name.decode("latin-1"),
             "age": (now - connection.connected_ns) // SECOND_NS,
             "idle": (now - connection.last_input_ns) // SECOND_NS,
-            "flags": "".join(flag for flag, given in flags.items() if given) or "N",
+            "flags": self._flags(connection),
             "db": connection.database,
-            "sub": kinds.get("", 0),
-            "psub": kinds.get("p", 0),
-            "ssub": kinds.get("s", 0),
-            "multi": len(connection.multi.commands) if connection.multi.commands is not None else -1,
-            "watch": len(connection.multi.watches),
-            "qbuf": pending,
-            "qbuf-free": 0,
-            "argv-mem": 0,
-            "multi-mem": connection.multi.size_bytes,
-            "rbs": 0,
-            "rbp": 0,
-            "obl": 0,
-            "oll": 0,
-            "omem": 0,
-            "tot-mem": connection.buffered_bytes,
-            "events": "r",
-            "cmd": connection.last_command or "NULL",
-            "user": connection.login.permissions.name.decode("latin-1")
-            if connection.login.permissions
-            else "(none)",
-            "redir": -1 if tracking is None else tracking.redirect,
-            "resp": connection.protocol,
-            "lib-name": connection.options.library.get(b"LIB-NAME", b"").decode("latin-1"),
-            "lib-ver": connection.options.library.get(b"LIB-VER", b"").decode("latin-1"),
-            "tot-net-in": connection.received_bytes,
-            "tot-net-out": connection.sent_bytes,
-            "tot-cmds": connection.answered_commands,
-            "level": connection.session.level or "default",
+            "user": rights.name.decode("latin-1") if rights else "(none)",
+            "lib-name": options.library.get(b"LIB-NAME", b"").decode("latin-1"),
+            "lib-ver": options.library.get(b"LIB-VER", b"").decode("latin-1"),
             "node": self.context.node,
         }
+
+    def _flags(self, connection: Connection) -> str:
+        number, options, tracking = connection.number, connection.options, connection.subscriber.tracking
+        is_blocked = (
+            number in self.blocked_clients.waiters
+            or number in self.feed_readers.readers
+            or number in self.waits.request_by_connection
+        )
+        return (
+            ("P" if connection.subscriber.subscriptions else "")
+            + ("x" if connection.multi.commands is not None else "")
+            + ("b" if is_blocked else "")
+            + ("t" if tracking is not None else "")
+            + ("R" if tracking is not None and tracking.redirect_broken else "")
+            + ("B" if tracking is not None and tracking.prefixes else "")
+            + ("O" if number in self.clients.monitor.monitors else "")
+            + ("r" if options.reads_replicas else "")
+            + ("e" if b"NO-EVICT" in options.switches else "")
+            + ("T" if b"NO-TOUCH" in options.switches else "")
+        ) or "N"
 
     @property
     def address(self) -> str:
@@ -200,8 +175,8 @@ class ClientCommands(Commands):
         )
         subcommand = args[1].upper()
         if subcommand == b"LIST":
-            lines = [_line(fields) + "\n" for _, fields in matching]
-            return len(lines), "".join(lines).encode()
+            lines = [_line(connection, fields) for connection, fields in matching]
+            return len(lines), "\n".join([*lines, ""]).encode()
         found = [connection for connection, _ in matching]
         if subcommand == b"UNBLOCK":
             reply = UNBLOCKED if args[-1].upper() == b"ERROR" else b""
@@ -238,13 +213,22 @@ class ClientCommands(Commands):
         return resp.OK
 
 
-def _line(fields: ClientFields) -> str:
-    return _line_format(*fields) % tuple(fields.values())
-
-
-@cache
-def _line_format(*names: str) -> str:
-    return " ".join(f"{name}=%s" for name in names)
+def _line(connection: Connection, fields: ClientFields) -> str:
+    """Return a line of CLIENT LIST: Redis's fields in Redis's order, then comity's own."""
+    multi, kinds, tracking = connection.multi, connection.subscriber.counts, connection.subscriber.tracking
+    return (
+        f"id={connection.client_id} addr={fields['addr']} laddr={fields['laddr']} fd={connection.number} "
+        f"name={fields['name']} age={fields['age']} idle={fields['idle']} flags={fields['flags']} "
+        f"db={fields['db']} sub={kinds.get('', 0)} psub={kinds.get('p', 0)} ssub={kinds.get('s', 0)} "
+        f"multi={-1 if multi.commands is None else len(multi.commands)} watch={len(multi.watches)} "
+        f"qbuf={connection.input.parser.pending_bytes} qbuf-free=0 argv-mem=0 multi-mem={multi.size_bytes} "
+        f"rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={connection.buffered_bytes} events=r "
+        f"cmd={connection.last_command or 'NULL'} user={fields['user']} "
+        f"redir={-1 if tracking is None else tracking.redirect} resp={connection.protocol} "
+        f"lib-name={fields['lib-name']} lib-ver={fields['lib-ver']} tot-net-in={connection.received_bytes} "
+        f"tot-net-out={connection.sent_bytes} tot-cmds={connection.answered_commands} "
+        f"level={connection.session.level or 'default'} node={fields['node']}"
+    )
 
 
 def _parse(args: list[bytes]) -> ClientFilter:

@@ -9,7 +9,7 @@ copy of its peers' counts.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -37,6 +37,7 @@ from comity.node.dispatch.local import (
     NodeCommand,
     subcommand,
 )
+from comity.node.dispatch.sliced import SlicedHandler, Slices
 from comity.node.dispatch.tracking import CHANNEL as INVALIDATIONS
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
@@ -59,6 +60,8 @@ MAX_SUBSCRIPTIONS = 100_000
 """The maximum number of subscriptions of one connection."""
 NAMES_PER_STEP = {CHANNEL: 2000, SHARD_CHANNEL: 2000, PATTERN: 200}
 """A command that subscribes to more names, or unsubscribes from them, runs in parts."""
+NAMES_PER_SLICE = 2000
+"""How many channels PUBSUB lists or counts at a time."""
 REMOVALS_PER_STEP = 1000
 """How many subscriptions of a closed connection end at a time."""
 _KIND_BY_COMMAND = {
@@ -94,6 +97,7 @@ class PubSub(Commands):
         """Sends this node's subscriber counts to its peers."""
         self.remote = RemoteSubscribers(self.context, self.peers)
         """This node's copy of its peers' subscriber counts."""
+        channels, numsub = SlicedHandler(self._channels), SlicedHandler(self._numsub)
         self.declare(
             NodeCommand("SUBSCRIBE channel...", -2, f"{CLIENT_FLAGS} pubsub in_subscribe",
                 self._subscribe_handler(CHANNEL), "pubsub", "2.0.0", "Subscribe to channels",
@@ -126,16 +130,16 @@ class PubSub(Commands):
                 complexity="O(N) in the subscribers", min_format=WITH_COLLECTIONS),
             NodeCommand("PUBSUB", -2, "", None, "pubsub", "2.8.0", "Inspect Pub/Sub subscriptions",
                 complexity=PER_SUBCOMMAND, min_format=WITH_COLLECTIONS),
-            subcommand("PUBSUB CHANNELS [pattern]", -2, "pubsub loading stale", self._channels, "2.8.0",
+            subcommand("PUBSUB CHANNELS [pattern]", -2, "pubsub loading stale", channels, "2.8.0",
                 "List the channels that have subscribers"),
-            subcommand("PUBSUB NUMSUB [channel...]", -2, "pubsub loading stale", self._numsub, "2.8.0",
+            subcommand("PUBSUB NUMSUB [channel...]", -2, "pubsub loading stale", numsub, "2.8.0",
                 "Count the subscribers of channels"),
             subcommand("PUBSUB NUMPAT", 2, "pubsub loading stale",
                 lambda connection, _: resp.integer(len(self._names(connection, PATTERN))), "2.8.0",
                 "Count the patterns that have subscribers"),
-            subcommand("PUBSUB SHARDCHANNELS [pattern]", -2, "pubsub loading stale", self._channels, "7.0.0",
+            subcommand("PUBSUB SHARDCHANNELS [pattern]", -2, "pubsub loading stale", channels, "7.0.0",
                 "List the shard channels that have subscribers"),
-            subcommand("PUBSUB SHARDNUMSUB [channel...]", -2, "pubsub loading stale", self._numsub, "7.0.0",
+            subcommand("PUBSUB SHARDNUMSUB [channel...]", -2, "pubsub loading stale", numsub, "7.0.0",
                 "Count the subscribers of shard channels"),
             subcommand("PUBSUB HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
         )  # fmt: skip
@@ -364,31 +368,44 @@ class PubSub(Commands):
 
     # -- PUBSUB
 
+    def _remote_counts(self, connection: Connection, kind: str) -> list[dict[bytes, int]]:
+        """Return the subscriber counts of each other node within the connection's scope."""
+        return [] if connection.options.has_node_scope else self.remote.counts(kind)
+
     def _names(self, connection: Connection, kind: str) -> Collection[bytes]:
         """Return the channels or patterns that have subscribers within the connection's scope."""
-        local = self._by_kind[kind]
-        return (
-            local if connection.options.has_node_scope else dict.fromkeys([*local, *self.remote.names(kind)])
-        )
+        names: Mapping[bytes, object] = self._by_kind[kind]
+        for remote in self._remote_counts(connection, kind):
+            names = {**names, **remote}
+        return names
 
-    def _channels(self, connection: Connection, args: list[bytes]) -> bytes:
-        wanted, rights = matcher(args[2] if len(args) > 2 else b"*"), connection.login.permissions
-        return resp.array(
-            [
-                resp.bulk(channel)
-                for channel in self._names(connection, _kind_of(args))
-                if wanted(channel) and may_see_channel(rights, channel)
-            ]
-        )
+    def _channels(self, connection: Connection, args: list[bytes]) -> Slices:
+        wanted, kind = matcher(args[2] if len(args) > 2 else b"*"), _kind_of(args)
+        if len(self._by_kind[kind]) + sum(map(len, self._remote_counts(connection, kind))) > NAMES_PER_SLICE:
+            yield
+        names, rights = list(self._names(connection, kind)), connection.login.permissions
+        count, parts = 0, []
+        for start in range(0, len(names), NAMES_PER_SLICE):
+            if start:
+                yield
+            matching = filter(wanted, names[start : start + NAMES_PER_SLICE])
+            found = [resp.bulk(channel) for channel in matching if may_see_channel(rights, channel)]
+            count += len(found)
+            parts.append(b"".join(found))
+        return b"".join([b"*%d\r\n" % count, *parts])
 
-    def _numsub(self, connection: Connection, args: list[bytes]) -> bytes:
-        kind, channels = _kind_of(args), args[2:]
-        local = self._by_kind[kind]
-        counts = [len(local.get(channel, ())) for channel in channels]
-        for remote in () if connection.options.has_node_scope else self.remote.counts(kind):
-            counts = [count + remote.get(channel, 0) for channel, count in zip(channels, counts, strict=True)]
-        pairs = zip(map(len, channels), channels, counts, strict=True)
-        return b"*%d\r\n" % (2 * len(channels)) + b"".join([b"$%d\r\n%b\r\n:%d\r\n" % pair for pair in pairs])
+    def _numsub(self, connection: Connection, args: list[bytes]) -> Slices:
+        kind, parts = _kind_of(args), [b"*%d\r\n" % (2 * (len(args) - 2))]
+        for start in range(2, len(args), NAMES_PER_SLICE):
+            if start > 2:
+                yield
+            local, channels = self._by_kind[kind], args[start : start + NAMES_PER_SLICE]
+            counts = [len(local.get(channel, ())) for channel in channels]
+            for remote in self._remote_counts(connection, kind):
+                counts = [count + remote.get(name, 0) for name, count in zip(channels, counts, strict=True)]
+            pairs = zip(map(len, channels), channels, counts, strict=True)
+            parts.append(b"".join([b"$%d\r\n%b\r\n:%d\r\n" % pair for pair in pairs]))
+        return b"".join(parts)
 
 
 def _named(connection: Connection, kind: str, args: list[bytes]) -> list[bytes]:

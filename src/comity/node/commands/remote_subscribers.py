@@ -72,10 +72,6 @@ class RemoteSubscribers:
         """Return for each other node the number of subscribers of each channel or pattern."""
         return [counts.by_kind[kind] for counts in self._reachable()]
 
-    def names(self, kind: str) -> list[bytes]:
-        """Return the channels or patterns with subscribers on other nodes, once for each such node."""
-        return [name for counts in self._reachable() for name in counts.by_kind[kind]]
-
     def _reachable(self) -> list[SubscriberCounts]:
         return [counts for peer, counts in self._by_peer.items() if peer in self.peers.up]
 

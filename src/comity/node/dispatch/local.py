@@ -13,6 +13,7 @@ from comity.node.clients.descriptions import MAX_NAME_BYTES
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.sliced import SlicedCommands, SlicedHandler
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INTERNAL_ERROR
@@ -97,6 +98,7 @@ class LocalCommands:
     def __init__(self, clients: ClientManager, handlers: dict[str, Handler], split: Splitter) -> None:
         self.clients = clients
         self._split = split
+        self._sliced = SlicedCommands(clients, self._error_reply)
         self.handlers = handlers
         """The handlers by lower-case command name. A subcommand is named like `client|list`."""
 
@@ -113,7 +115,7 @@ class LocalCommands:
             reply = self.clients.audit.record_admin_command(
                 request.connection, request.info, request.commands[0]
             )
-        reply = reply or self.reply(request.connection, request.info, request.commands[0])
+        reply = reply or self.reply(request.connection, request.info, request.commands[0], may_pause=True)
         took_ns = read_clock_ns() - started_ns
         request.info.was_slow = took_ns >= SLOW_NS
         if request.info.was_slow:
@@ -127,19 +129,26 @@ class LocalCommands:
             if self.clients.monitor.threshold_ns <= 0:
                 self.clients.monitor.record_latency([request], 0)
 
-    def reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+    def reply(
+        self, connection: Connection, info: CommandInfo, args: list[bytes], may_pause: bool = False
+    ) -> bytes | None:
         """Run a command's handler and return its result, as described for `Handler`. An exception becomes an
         error reply.
         """
         connection.note_subcommand(args[1][:MAX_NAME_BYTES] if info.command.subcommands and args[1:] else b"")
         try:
             handler = self.handlers.get(info.name) or self._subcommand(info, args)
+            if may_pause and isinstance(handler, SlicedHandler):
+                return self._sliced.start(handler, connection, args)
             return handler(connection, args)
-        except CommandError as error:
-            return replies.error(error.text)
         except Exception as error:  # noqa: BLE001 - a bug must affect only the client that hit it
-            self.clients.context.report_internal_error(error, command=info.name, address=connection.address)
-            return INTERNAL_ERROR
+            return self._error_reply(connection, info.name, error)
+
+    def _error_reply(self, connection: Connection, command: str, error: Exception) -> bytes:
+        if isinstance(error, CommandError):
+            return replies.error(error.text)
+        self.clients.context.report_internal_error(error, command=command, address=connection.address)
+        return INTERNAL_ERROR
 
     def _subcommand(self, info: CommandInfo, args: list[bytes]) -> Handler:
         """Return the handler of a subcommand, or raise its `subcommand_error` as a `CommandError`.

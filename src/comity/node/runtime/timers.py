@@ -29,6 +29,7 @@ class TimerId(IntEnum):
     EVENT_RELAY = auto()
     EVENT_SOURCE = auto()
     CLIENT_QUERIES = auto()
+    SLICED_COMMANDS = auto()
     KEY_SUBSCRIPTIONS = auto()
     BLOCKED_CLIENTS = auto()
     DELIVERY_WATCH = auto()

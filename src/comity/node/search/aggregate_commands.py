@@ -33,7 +33,7 @@ class AggregateCommands(Commands):
 
     def __post_init__(self) -> None:
         self.cursors = Cursors(self.context, self.runner.scopes.activation.metadata)
-        self.memory = Memory(self.context.memory)
+        self.memory = Memory(self.context)
         declare = partial(NodeCommand, min_format=WITH_FULL_TEXT)
         self.declare(
             declare("FT.AGGREGATE index query [option]...", -3, f"readonly {FLAGS}", self._aggregate,

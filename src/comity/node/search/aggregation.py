@@ -6,13 +6,15 @@ from collections.abc import Generator, Iterator
 from functools import partial
 from typing import cast
 
-from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, RequestMemory, Use
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, Use
+from comity.node.runtime.turn import LongTask
 from comity.node.search.scope import Scope, Shard
 from comity.node.search.steps import PAUSE, SLICE, Answer, Round, Steps, check_ready, parsed, statistics
 from comity.store.errors import CommandError
 from comity.store.search import shard_search
 from comity.store.search.aggregation.batches import Batch, decode_batch
-from comity.store.search.aggregation.budget import Wait
+from comity.store.search.aggregation.budget import Budget, Wait
 from comity.store.search.aggregation.pipeline import Pipeline, Reply
 from comity.store.search.aggregation.plan import Plan
 from comity.store.search.aggregation.shard_rows import rows_command
@@ -30,18 +32,23 @@ class _MustYieldError(Exception):
 class Memory:
     """What all aggregations of a node hold, as of their last slices."""
 
-    def __init__(self, account: RequestMemory) -> None:
-        self._account = account
+    def __init__(self, context: NodeContext) -> None:
+        self._context, self._account = context, context.memory
         self.held_bytes = 0
         self.starting: dict[Aggregation, None] = {}
         """Those that have returned no rows yet, oldest first. All but the first can be made to start over."""
-        account.track(Use.AGGREGATIONS, lambda: self.held_bytes)
+        self._account.track(Use.AGGREGATIONS, lambda: self.held_bytes)
 
     def exceeded_limit(self, own_bytes: int) -> int:
         """Return the limit if an aggregation of this size has no room, or else 0."""
         limit = self._account.share(Use.AGGREGATIONS)
         reserve = self._account.floor_bytes if own_bytes <= MEDIUM_BYTES else 0
         return limit if self.held_bytes > limit + reserve else 0
+
+    def free(self, budget: Budget) -> None:
+        """Free what an ended aggregation has left. That is much faster than another one can grow."""
+        if budget.is_slow_to_free:
+            self._context.offload(LongTask(lambda pause: budget.free(partial(pause, 0, 0))), lambda: None)
 
 
 class Aggregation:
@@ -68,8 +75,7 @@ class Aggregation:
             try:
                 return (yield from self._fill(protocol, max_rows, max_bytes, scope))
             except _MustYieldError:
-                self.pipeline = self._reply = None
-                self._account(0)
+                self.close()
             while not self._is_first:
                 yield PAUSE
 
@@ -105,7 +111,9 @@ class Aggregation:
 
     def close(self) -> None:
         """Give up the memory."""
-        self.pipeline = None
+        if self.pipeline is not None:
+            self._memory.free(self.pipeline.budget)
+        self.pipeline = self._reply = None
         self._account(0)
 
     def _run_slice(self, waits: Iterator[Wait]) -> Wait | None:

@@ -14,6 +14,7 @@ from comity.node.clients import connection as connection_module
 from comity.node.groups.log import batching, proposer
 from comity.node.runtime import messages
 from comity.node.runtime.errors import OVERLOADED
+from comity.node.txn.route.multi import QUEUED_PER_TURN
 
 OK, PONG = b"+OK\r\n", b"+PONG\r\n"
 MEBIBYTE = 1 << 20
@@ -156,7 +157,7 @@ def test_transaction_of_100_000_commands_commits_through_a_follower(cluster):
     node, count = follower_of(cluster), 100_000
     connection = cluster.connect(node)
     feed(cluster, node, connection, encode(("MULTI",)) + encode(("SET", "k", 1)) * count + encode(("EXEC",)))
-    cluster.run(50)
+    cluster.run(50 + count // QUEUED_PER_TURN)
     assert cluster.received(node, connection).endswith(b"*%d\r\n" % count + OK * count)
 
 

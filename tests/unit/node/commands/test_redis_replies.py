@@ -84,7 +84,10 @@ def test_queued_bytes_of_all_open_transactions_are_bounded() -> None:
 def test_replies_to_local_commands_count_toward_the_transaction_limit() -> None:
     cluster = Cluster(1, bounds=NodeLimits(transaction_commands=10_000, transaction_bytes=16 << 20))
     cluster.elect()
-    got = cluster.call(1, ("MULTI",), *[("COMMAND",)] * 2000, ("EXEC",))
+    connection = cluster.connect(1)
+    cluster.send(1, connection, ("MULTI",), *[("COMMAND",)] * 2000, ("EXEC",))
+    cluster.run(10)
+    got = cluster.received(1, connection)
     limit = cluster.bounds.transaction_bytes
     assert got.endswith(b"not executed, because the transaction's replies exceed %d bytes\r\n" % limit)
     assert len(got) < limit + (1 << 20)

@@ -6,12 +6,15 @@ import random
 from collections import Counter
 
 import pytest
-from tests.support.memory_client import TextClient
+from tests.support.memory_client import Client, TextClient
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, Formats
+from comity.node.commands import pubsub
 from comity.node.runtime import messages
+from comity.node.runtime.request_memory import Use
+from comity.store.compat import glob
 
 FEED_KINDS = {messages.KIND_SUBSCRIBER_UPDATE, messages.KIND_SUBSCRIBER_ACK}
 
@@ -161,7 +164,7 @@ def test_restarted_node_loses_its_subscribers_and_learns_the_others(cluster):
     for node in (1, 2):
         cluster.turn(node)
     assert [numsub(cluster, node) for node in (1, 2, 3)] == [2, 2, 2]
-    assert len(TextClient(cluster, 3).call("PUBSUB CHANNELS")) == 2501
+    assert len(Client(cluster, 3)("PUBSUB CHANNELS")) == 2501
 
 
 def test_counts_converge_after_lost_duplicated_and_reordered_updates():
@@ -210,3 +213,21 @@ def test_single_node_confirms_and_counts_at_once():
     cluster = settled_cluster(Cluster(1))
     subscriber(cluster, 1)
     assert TextClient(cluster, 1).call("PUBLISH news m") == 1
+
+
+@pytest.mark.parametrize(
+    "command", ["CHANNELS", "CHANNELS *[13]", "NUMSUB c4 absent c1 c4 c0", "CHANNELS *[cd]*1"]
+)
+def test_long_listing_lets_others_go_first_and_has_the_same_reply(cluster, command, monkeypatch):
+    monkeypatch.setattr(glob, "MAX_COMPARISONS", 4)  # The last pattern fails at the long name.
+    monkeypatch.setattr(glob, "_compiled", glob._compiled.__wrapped__)
+    subscriber(cluster, 1, "SUBSCRIBE c0 c1 c2")
+    subscriber(cluster, 2, "SUBSCRIBE c2 c3 c4 long-c1")
+    client, command, memory = Client(cluster), f"PUBSUB {command}", cluster.hosts[1].context.memory
+    expected, pong = client.pipeline(command, "PING")
+    monkeypatch.setattr(pubsub, "NAMES_PER_SLICE", 2)
+    client.send(command, "PING")
+    assert memory.share(Use.REPLIES) < memory.limit_bytes
+    assert client.receive(2) == [expected, pong]
+    assert memory.share(Use.REPLIES) == memory.limit_bytes
+    assert str(client.pipeline("MULTI", command, "EXEC")[2][0]) == str(expected)

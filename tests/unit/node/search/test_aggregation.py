@@ -285,3 +285,15 @@ def test_cursor_returns_each_key_once_across_a_migration(setup, change):
     assert admin.receive() == [OK]
     cluster.run(1500)
     assert read_all(client, after) == sorted(keys(range(40)))
+
+
+@pytest.mark.parametrize("stage", ["GROUPBY 1 @n LIMIT 0 2", "SORTBY 1 @n MAX 60"])
+def test_rows_that_are_left_over_are_freed_in_slices(stage, monkeypatch):
+    pauses, free = [], budget.Budget.free
+    monkeypatch.setattr(budget.Budget, "free", lambda self, _: free(self, lambda: pauses.append(self)))
+    cluster, client = cluster_with_index(nodes=1, documents=60)
+    if cursor := client(f"FT.AGGREGATE i * {stage} WITHCURSOR COUNT 3")[1]:
+        assert client(f"FT.CURSOR DEL i {cursor}") == OK
+    cluster.run(5)
+    assert len(pauses) >= 3
+    assert not pauses[0].is_slow_to_free

@@ -211,6 +211,7 @@ def test_proxied_long_script_outlasts_the_request_deadline(monkeypatch):
 
 def test_transaction_of_many_short_scripts_runs_in_slices(cluster):
     client = start(cluster, 1, ("MULTI",), *[("EVAL", "return redis.call('INCR', 'n')", 0)] * 1500)
+    cluster.run(5)
     cluster.received(1, client)
     cluster.send(1, client, ("EXEC",))
     assert cluster.call(1, ("GET", "n")) == b"$-1\r\n"

@@ -10,7 +10,7 @@ from tests.support.slow_reads import SlowReads, send
 from comity.formats import resp
 from comity.node.clients import command_stats
 from comity.node.txn.execute import on_view
-from comity.node.txn.route import watch
+from comity.node.txn.route import multi, watch
 from comity.protocols.two_phase import Step
 from comity.store.machine import trial_reads
 from comity.store.values import rows
@@ -218,3 +218,11 @@ def test_rejected_last_part_watches_nothing(cluster):
     cluster.send(1, connection, ("MULTI",), ("SET", "result", 1), ("EXEC",))
     cluster.run(100)
     assert cluster.received(1, connection).endswith(resp.array([OK]))
+
+
+def test_long_transaction_is_queued_over_several_turns(cluster, monkeypatch):
+    monkeypatch.setattr(multi, "QUEUED_PER_TURN", 4)
+    queued = []
+    cluster.turned = lambda _, turn: queued.extend(data.count(b"QUEUED") for _, data in turn.replies)
+    begin(cluster, GETS)
+    assert [count for count in queued if count] == [4, 4, 2]

@@ -136,9 +136,8 @@ class ExecRouter(Stage):
         if (size := connection.multi.size_bytes) > UNCOUNTED_INPUT_BYTES and not failed:
             arguments = sum(map(len, map(itemgetter(1), commands))) + len(watched)
             self.context.timeout_extension.expect_request(arguments, size)
-        databases = self._databases_of(connection, commands)
         is_checked = connection.login.needs_acl_check and not failed
-        denied = self._permission_error(connection, commands, databases) if is_checked else None
+        denied = self._permission_error(connection, commands) if is_checked else None
         connection.multi.discard()
         if denied:
             return denied
@@ -159,6 +158,7 @@ class ExecRouter(Stage):
             ]
         if self.views.begin(txn, commands, size):
             return None
+        databases = self._databases_of(connection, commands)
         self.node_commands.run_after_commit(connection, commands)
         placed = [
             (database, info, args)
@@ -172,12 +172,10 @@ class ExecRouter(Stage):
         self.order.send(txn, resp.array(cast("list[bytes]", resolved)))
         return None
 
-    def _permission_error(
-        self, connection: Connection, commands: QueuedCommands, databases: list[int]
-    ) -> bytes | None:
+    def _permission_error(self, connection: Connection, commands: QueuedCommands) -> bytes | None:
         """Return the error for the first command that the client may no longer run, which aborts them all."""
         access = self.admission.access
-        for (info, args), database in zip(commands, databases, strict=True):
+        for (info, args), database in zip(commands, self._databases_of(connection, commands), strict=True):
             if (denied := access.denial(connection, info, args, database)) is not None:
                 return access.reject(connection, info, args, denied, "multi")
         return None

@@ -18,6 +18,8 @@ from comity.node.txn.participants import group_of_queued
 from comity.node.txn.reply.order import QUEUED, ReplyOrder
 from comity.node.txn.route.exec import ExecRouter, busy_error, too_large_error
 
+QUEUED_PER_TURN = 1000
+"""A transaction queues at most this many commands in one turn of the event loop."""
 ARGUMENT_OVERHEAD_BYTES = 50
 """The memory overhead of a queued argument, in addition to its length."""
 
@@ -99,6 +101,8 @@ class MultiQueue(Commands):
             error = OVERLOADED
         else:
             queued.append((info, args))
+            if not len(queued) % QUEUED_PER_TURN:
+                self.clients.defer(connection)
             if info.all_databases and self.context.format >= WITH_DATABASES:
                 connection.multi.must_catch_up = True
             if (info.is_flush or info.kind == LOCAL) and self.context.records_destructive:

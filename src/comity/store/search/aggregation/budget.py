@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sized
 from enum import Enum, auto
 
 from comity.store.errors import LimitError
@@ -37,6 +37,7 @@ class Budget:
         self.total = 0
         """The number in Redis's reply: the documents that were read for it, or else the groups."""
         self._work = 0
+        self._tables: list[tuple[Sized, Callable[[], object]]] = []
 
     def ends_slice(self, work: int, size: int = 0) -> bool:
         """Count work on `size` bytes, and return whether the caller must yield `Wait.TURN`."""
@@ -51,3 +52,20 @@ class Budget:
         self.held_bytes += size
         if self.held_bytes > MAX_HELD_BYTES:
             raise LimitError(TOO_LARGE % MAX_HELD_BYTES)
+
+    def keep(self, table: Sized, pop: Callable[[], object]) -> None:
+        """Keep a stage's groups or rows alive for `free`. Freeing all at once would hold the event loop."""
+        self._tables.append((table, pop))
+
+    @property
+    def is_slow_to_free(self) -> bool:
+        """Whether `free` takes more than a slice."""
+        return sum([len(table) for table, _ in self._tables]) > SLICE_WORK
+
+    def free(self, pause: Callable[[], object]) -> None:
+        """Empty the tables of an aggregation that has ended, and call `pause` after each slice."""
+        for table, pop in self._tables:
+            while table:
+                pop()
+                if self.ends_slice(1):
+                    pause()

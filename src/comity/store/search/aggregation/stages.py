@@ -70,6 +70,7 @@ class Arrange:
 
     def _sorted(self, rows: Stream, budget: Budget) -> Stream:
         best, kept = SortedList(), self.offset + self.count
+        budget.keep(best, best.pop)
         for arrival, row in enumerate(rows):
             if isinstance(row, Wait):
                 yield row
@@ -106,6 +107,7 @@ class GroupBy:
     def run(self, rows: Stream, budget: Budget) -> Stream:
         """Yield the groups in the order of their first rows."""
         groups: dict[tuple[Plain, ...], _Group] = {}
+        budget.keep(groups, groups.popitem)
         empty_bytes = ENTRY_BYTES + sum(each.size_bytes for each in self.reducers)
         for row in rows:
             if isinstance(row, Wait):
