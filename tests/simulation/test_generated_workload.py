@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from comity.simulator.campaign import Plan, run_seed
 from comity.simulator.generate import run_case
 from comity.simulator.rounds.plan import PROTOCOLS, generated_case
-from comity.simulator.rounds.thresholds import THRESHOLDS, replacements_for
+from comity.simulator.rounds.thresholds import LONG_REQUEST_THRESHOLDS, THRESHOLDS, replacements_for
 from comity.simulator.settings import decode_case, encode_case
 from comity.store.scripts import lua
 
@@ -84,10 +84,9 @@ def test_seed_runs_the_generated_part_after_its_other_case() -> None:
 
 
 def test_every_threshold_that_names_a_constant_replaces_it() -> None:
-    patched = {
-        name for _, name, _ in replacements_for({name: values[0] for name, values in THRESHOLDS.items()})
-    }
-    assert patched >= {constant for name in THRESHOLDS if (constant := name.rpartition(".")[2]).isupper()}
+    smallest = {name: values[0] for name, values in (THRESHOLDS | LONG_REQUEST_THRESHOLDS).items()}
+    patched = {name for _, name, _ in replacements_for(smallest)}
+    assert patched >= {constant for name in smallest if (constant := name.rpartition(".")[2]).isupper()}
 
 
 @pytest.mark.parametrize(

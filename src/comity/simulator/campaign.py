@@ -23,7 +23,13 @@ from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
 from comity.simulator.rounds.deployments import with_deployment
-from comity.simulator.rounds.plan import PROTOCOLS, generated_case, with_slow_hardware, with_suitable_faults
+from comity.simulator.rounds.plan import (
+    PROTOCOLS,
+    generated_case,
+    with_long_requests,
+    with_slow_hardware,
+    with_suitable_faults,
+)
 from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import RAFT, Trial, trial_of
@@ -134,7 +140,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if self.protocol in MODES:
             return self._with_allowed_faults(mode_case(seed, self.protocol, self.duration_ms, mixed))
         case = generated_case(seed, self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
-        return with_suitable_faults(self.choice.applied(with_slow_hardware(with_deployment(case))))
+        case = with_long_requests(with_slow_hardware(with_deployment(case)))
+        return with_suitable_faults(self.choice.applied(case))
 
     def load_case(self, seed: int) -> Case:
         """Return the load part of `seed`."""

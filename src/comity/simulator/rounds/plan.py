@@ -23,6 +23,7 @@ from comity.simulator.rounds.themes import with_themes
 from comity.simulator.rounds.thresholds import (
     FIRST_BATCH_ROWS,
     INDEXING_THRESHOLDS,
+    LONG_REQUEST_THRESHOLDS,
     SLOW_HARDWARE_THRESHOLDS,
     WORK_BUDGETS,
     draw_thresholds,
@@ -38,6 +39,7 @@ MAX_FAULTS = 3
 """The most faults in eight seconds. A round with a fault costs as much as ten others."""
 MAX_FAULT_MS = 1500
 SLOW_HARDWARE_SHARE = 0.3
+LONG_REQUEST_SHARE = 0.5
 FEED_SHARE, SEARCH_SHARE = 0.25, 0.1
 """The shares of the default seeds that have change feeds, and search indexes."""
 _LASTING_FAULTS = {"rot", "remove", "replace"}
@@ -139,6 +141,15 @@ def with_slow_hardware(case: Case) -> Case:
     small = {name: stream.pick(values) for name, values in SLOW_HARDWARE_THRESHOLDS.items()}
     thresholds = settings.thresholds | small
     return replace(case, settings=replace(settings, hardware=hardware, thresholds=thresholds))
+
+
+def with_long_requests(case: Case) -> Case:
+    """Make some cases of rounds treat short requests as long ones."""
+    stream, settings = SeededRng(case.seed, "generated long requests"), case.settings
+    if not stream.chance(LONG_REQUEST_SHARE):
+        return case
+    small = {name: stream.pick(each) for name, each in LONG_REQUEST_THRESHOLDS.items() if stream.chance(0.8)}
+    return replace(case, settings=replace(settings, thresholds=settings.thresholds | small))
 
 
 def with_suitable_faults(case: Case) -> Case:

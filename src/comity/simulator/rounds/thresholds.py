@@ -138,6 +138,20 @@ SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.txn.lua.cold_keys.MAX_RESTARTS": (1, 100),
 }
 """The thresholds that every seed with slow hardware shrinks."""
+LONG_REQUEST_THRESHOLDS: dict[str, tuple[int, ...]] = {
+    "store.machine.trial_reads.LARGE_ELEMENTS": (2, 5),
+    "store.machine.trial_reads.LARGE_BYTES": (20, 200),
+    "store.machine.trial_reads.MAX_TRIAL_BYTES": (1, 200),
+    "store.machine.long_read.MAX_LOADED_KEYS": (1, 3),
+    "store.types.json.piecewise.PIECE_BYTES": (1, 12),
+    "store.search.aggregation.budget.SLICE_WORK": (2, 64),
+    "node.txn.execute.on_view.MIN_COMMANDS": (1, 3),
+    "node.txn.execute.on_view.MIN_LISTED_KEYS": (1, 8),
+    "node.txn.execute.on_view.COMMANDS_PER_PART": (1, 2),
+    "node.txn.execute.on_view.MAX_WATCHES": (1, 2),
+    "node.txn.route.multi.QUEUED_PER_TURN": (2, 3),
+}
+"""The thresholds from which a request leaves the log or runs in slices. They have their own random stream."""
 
 _MOVED = {
     "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (
