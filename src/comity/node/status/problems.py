@@ -74,7 +74,7 @@ def _problem(level: str, name: str, topic: str, subject: str, text: str, remedy:
 
 
 def has_lost_majority(survey: Survey) -> bool:
-    """Return whether so many voters are known to have lost their data that the rest are no majority."""
+    """Return whether at least half of the voters have come back without their data."""
     return 2 * len(survey.voters - survey.without_data) <= len(survey.voters)
 
 
@@ -175,7 +175,7 @@ def _unfinished_work(survey: Survey) -> Iterator[Problem]:
         remedy = f"Remove the cause and repeat it, or give it up with `{dismissal_command(name, change)}`."
         yield warning("change-cancelled", "cluster", cancellation_text(name, change), remedy)
     for keyspace in survey.newest_view.get("keyspaces", ()):
-        if keyspace["trouble"] and keyspace["name"] not in cancelled:
+        if keyspace.get("trouble") and keyspace["name"] not in cancelled:
             yield warning("keyspace-trouble", f"keyspace {keyspace['name']}", keyspace["trouble"])
 
 

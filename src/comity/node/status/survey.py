@@ -116,7 +116,9 @@ class Survey:
         if not (self.answers or error):
             return None
         seen = sorted(self._absences_seen(node), key=lambda each: each.cause != UNLINKED)
-        return seen[0] if seen else Absence(AWAY, f"unreachable: {error}" if error else "unreachable")
+        found = seen[0] if seen else Absence()
+        # An error such as an expired certificate is the cause that the peers cannot name.
+        return Absence(found.cause, f"{found.text}; from this machine: {error}") if error else found
 
     def _find_broken_links(self) -> dict[int, Absence]:
         """Describe the missing links between running nodes, each under the node that lacks the most."""
@@ -182,6 +184,7 @@ class Survey:
         view, answers = self.newest_view, self.answers.values()
         times_ms = sorted(each["at_ms"] for each in self.views.values())
         formats = {int(node): newest for node, newest in view.get("newest_formats", {}).items()}
+        in_use = max((each.get("format", 0) for each in answers), default=0)
         return AlertInput(
             members=sorted(self.reports.keys() - self.unchecked),
             statuses=self.statuses,
@@ -201,9 +204,7 @@ class Survey:
             is_open=any(each.get("open_access") for each in answers),
             outdated_users=self.newest_answer.get("outdated_users", ()),
             absences=dict(sorted(self.absences.items())),
-            cluster_format=0
-            if self.unchecked
-            else max((each.get("format", 0) for each in answers), default=0),
+            cluster_format=0 if self.unchecked else in_use,
             newest_formats=formats
             | {node: each["newest_format"] for node, each in self.answers.items() if "newest_format" in each},
         )

@@ -82,6 +82,14 @@ def test_connected_node_that_answers_nobody_is_not_counted_as_ready(reports):
     assert "frozen" in verdict.problems[0].text
 
 
+def test_own_error_is_shown_for_a_node_that_its_peers_cannot_reach_either(reports):
+    for each in reports[:2]:
+        isolate(each, 3)
+        each.cluster["absences"] = {"3": {"cause": "away", "text": "unreachable"}}
+    (found,) = judge([*reports[:2], Report(3, error="the certificate has expired")]).problems
+    assert "the certificate has expired" in found.text
+
+
 def test_blocked_peer_port_is_not_answered_by_starting_the_node(reports):
     for each in reports[:2]:
         isolate(each, 3)
