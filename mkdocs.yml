@@ -136,6 +136,7 @@ nav:
       - Errors: reference/errors.md
       - Mode options: reference/mode-options.md
       - Limits: reference/limits.md
+      - Deployment in detail: reference/deploy.md
       - Node errors: reference/node-errors.md
       - Node failures and recovery: reference/node-recovery.md
       - Backups, standbys and exports: reference/backups.md

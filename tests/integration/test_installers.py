@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.hosts import Hosts, can_run
-from tests.support.runbooks import commands
+from tests.support.runbooks import BY_HAND, commands
 from tests.support.waiting import until
 
 from comity.cli import certs
@@ -82,10 +82,10 @@ def follow(hosts: Hosts, page: str, heading: str) -> None:
 
 
 def test_manual_deploys_a_secure_cluster_with_a_backup_and_replaces_a_node(hosts: Hosts) -> None:
-    lines = [line for _, line in commands("deployment.md", "Installing a cluster")]
+    lines = [line for _, line in commands(BY_HAND, "Installing by hand")]
     assert len(lines) <= 12
     assert not re.search(r"[;|<>`]|&&|\$\(", "".join(lines))
-    follow(hosts, "deployment.md", "Installing a cluster")
+    follow(hosts, BY_HAND, "Installing by hand")
     shop = "--user shop --pass secret"
     assert "OK" in hosts.run(redis_cli(2, f"{shop} SET orders:1 confidential"))
     assert "NOPERM" in hosts.run(redis_cli(2, f"{shop} GET other"))
@@ -94,7 +94,7 @@ def test_manual_deploys_a_secure_cluster_with_a_backup_and_replaces_a_node(hosts
     process = hosts.process(1)
     assert Path(f"/proc/{process}").stat().st_uid != 0
     hosts.on(3, "systemctl stop comity")
-    follow(hosts, "replacing-a-node.md", "Replacing a node")
+    follow(hosts, BY_HAND, "Replacing a node by hand")
     assert hosts.process(1) == process
     assert (hosts.root(1) / "etc/comity-secrets/revoked.crl").exists()
     token = hosts.placeholders["TOKEN"].encode()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.support.runbooks import ADMINISTRATION, Site, blocks, commands
+from tests.support.runbooks import ADMINISTRATION, BY_HAND, Site, blocks, commands
 from tests.support.waiting import until
 
 KEYS = {f"{prefix}:{n}": b"confidential-%d" % n for prefix in ("orders", "carts", "plain") for n in range(20)}
@@ -121,7 +121,7 @@ def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> 
     assert "comity member remove 3" in site.run(ADMINISTRATION, "comity member remove 2", fails=True)
     assert "comity member add" in site.run(ADMINISTRATION, "comity member promote 4", fails=True)
 
-    for machine, line in commands("replacing-a-node.md", "Replacing a node"):
+    for machine, line in commands(BY_HAND, "Replacing a node by hand"):
         output = site.run(machine, line)
         if line.startswith("comity member add"):
             assert "--encryption-key" in output

@@ -23,6 +23,7 @@ from comity.chaos.ports import free_ports
 from comity.ops.processes import ServerProcess
 
 PAGES = Path(__file__).parents[2] / "docs" / "operating"
+BY_HAND = "../reference/deploy.md"
 ADMINISTRATION = 0
 """The number of the administration machine. Every other machine has the number of its node."""
 COMMAND_TIMEOUT_S = 60
@@ -144,7 +145,7 @@ class Site:
         self.configure(node, (folder / "comity.toml").read_text())
 
     def _follow_deployment(self, *prefixes: str) -> None:
-        for machine, line in commands("deployment.md", "Installing a cluster"):
+        for machine, line in commands(BY_HAND, "Installing by hand"):
             if line.startswith(prefixes):
                 self.run(machine, line.partition(" --backup")[0])
 
@@ -156,7 +157,7 @@ class Site:
         self._follow_deployment("export", "comity status")
 
     def deploy(self) -> None:
-        """Start the cluster of the deployment page, without its backup."""
+        """Start the cluster of the manual steps, without its backup."""
         self.provision()
         for node in (1, 2, 3):
             self.start(node)

@@ -41,6 +41,16 @@ BackupHost = Annotated[
     str,
     typer.Option(metavar="[USER@]HOST", help="The backup's host. Default: as before, or that of a node."),
 ]
+HOST_HELP = "An SSH login. The node listens on HOST. Add further names for its certificate as HOST,NAME."
+NodeHost = Annotated[str, typer.Argument(metavar="[USER@]HOST", help=HOST_HELP)]
+NodeId = Annotated[int, typer.Argument(min=1, help="The node ID.")]
+Package = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="WHEEL",
+        help="Put this wheel of comity on the new hosts. It may be a folder that also has the dependencies.",
+    ),
+]
 
 
 def run_task(
@@ -68,11 +78,243 @@ def run_task(
         if dry_run:
             typer.echo("dry run: nothing was changed")
             return
-        plan.run(typer.echo, lambda: yes or _confirm())
-        deployment.save_logins()
+        plan.run(typer.echo, lambda: yes or _confirm(), deployment.save_logins)
 
 
 def _confirm() -> bool:
     if not sys.stdin.isatty():
         raise CommandError("there is no terminal to ask on; nothing was changed; to agree, pass --yes", 2)
     return typer.confirm("continue?")
+
+
+@app.command()
+def install(
+    hosts: Annotated[list[str] | None, typer.Argument(metavar="[USER@]HOST...", help=HOST_HELP)] = None,
+    package: Package = None,
+    backup: Annotated[
+        str, typer.Option(metavar="URL", help="Also run an encrypted backup to this target.")
+    ] = "",
+    backup_env: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Environment variables for the backup, such as a bucket's credentials."
+        ),
+    ] = None,
+    cluster: Annotated[str, typer.Option(help="The name of a new cluster. Default: comity.")] = "",
+    secrets: Secrets = DEFAULT_SECRETS_DIR,
+    ssh_user: SshUser = "",
+    backup_host: BackupHost = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Install a cluster with TLS, users and encryption at rest, and save a profile for it.
+
+    Without hosts, complete an existing cluster: save its profile, and add or change its backup.
+
+    \b
+    Example:
+      comity deploy install root@10.0.0.1 root@10.0.0.2 root@10.0.0.3 --package WHEEL
+      comity deploy install --backup s3://backups/comity --backup-env bucket.env
+    """
+    from comity.ops.deploy.deployment import NewHost
+    from comity.ops.deploy.install import plan_install
+
+    def make_plan(deployment: Deployment) -> Plan:
+        return plan_install(
+            deployment,
+            [NewHost.parse(each, ssh_user) for each in hosts or ()],
+            cluster=cluster,
+            target=backup,
+            backup_options=backup_env,
+            package=package,
+        )
+
+    run_task(
+        "install",
+        make_plan,
+        secrets,
+        yes=yes,
+        dry_run=dry_run,
+        timeout=timeout,
+        ssh_user=ssh_user,
+        backup_host=backup_host,
+    )
+
+
+@app.command()
+def add(
+    host: NodeHost,
+    package: Package = None,
+    secrets: Secrets = DEFAULT_SECRETS_DIR,
+    ssh_user: SshUser = "",
+    backup_host: BackupHost = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Add a node on a new host.
+
+    \b
+    Example:
+      comity deploy add root@10.0.0.4 --package WHEEL
+    """
+    from comity.ops.deploy.deployment import NewHost
+    from comity.ops.deploy.membership import plan_add
+
+    def make_plan(deployment: Deployment) -> Plan:
+        return plan_add(deployment, NewHost.parse(host, ssh_user), package)
+
+    run_task(
+        "add",
+        make_plan,
+        secrets,
+        yes=yes,
+        dry_run=dry_run,
+        timeout=timeout,
+        ssh_user=ssh_user,
+        backup_host=backup_host,
+    )
+
+
+@app.command()
+def rebuild(
+    node: NodeId,
+    force: Annotated[bool, typer.Option("--force", help="Rebuild the node even if it is healthy.")] = False,
+    package: Package = None,
+    secrets: Secrets = DEFAULT_SECRETS_DIR,
+    ssh_user: SshUser = "",
+    backup_host: BackupHost = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Rebuild a node whose data is lost or damaged, on the same host.
+
+    The node gets a new ID, and copies its data from the others. Its old files are kept.
+
+    \b
+    Example:
+      comity deploy rebuild 3
+    """
+    from comity.ops.deploy.rebuild import plan_rebuild
+
+    def make_plan(deployment: Deployment) -> Plan:
+        return plan_rebuild(deployment, node, force=force, package=package)
+
+    run_task(
+        "rebuild",
+        make_plan,
+        secrets,
+        yes=yes,
+        dry_run=dry_run,
+        timeout=timeout,
+        ssh_user=ssh_user,
+        backup_host=backup_host,
+    )
+
+
+@app.command()
+def replace(
+    node: NodeId,
+    host: NodeHost,
+    package: Package = None,
+    secrets: Secrets = DEFAULT_SECRETS_DIR,
+    ssh_user: SshUser = "",
+    backup_host: BackupHost = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Replace a node, working or not, with one on a new host.
+
+    \b
+    Example:
+      comity deploy replace 3 root@10.0.0.4 --package WHEEL
+    """
+    from comity.ops.deploy.deployment import NewHost
+    from comity.ops.deploy.membership import plan_replace
+
+    def make_plan(deployment: Deployment) -> Plan:
+        return plan_replace(deployment, node, NewHost.parse(host, ssh_user), package)
+
+    run_task(
+        "replace",
+        make_plan,
+        secrets,
+        yes=yes,
+        dry_run=dry_run,
+        timeout=timeout,
+        ssh_user=ssh_user,
+        backup_host=backup_host,
+    )
+
+
+@app.command()
+def renew(
+    within: Annotated[
+        int,
+        duration_option("Renew certificates that expire within this many days.", "d", least=0, whole=True),
+    ] = 30,
+    secrets: Secrets = DEFAULT_SECRETS_DIR,
+    ssh_user: SshUser = "",
+    backup_host: BackupHost = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Renew the certificates that expire soon, and deliver them and any revocations.
+
+    No node restarts.
+
+    \b
+    Example:
+      comity deploy renew
+    """
+    from comity.ops.deploy.renew import plan_renew
+
+    def make_plan(deployment: Deployment) -> Plan:
+        return plan_renew(deployment, within)
+
+    run_task(
+        "renew",
+        make_plan,
+        secrets,
+        yes=yes,
+        dry_run=dry_run,
+        timeout=timeout,
+        ssh_user=ssh_user,
+        backup_host=backup_host,
+    )
+
+
+@app.command()
+def uninstall(
+    secrets: Secrets = DEFAULT_SECRETS_DIR,
+    ssh_user: SshUser = "",
+    backup_host: BackupHost = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Stop the nodes and the backup for good, and move their files aside.
+
+    \b
+    Example:
+      comity deploy uninstall
+    """
+    from comity.ops.deploy.uninstall import plan_uninstall
+
+    def make_plan(deployment: Deployment) -> Plan:
+        return plan_uninstall(deployment)
+
+    run_task(
+        "uninstall",
+        make_plan,
+        secrets,
+        yes=yes,
+        dry_run=dry_run,
+        timeout=timeout,
+        ssh_user=ssh_user,
+        backup_host=backup_host,
+    )

@@ -38,7 +38,8 @@ def init(
     """Create a certificate authority (CA), an admin user, and a folder for each node.
 
     A folder has the node's secrets, settings, systemd unit and installer. Nodes that share a host get only
-    their secrets: start each with comity serve --secrets DIRECTORY/node-N.
+    their secrets: start each with comity serve --secrets DIRECTORY/node-N. To also install the nodes, use
+    comity deploy install instead.
 
     \b
     Example:
@@ -59,29 +60,17 @@ def init(
 
 
 def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: str) -> None:
-    from comity.node.runtime.config import check_cluster_name
     from comity.ops.hosts import backup
+    from comity.ops.hosts.creation import create_directory, tolerance_warning
     from comity.ops.hosts.layout import PORTS
-    from comity.ops.hosts.nodes import current_hosts, have_own_hosts, write_initial_folders
+    from comity.ops.hosts.nodes import current_hosts, have_own_hosts
     from comity.ops.hosts.rendering import install_command
-    from comity.server.pki_dir import ADMIN, PkiDirectory, create_pki_directory
+    from comity.server.pki_dir import ADMIN
 
-    check_cluster_name(cluster)
+    pki, password = create_directory(directory, cluster, nodes, target)
+    if warning := tolerance_warning(len(nodes)):
+        typer.echo(f"warning: {warning}", err=True)
     installable = have_own_hosts(nodes)
-    if target:
-        backup.archive_directory(target)
-        if not installable:
-            raise ValueError("--backup needs a different host for each node in --at")
-
-    def complete(pki: PkiDirectory) -> None:
-        if installable:
-            write_initial_folders(pki)
-        if target:
-            backup.write_backup_folder(pki, target)
-
-    pki, password = create_pki_directory(
-        directory, cluster, nodes, more_users=backup.initial_user if target else None, complete=complete
-    )
     first = next(iter(nodes))
     if installable:
         hosts = current_hosts(pki)

@@ -36,7 +36,7 @@ ISSUED_FILE = "issued.json"
 ADMIN = "admin"
 """The name of the admin user that a new PKI directory defines."""
 ADMIN_PASSWORD_FILE = "admin.password"  # noqa: S105
-"""The file with the admin user's password. Only `comity up --secure` uses it."""
+"""The file with the admin user's password. `comity up --secure` and `comity deploy` write it."""
 RENEW_DAYS = 30
 """By default, `PkiDirectory.renew` reissues the certificates that expire within this many days."""
 
@@ -123,16 +123,20 @@ class PkiDirectory:
         """Reissue each subject's latest unrevoked certificate if it expires within `within_days`. Return the
         records of the old certificates.
         """
-        last = {(each.kind, each.name): each for each in self.issued if not each.revoked}
-        due = [
-            each for each in last.values() if self._installed_end_s(each) - time.time() < within_days * 86_400
-        ]
+        due = self.due(within_days)
         for each in due:
             if each.kind == NODE:
                 self.issue_node(int(each.name), each.hosts)
             else:
                 self.issue_user(each.name)
         return due
+
+    def due(self, within_days: int) -> list[IssuedCertificate]:
+        """Return the certificates that `renew` would reissue."""
+        last = {(each.kind, each.name): each for each in self.issued if not each.revoked}
+        return [
+            each for each in last.values() if self._installed_end_s(each) - time.time() < within_days * 86_400
+        ]
 
     def _installed_end_s(self, last: IssuedCertificate) -> int:
         """Return when a subject's certificate expires. An interrupted renewal has recorded `last`, but left

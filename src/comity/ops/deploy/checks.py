@@ -17,10 +17,13 @@ MIN_FREE_BYTES = 256 << 20
 """The free space that a host needs beyond the data that it will receive."""
 
 
-def check_host(deployment: Deployment, node: Node, *, may_be_blank: bool = False) -> HostFacts:
+def check_host(
+    deployment: Deployment, node: Node, *, may_be_blank: bool = False, is_new: bool = False
+) -> HostFacts:
     """Check that the host has the node's address, and is this node or one of its rebuilds. Return its facts.
 
-    With `may_be_blank`, a host without any node passes too.
+    With `may_be_blank`, a host without any node passes too. Unless the node `is_new`, such a host may have
+    its data, as after a reinstallation that kept the disk.
     """
     facts = deployment.facts(node)
     found = facts.node
@@ -30,11 +33,12 @@ def check_host(deployment: Deployment, node: Node, *, may_be_blank: bool = False
     if not found.installed_id:
         if not may_be_blank:
             refuse(f"{node.address} has no node; if it was reinstalled, run comity deploy rebuild {node.id}")
-        if found.data_entries and (not found.data_id or (found.data_id - node.id) % REBUILD_ID_STEP):
+        is_own = not is_new and found.data_id and (found.data_id - node.id) % REBUILD_ID_STEP == 0
+        if found.data_entries and not is_own:
             refuse(f"{node.service.data} on {node.address} is not empty; move its contents aside")
     elif not found.installed_id.isdecimal() or (int(found.installed_id) - node.id) % REBUILD_ID_STEP:
         refuse(f"{node.address} is node {found.installed_id}, not node {node.id}")
-    if facts.busy_ports and not found.is_active and not found.has_unit:
+    if facts.busy_ports and not found.has_unit:
         refuse(f"port {facts.busy_ports[0]} is in use on {node.address}; stop the program that listens on it")
     return facts
 
@@ -68,21 +72,15 @@ def check_network(deployment: Deployment, new: Sequence[Node], running: Sequence
     """Check that the `new` nodes and the `running` ones reach each other's peer ports, and that this machine
     reaches the Redis and admin ports of the `new` ones.
     """
+    # The ports of an installed node are left to its service, which may start at any moment.
+    blank = [each for each in new if not deployment.facts(each).node.has_unit]
     with ExitStack() as listeners:
-        tested = {}
-        for node in new:
-            facts = deployment.facts(node)
-            if facts.node.is_active:  # Leave the ports to a node that is starting.
-                tested[node] = facts.busy_ports
-            else:
-                tested[node] = node.ports
-                if free := [port for port in node.ports if port not in facts.busy_ports]:
-                    listeners.enter_context(node.host.listening(node.address, free))
-        own = [(each.address, port) for each in new for port in tested[each] if port != each.ports.peer]
+        for node in blank:
+            listeners.enter_context(node.host.listening(node.address, node.ports))
+        own = [(each.address, port) for each in blank for port in (each.ports.redis, each.ports.admin)]
         _require_reached("this machine", own, probe.connect(own))
-        listening = [each for each in new if each.ports.peer in tested[each]]
         for node in (*new, *running):
-            others = (*listening, *running) if node in new else listening
+            others = (*blank, *running) if node in new else blank
             if peers := [(each.address, each.ports.peer) for each in others if each != node]:
                 _require_reached(node.address, peers, node.host.connect_errors(peers))
 

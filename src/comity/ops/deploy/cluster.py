@@ -16,7 +16,7 @@ from comity.ops.backup_control import EarlierWrites, backup_progress
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.errors import CommandError
 from comity.ops.login import Login
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
 from comity.ops.rebuild.cluster_state import ClusterState
 from comity.ops.rebuild.procedure import query_cluster_state
 from comity.ops.redis_connection import connect, execute, explain_error
@@ -39,11 +39,15 @@ class Cluster:
         """`addresses` returns the nodes' Redis addresses. `timeout_s` limits each wait."""
         self._login, self._addresses = login, addresses
         self.report, self.timeout_s = report, timeout_s
+        self._leader = ""
 
     @property
     def url(self) -> str:
-        """The --url for the functions of `comity.ops`. It works only on this machine, and has no password."""
-        return self._login.url(",".join(self._addresses()))
+        """The --url for the functions of `comity.ops`. It works only on this machine, and has no password.
+
+        The leader that was seen last comes first, because a removed or partitioned node also responds.
+        """
+        return self._login.url(",".join(filter(None, dict.fromkeys((self._leader, *self._addresses())))))
 
     def execute(self, *words: str) -> Any:
         """Send a command to the first reachable node."""
@@ -52,14 +56,27 @@ class Cluster:
     def statuses(self) -> list[NodeStatus]:
         """Return the status of each member, or [] if none responds."""
         try:
-            return query_members(self.url)
+            return self._query_members()
         except NoNodeReachableError:
             return []
+
+    def _query_members(self) -> list[NodeStatus]:
+        seen = query_members(self.url)
+        if (leader := leader_among(seen, DEFAULT)) is None:
+            return seen
+        self._leader = leader.redis
+        return seen if {each.node for each in seen} == leader.addresses.keys() else query_members(self.url)
+
+    def current_state(self) -> ClusterState | str:
+        """Return the leader's view of the cluster, or why there is none at this moment."""
+        if not isinstance(state := query_cluster_state(self.url), str):
+            self._leader = state.leader.redis
+        return state
 
     def state(self) -> ClusterState:
         """Return the leader's view of the cluster. This outlasts an election."""
         deadline_s = time.monotonic() + min(ELECTION_TIMEOUT_S, self.timeout_s)
-        while isinstance(state := query_cluster_state(self.url), str):
+        while isinstance(state := self.current_state(), str):
             if time.monotonic() >= deadline_s:
                 refuse(f"this task needs a majority of the nodes, but {state}; see comity status")
             time.sleep(POLL_S)
@@ -78,18 +95,19 @@ class Cluster:
         token, _ = self.execute("COMITY.TOKEN", "ISSUE", ADMIN, str(TOKEN_LIFETIME_S))
         admin_http.use_token(ADMIN, token)
 
-    def wait(self, pending: Callable[[], str], watch: Callable[[], str] = str) -> None:
+    def wait(self, pending: Callable[[], str], watch: Callable[[], str] = str, timeout_s: float = 0) -> None:
         """Call `pending` until it returns "" instead of what it waits for.
 
         `watch` returns why waiting is in vain, such as `Host.failure_of`. The second such answer ends the
         wait, because systemd may be about to restart a service.
         """
+        timeout_s = timeout_s or self.timeout_s
         began_s = reported_s = time.monotonic()
         reported, has_failed = "", False
         while reason := pending():
             now_s = time.monotonic()
-            if now_s - began_s >= self.timeout_s:
-                raise CommandError(f"not finished after {self.timeout_s:g} s: {reason}", 1)
+            if now_s - began_s >= timeout_s:
+                raise CommandError(f"not finished after {timeout_s:g} s: {reason}", 1)
             if now_s - reported_s >= REPORT_INTERVAL_S:
                 failure = watch()
                 if failure and has_failed:
@@ -102,7 +120,7 @@ class Cluster:
     def unsettled(self, down: Collection[int] = ()) -> str:
         """Return what the cluster is still doing, or "". The nodes in `down` need not respond."""
         try:
-            seen = query_members(self.url)
+            seen = self._query_members()
         except NoNodeReachableError as error:
             return str(error)
         expected = [each for each in seen if each.status or each.node not in down]
@@ -124,7 +142,7 @@ class Cluster:
 
         self.wait(pending, watch)
 
-    def wait_for_recovery_point(self, watch: Callable[[], str] = str) -> None:
+    def wait_for_recovery_point(self, watch: Callable[[], str] = str, timeout_s: float = 0) -> None:
         """Wait until the backup has everything that has been written so far."""
         writes = EarlierWrites()
 
@@ -139,7 +157,7 @@ class Cluster:
                 return ""
             return f"the backup has no new recovery point{progress.trouble and ': '}{progress.trouble}"
 
-        self.wait(pending, watch)
+        self.wait(pending, watch, timeout_s)
 
 
 def _round_trip_error(node: NodeStatus) -> str:

@@ -17,9 +17,10 @@ from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.hosts import backup
-from comity.ops.hosts.layout import BACKUP_SERVICE, NODE_SERVICE, PORTS, Ports, Service
-from comity.ops.hosts.nodes import all_hosts, current_hosts, has_installers, write_node_installer
+from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, NODE_SERVICE, PORTS, Ports, Service
+from comity.ops.hosts.nodes import address_of, all_hosts, current_hosts, has_installers, write_node_installer
 from comity.ops.login import Login
+from comity.ops.rebuild.cluster_state import ClusterState
 from comity.parsing.addresses import host_in, join_address
 from comity.server import certificates
 from comity.server.certificates import USER, Identity
@@ -32,6 +33,7 @@ LOGINS_FILE = "ssh.json"
 LOGIN_CERTIFICATE_FILE = "deploy-login.pem"
 """The client certificate and key of a running task."""
 LOGIN_VALIDITY_DAYS = 7
+OPTIONS_COPY = "options.env"
 
 
 class Logins(msgspec.Struct):
@@ -73,6 +75,33 @@ class Node:
         return self.host.facts(self.address, self.service, self.ports)
 
 
+@dataclass(frozen=True)
+class NewHost:
+    """A host for a node. `names` go into its certificate, and the node listens on the first."""
+
+    host: Host
+    names: tuple[str, ...]
+
+    @classmethod
+    def parse(cls, text: str, user: str = "") -> NewHost:
+        """Parse [USER@]HOST[,NAME...]. `user` is the default, in place of that of `ssh`."""
+        login, at, listed = text.rpartition("@")
+        names = tuple(name.strip("[]") for name in listed.split(","))
+        try:
+            for name in names:
+                certificates.check_host(name)
+            if not all(names) or not address_of(names[:1]):
+                raise ValueError("it names no single host")
+        except ValueError as error:
+            refuse(f"{text!r} must be [USER@]HOST, such as root@10.0.0.1: {error}", 2)
+        return cls(Host(f"{login or user}@{names[0]}" if at or user else names[0]), names)
+
+    @property
+    def address(self) -> str:
+        """What the node listens on."""
+        return address_of(self.names)
+
+
 class Deployment:
     """Everything that a task works on. Use it within `locked`."""
 
@@ -81,9 +110,9 @@ class Deployment:
     ) -> None:
         """`ssh_user` and `backup_host` override what the directory records, and `save_logins` keeps them."""
         self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s
-        self._ssh_user, self._backup_host = ssh_user, backup_host
+        self._ssh_user, self.chosen_backup_host = ssh_user, backup_host
         self._lock: int | None = None
-        self._facts: dict[tuple[Host, str], HostFacts] = {}
+        self._facts: dict[tuple[Host, str], HostFacts | HostUnreachableError] = {}
 
     @cached_property
     def cleanup(self) -> ExitStack:
@@ -141,12 +170,15 @@ class Deployment:
             refuse(f"{file} is damaged: {error}; correct it, or delete it to log in as root", 2)
         if self._ssh_user:
             found = Logins({}, found.backup and f"{self._ssh_user}@{Host(found.backup)}", self._ssh_user)
-        found.backup = self._backup_host or found.backup
+        found.backup = self.chosen_backup_host or found.backup
         return found
 
     def save_logins(self) -> None:
-        """Record `logins` for later tasks."""
-        replace_file(self.path / LOGINS_FILE, msgspec.json.format(msgspec.json.encode(self.logins)) + b"\n")
+        """Record `logins` for later tasks, unless the directory is yet to be created."""
+        if self.path.is_dir():
+            replace_file(
+                self.path / LOGINS_FILE, msgspec.json.format(msgspec.json.encode(self.logins)) + b"\n"
+            )
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -171,20 +203,42 @@ class Deployment:
         """
         return [self.node_at(node, address) for node, address in sorted(current_hosts(self.pki).items())]
 
-    def members(self) -> list[Node]:
+    def expected_nodes(self) -> list[Node]:
+        """Return `nodes`, without those that a responding node knows to be no members."""
+        members = {each.node for each in self.cluster.statuses()}
+        return [each for each in self.nodes() if not members or each.id in members]
+
+    def members(self, state: ClusterState | None = None) -> list[Node]:
         """Return the members of the running cluster, learners included."""
         named = all_hosts(self.pki)
         return [
             self.node_at(node, named.get(node) or host_in(at["peer"]))
-            for node, at in sorted(self.cluster.state().leader.addresses.items())
+            for node, at in sorted((state or self.cluster.state()).leader.addresses.items())
         ]
 
     def facts(self, where: Node | Host) -> HostFacts:
         """Return a host's state when this task first asked, for making the plan. Raises `HostError`."""
         key = (where.host, where.address) if isinstance(where, Node) else (where, "")
         if key not in self._facts:
-            self._facts[key] = where.facts()
-        return self._facts[key]
+            try:
+                self._facts[key] = where.facts()
+            except HostUnreachableError as error:
+                self._facts[key] = error
+        if isinstance(found := self._facts[key], HostUnreachableError):
+            raise found
+        return found
+
+    def login_error(self, where: Node | Host) -> str:
+        """Return why SSH could not read a host's `facts`, or ""."""
+        try:
+            self.facts(where)
+        except HostUnreachableError as error:
+            return str(error)
+        return ""
+
+    def can_reach(self, where: Node | Host) -> bool:
+        """Return whether a host has no `login_error`."""
+        return not self.login_error(where)
 
     def is_ours(self, authority: str) -> bool:
         """Return whether the text of a host's ca.crt is this cluster's."""
@@ -210,21 +264,36 @@ class Deployment:
         """Return the backup's host: the recorded one, or else that of `nodes` on which it is installed."""
         if not self.logins.backup and self.backup_target():
             found = []
-            for node in nodes:
-                try:
-                    facts = self.facts(node).backup
-                except HostUnreachableError:
-                    continue
+            for node in filter(self.can_reach, nodes):
+                facts = self.facts(node).backup
                 if facts.installed_id and self.is_ours(facts.authority):
                     found.append((not facts.is_active, node.host.destination))
             self.logins.backup = min(found, default=(False, ""))[1]
         return Host(self.logins.backup) if self.logins.backup else None
 
-    def install_backup(self, host: Host, target: str = "") -> None:
-        """Install the backup for the present nodes, and wait for a recovery point."""
+    def install_backup(
+        self, host: Host, target: str = "", *, start: bool = True, options: bytes | None = None
+    ) -> None:
+        """Install the backup for the present nodes, and wait for a recovery point.
+
+        `options` replace the host's `BACKUP_OPTIONS_FILE`. A host without one gets that of the last host.
+        """
         backup.write_backup_folder(self.pki, target or self.backup_target())
-        host.install(self.path / backup.FOLDER)
-        self.cluster.wait_for_recovery_point(lambda: host.failure_of(BACKUP_SERVICE))
+        copy, present = self.path / backup.FOLDER / OPTIONS_COPY, host.read(BACKUP_OPTIONS_FILE).encode()
+        options = options or present or (copy.read_bytes() if copy.exists() else b"")
+        if options:
+            replace_file(copy, options)
+        if options != present:
+            host.run('if systemctl is-active --quiet "$1"; then systemctl stop "$1"; fi', BACKUP_SERVICE.name)
+            host.write(BACKUP_OPTIONS_FILE, options)
+        host.install(self.path / backup.FOLDER, start=start)
+        if start:
+            self.cluster.wait_for_recovery_point(lambda: host.failure_of(BACKUP_SERVICE))
+
+    def fetch_backup_options(self, host: Host) -> None:
+        """Keep a host's `BACKUP_OPTIONS_FILE` for the backup's next host."""
+        if (options := host.read(BACKUP_OPTIONS_FILE)) and self.backup_target():
+            replace_file(self.path / backup.FOLDER / OPTIONS_COPY, options.encode())
 
 
 def failure_among(nodes: Iterable[Node]) -> str:

@@ -34,6 +34,17 @@ _PYTHON = (
     "command -v python3 >/dev/null || { echo 'python3 is not installed' >&2; exit 1; }; "
     "exec python3 -I -S -c 'import json, sys; exec(json.loads(sys.stdin.readline()))'"
 )
+# A dropped connection looks like the end of the input, hence the size.
+_WRITE = """umask 077; path=$1; [ "$3" != root ] || path=$(readlink -f "$1")
+rm -f "$path.new"; set -C; cat >"$path.new"
+[ "$(stat -c %s "$path.new")" = "$2" ]
+if [ -e "$path" ] && [ "$3" = root ]; then
+    chown --reference="$path" "$path.new"
+    chmod --reference="$path" "$path.new"
+else
+    chown -h "$3" "$path.new"
+fi
+sync "$path.new"; mv -fT "$path.new" "$path"; sync "${path%/*}/\""""
 
 
 class HostError(CommandError):
@@ -77,7 +88,6 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     missing: tuple[str, ...] = ()
     """The programs that the installers need and the host lacks."""
-    time_s: float = 0.0
     address_error: str = ""
     """Why a node cannot listen on its address, such as "does not have the address 10.0.0.1"."""
     busy_ports: tuple[int, ...] = ()
@@ -134,6 +144,17 @@ class Host:
             errors = process.communicate()[1]
         if process.returncode:
             raise self._error(process.returncode, errors)
+
+    def read(self, path: str) -> str:
+        """Return the text of a file, or "" if it is missing."""
+        output = self.run('printf "\\0"; [ ! -e "$1" ] || cat "$1"', path)
+        return output.partition("\0")[2]  # A login script may print something first.
+
+    def write(self, path: str, data: bytes, owner: str = "root") -> None:
+        """Replace a file atomically and durably, for only `owner` to read. For "root", a file that exists
+        keeps its owner and its mode.
+        """
+        self.run(_WRITE, path, str(len(data)), owner, stdin=data)
 
     def facts(
         self, address: str = "", service: Service = NODE_SERVICE, ports: Sequence[int] = PORTS

@@ -47,10 +47,11 @@ class Plan:
         for text in (*self.warnings, *self.losses):
             report(f"warning: {text}")
 
-    def run(self, report: Report, agrees: Callable[[], bool]) -> None:
-        """Run the steps. `agrees` is called first if the task has losses. Raises `CommandError`."""
+    def run(self, report: Report, agrees: Callable[[], bool], begin: Callable[[], object] = str) -> None:
+        """Call `agrees` if the task has losses, then `begin`, and then the steps. Raises `CommandError`."""
         if self.losses and not agrees():
             raise CommandError("cancelled; nothing was changed", 1)
+        begin()
         for number, step in enumerate(self.steps, 1):
             report(f"[{number}/{len(self.steps)}] {step.text}")
             try:

@@ -10,7 +10,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -25,7 +24,6 @@ def facts(address: str, ports: list[int], services: dict[str, dict[str, str]]) -
     return {
         "missing": [name for name in ("openssl", "setpriv", "tar") if not shutil.which(name)]
         + ["systemd"] * (not os.path.isdir("/run/systemd/system")),
-        "time_s": time.time(),
         "address_error": _address_error(address) if address else "",
         "busy_ports": [port for port in ports if _is_busy(address, port)],
         "program": program,

@@ -247,6 +247,7 @@ put ca.crt "$secrets/ca.crt"
 sed "s|^ExecStart=/opt/comity/bin/comity|ExecStart=$program|" "$service.service" >"$draft"
 put "$draft" "$unit" root 644
 systemctl daemon-reload
+if [ "$program" = /opt/comity/bin/comity ]; then ln -sT "$program" /usr/local/bin/comity 2>/dev/null || true; fi
 if [ -n "$no_start" ]; then
     say "installed $service without starting it"
     exit

@@ -39,3 +39,5 @@ class Service:
 PORTS = Ports(6379, 6479, 6579)
 NODE_SERVICE = Service("comity", "/etc/comity-secrets", "/etc/comity.toml")
 BACKUP_SERVICE = Service("comity-backup", "/etc/comity-backup")
+BACKUP_OPTIONS_FILE = "/etc/comity-backup.env"
+"""The operator's environment variables for the backup, such as a bucket's credentials."""

@@ -25,6 +25,18 @@ MASTER_KEY_FILE = "master.key"
 """Operators keep keys of their own in encryption.key, which a copy of a node's folder must not overwrite."""
 INITIAL_NODES_FILE = "initial-nodes.json"
 """The IDs of the nodes that form the cluster. A PKI directory without this file has no installers."""
+GENERATED_SETTINGS = (
+    "node",
+    "cluster",
+    "redis",
+    "peer",
+    "admin",
+    "members",
+    "data",
+    "secrets",
+    "encryption_key",
+)
+"""The settings in a node's folder."""
 
 
 def address_of(names: Sequence[str]) -> str:

@@ -75,8 +75,10 @@ class ClusterState:
                     f"too few remain without {_format_nodes(absent)}"
                 )
 
-    def warnings(self) -> Iterator[str]:
-        """Yield a warning for each keyspace that a rebuild may not fully repair."""
+    def warnings(self, *, is_lost: bool = True) -> Iterator[str]:
+        """Yield a warning for each keyspace that a rebuild may not fully repair. Without `is_lost`, the old
+        node can still hand over its data.
+        """
         for each in self.keyspaces:
             protocol = PROTOCOLS.get(each.replication)
             if protocol is None:
@@ -88,7 +90,7 @@ class ClusterState:
                 yield (
                     f"keyspace {each.name!r} needs the new node ID in its charter; run `comity charter amend`"
                 )
-            elif (replicas := each.info.get("replicas", 0)) > 1:
+            elif is_lost and (replicas := each.info.get("replicas", 0)) > 1:
                 promise = guarantees_of(protocol, each.info["options"], replicas)
                 if promise is not None and promise.write_quorum == 1:
                     yield (

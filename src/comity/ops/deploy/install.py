@@ -1,0 +1,186 @@
+"""`comity deploy install`: create a cluster, or complete one with its backup and its profile."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+from comity.backup.errors import BackupError
+from comity.node.runtime.config import check_cluster_name
+from comity.ops.backup_control import backup_progress
+from comity.ops.deploy import admin_profile, checks, services
+from comity.ops.deploy.deployment import LOGINS_FILE, Deployment, NewHost, Node, failure_among
+from comity.ops.deploy.host import Host
+from comity.ops.deploy.plan import Plan, refuse
+from comity.ops.hosts import backup
+from comity.ops.hosts.creation import create_directory, tolerance_warning
+from comity.ops.hosts.nodes import have_own_hosts, initial_nodes
+from comity.server.pki_dir import ADMIN
+from comity.server.tls import CA_CERTIFICATE_FILE
+from comity.system.files import make_directory, replace_file
+
+UNFINISHED_FILE = "installing"
+"""Exists until every node has started once. The hosts cannot tell: a node that has lost its disk looks like
+one that was never installed, and must not start under its old ID.
+"""
+
+
+def plan_install(
+    deployment: Deployment,
+    hosts: Sequence[NewHost],
+    *,
+    cluster: str = "",
+    target: str = "",
+    backup_options: Path | None = None,
+    package: Path | None = None,
+) -> Plan:
+    """Plan to install a node on each host, and a backup to `target`. For an existing cluster, `hosts` may be
+    empty. `backup_options` is a file of environment variables for the backup.
+    """
+    exists = (deployment.path / CA_CERTIFICATE_FILE).exists()
+    _check_arguments(deployment, hosts, cluster, target, exists=exists)
+    deployment.logins.nodes |= {each.address: each.host.destination for each in hosts}
+    numbered = dict(enumerate(hosts, 1))
+    nodes = (
+        deployment.nodes() if exists else [deployment.node_at(n, at.address) for n, at in numbered.items()]
+    )
+    facts = {node: checks.check_host(deployment, node, may_be_blank=True, is_new=True) for node in nodes}
+    blank = [node for node in nodes if not facts[node].node.data_entries]
+    stopped = [node for node in nodes if not facts[node].node.is_active]
+    plan = Plan(
+        f"the cluster works; see comity status\nstore a copy of {deployment.path} in a safe place: it has "
+        "the keys to the data and the backup"
+    )
+    plan.warnings += filter(None, [tolerance_warning(len(nodes))])
+    if exists and blank:
+        _check_blank_nodes(plan, deployment, nodes, blank)
+    for node in blank:
+        checks.check_space(node, facts[node])
+    lacking = {node.host: facts[node] for node in nodes if node in blank or not facts[node].version}
+    backup_host, options = None, backup_options.read_bytes() if backup_options else None
+    if target := target or deployment.backup_target():
+        backup_host = _choose_backup_host(plan, deployment, nodes, target, is_new=len(blank) == len(nodes))
+    elif options is not None or deployment.chosen_backup_host:
+        refuse("--backup-env and --backup-host need --backup URL", 2)
+    is_apart = all(str(each.host) != str(backup_host) for each in nodes)
+    if backup_host and is_apart and not deployment.facts(backup_host).backup.installed_id:
+        lacking[backup_host] = deployment.facts(backup_host)
+    plan.add(
+        f"record the hosts in {deployment.path}"
+        if exists
+        else f"create the keys and certificates in {deployment.path}",
+        partial(_prepare, deployment, cluster, {} if exists else numbered, target, is_unfinished=bool(blank)),
+    )
+    versions = {found.version for node, found in facts.items() if node.host not in lacking}
+    services.provide_programs(plan, deployment, lacking, package, versions)
+    if stopped:
+        checks.check_network(deployment, nodes)
+    for node in nodes:
+        if node in stopped or not facts[node].node.installed_id:
+            plan.add(f"install and start {node}", partial(deployment.install, node))
+    plan.add("write and read through each node", partial(_verify, deployment, nodes))
+    plan.add(
+        f"save a profile for the user {ADMIN}" + ", with a further password if no saved one works" * exists,
+        partial(admin_profile.create_profile, deployment, nodes),
+    )
+    if backup_host:
+        services.remove_other_backups(plan, deployment, backup_host, nodes)
+        plan.add(
+            f"start the backup to {target} on {backup_host}, and wait for a recovery point",
+            partial(_start_backup, deployment, backup_host, target, options),
+        )
+    elif not target:
+        plan.warnings.append("the cluster has no backup; to add one, run comity deploy install --backup URL")
+    return plan
+
+
+def _check_arguments(
+    deployment: Deployment, hosts: Sequence[NewHost], cluster: str, target: str, *, exists: bool
+) -> None:
+    try:
+        if cluster:
+            check_cluster_name(cluster)
+        if target:
+            backup.archive_directory(target)
+    except (BackupError, ValueError) as error:
+        refuse(str(error), 2)
+    if not have_own_hosts({number: each.names for number, each in enumerate(hosts)}):
+        refuse("each node needs a host of its own", 2)
+    if not exists:
+        if not hosts:
+            refuse(f"{deployment.path} has no cluster; name the hosts of a new one, or pass --secrets", 2)
+        return
+    addresses = [each.address for each in deployment.nodes()]
+    if (hosts and {each.address for each in hosts} != set(addresses)) or cluster not in (
+        "",
+        deployment.pki.cluster,
+    ):
+        refuse(
+            f"{deployment.path} belongs to the cluster {deployment.pki.cluster!r} on {', '.join(addresses)}; "
+            "change that with comity deploy add or replace, or pass another directory as --secrets",
+            2,
+        )
+
+
+def _check_blank_nodes(plan: Plan, deployment: Deployment, nodes: list[Node], blank: list[Node]) -> None:
+    """Refuse to start nodes without data in a cluster that has run before."""
+    if (deployment.path / UNFINISHED_FILE).exists():
+        return
+    if len(blank) < len(nodes):
+        refuse(
+            f"{blank[0]} has no data, but other nodes have; if it has lost its data, run comity deploy "
+            f"rebuild {blank[0].id}; if it is being added, repeat comity deploy add"
+        )
+    if [each.id for each in nodes] != initial_nodes(deployment.pki):
+        refuse(
+            f"{deployment.path} belongs to a cluster whose nodes are gone; run comity deploy restore, or "
+            "pass another directory as --secrets for a new cluster"
+        )
+    if (deployment.path / LOGINS_FILE).exists():
+        plan.losses.append(
+            "the cluster has run before, and will start empty; comity deploy restore brings its data back"
+        )
+
+
+def _choose_backup_host(
+    plan: Plan, deployment: Deployment, nodes: list[Node], target: str, *, is_new: bool
+) -> Host | None:
+    """Return where to install the backup, or None if it runs on a host that is not known."""
+    host = deployment.backup_host(nodes)
+    if not is_new and deployment.cluster.statuses() and (progress := backup_progress(deployment.cluster.url)):
+        if target != deployment.backup_target():
+            refuse(f"a backup to {progress.target} is running; first run comity backup stop")
+        if host is None:
+            plan.warnings.append("the backup runs on another host; to manage it, pass --backup-host")
+            return None
+    host = host or nodes[0].host
+    services.backup_facts(deployment, host, nodes)
+    deployment.logins.backup = host.destination
+    return host
+
+
+def _prepare(
+    deployment: Deployment, cluster: str, hosts: Mapping[int, NewHost], target: str, *, is_unfinished: bool
+) -> None:
+    """Create the PKI directory if there are `hosts`, and record the logins."""
+    make_directory(deployment.path, 0o700)
+    deployment.lock()
+    if is_unfinished:
+        replace_file(deployment.path / UNFINISHED_FILE, b"")
+    deployment.save_logins()
+    if hosts:
+        names = {node: each.names for node, each in hosts.items()}
+        keep = partial(admin_profile.keep_password, deployment)
+        create_directory(deployment.path, cluster or "comity", names, target, keep)
+
+
+def _verify(deployment: Deployment, nodes: list[Node]) -> None:
+    deployment.cluster.verify(watch=lambda: failure_among(nodes))
+    (deployment.path / UNFINISHED_FILE).unlink(missing_ok=True)
+
+
+def _start_backup(deployment: Deployment, host: Host, target: str, options: bytes | None) -> None:
+    if not deployment.cluster.execute("ACL", "GETUSER", backup.USER) or not deployment.backup_target():
+        deployment.cluster.execute("ACL", "SETUSER", *backup.initial_user(deployment.path).split()[1:])
+    deployment.install_backup(host, target, options=options)

@@ -1,0 +1,53 @@
+"""Reads and edits the settings on a node's host, which belong to the operator."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Sequence
+from typing import Any
+
+from comity.ops.deploy.deployment import Deployment, Node
+from comity.ops.hosts.nodes import GENERATED_SETTINGS, members_setting
+from comity.ops.hosts.rendering import toml_string
+
+_MEMBERS = re.compile(r"""^[ \t]*members[ \t]*=[ \t]*("{3}|'{3}|"|').*?\1""", re.MULTILINE | re.DOTALL)
+
+
+def additions(text: str) -> list[str]:
+    """Return the names of the settings that the installer has not written."""
+    return [name for name in _parsed(text) if name not in GENERATED_SETTINGS]
+
+
+def configured_id(text: str) -> int:
+    """Return the setting `node`, or 0. A rebuilt node keeps its first ID there."""
+    node = _parsed(text).get("node")
+    return node if isinstance(node, int) else 0
+
+
+def with_members(text: str, node: Node, nodes: Sequence[Node]) -> str | None:
+    """Return a node's settings with these members and nothing else changed, or None if that is impossible."""
+    before, own = _parsed(text), configured_id(text) or node.id
+    members = members_setting(
+        {own if each.address == node.address else each.id: each.address for each in nodes}
+    )
+    edited = _MEMBERS.sub(lambda _: f"members = {toml_string(members)}", text, count=1)
+    return edited if _parsed(edited) == before | {"members": members} else None
+
+
+def update_members(deployment: Deployment, node: Node, nodes: Sequence[Node]) -> None:
+    """Set `members` on a node's host. The node needs it only at its next start."""
+    path = node.service.settings
+    text = node.host.read(path)
+    edited = with_members(text, node, nodes)
+    if edited is None:
+        deployment.report(f"  cannot edit {path} on {node.address}; update its setting members yourself")
+    elif edited != text:
+        node.host.write(path, edited.encode())
+
+
+def _parsed(text: str) -> dict[str, Any]:
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError:
+        return {}

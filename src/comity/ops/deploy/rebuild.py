@@ -1,0 +1,129 @@
+"""`comity deploy rebuild`: the steps of `comity rebuild`, done from the administration machine."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from comity.ops.backup_control import backup_progress
+from comity.ops.deploy import checks, node_settings, services
+from comity.ops.deploy.deployment import Deployment, Node, failure_among
+from comity.ops.deploy.plan import Plan, refuse
+from comity.ops.deploy.survey import Survey
+from comity.ops.hosts.nodes import all_hosts, lineage_of, write_node_folder
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
+from comity.ops.rebuild.procedure import advance_rebuild, invite_replacement
+from comity.server.certificates import NODE
+from comity.server.replacement import DAMAGED_DIR_PREFIX, REPLACEMENT_FILE
+
+
+def plan_rebuild(
+    deployment: Deployment, node: int, *, force: bool = False, package: Path | None = None
+) -> Plan:
+    """Plan to give a node a new ID on the same host, and to copy its data from the others. With `force`, the
+    node may be healthy.
+    """
+    survey = Survey.of(deployment)
+    old = survey.named(node)
+    if old not in survey.members:
+        refuse(f"node {node} is not a member; add its host with comity deploy add")
+    if not deployment.can_reach(old):
+        refuse(f"{deployment.login_error(old)}\nif the host is lost, run comity deploy replace {node} HOST")
+    facts = checks.check_host(deployment, old, may_be_blank=True)
+    lineage = [each.id for each in survey.on(old.address)]
+    if lineage[0] not in all_hosts(deployment.pki):
+        refuse(f"{deployment.path} has no record of {old}; pass its newest copy as --secrets")
+    earlier = lineage_of(deployment.pki, lineage[0])
+    place, is_healthy = (
+        node_settings.configured_id(facts.node.settings) or earlier[0],
+        survey.state.is_healthy(old.id),
+    )
+    is_unrevoked = any(services.has_certificate(deployment, each) for each in earlier if each < old.id)
+    is_unfinished = len(lineage) > 1 or (is_healthy and (is_unrevoked or not force))
+    plan, new = Plan(""), old
+    if facts.node.successor_id != old.id or not is_unfinished:
+        if is_healthy and not force:
+            refuse(f"node {old.id} is healthy; pass --force to rebuild it anyway")
+        deployment.cluster.require_majority_without(lineage)
+        checks.check_space(old, facts, survey.data_bytes)
+        services.provide_programs(plan, deployment, {old.host: facts}, package, survey.versions)
+        checks.check_network(deployment, [old], [each for each in survey.healthy if each != old])
+        plan.losses += survey.state.warnings()
+        new = deployment.node_at(old.id + REBUILD_ID_STEP, old.address)
+        plan.add(f"stop {old}", partial(_stop, deployment, old, lineage))
+        plan.add(
+            f"add node {new.id} in its place; the old files go to {old.service.data}/{DAMAGED_DIR_PREFIX}*",
+            partial(_invite, deployment, place, new),
+        )
+    nodes = [new if each == old else each for each in survey.members if each.id not in lineage[:-1]]
+    others = [each for each in survey.manageable if each.address != old.address]
+    down = survey.down - set(lineage)
+
+    def watch() -> str:
+        return failure_among([new])
+
+    if new != old or not is_healthy:
+        plan.add(f"start {new}", partial(_start, deployment, new, nodes))
+    plan.add(f"wait until node {new.id} has the data and votes", partial(_catch_up, deployment, place, new))
+
+    def revoke() -> None:
+        services.revoke_nodes(deployment, [each for each in (*earlier, *lineage) if each < new.id])
+        services.deliver_certificates(deployment, [*others, new])
+
+    plan.add("revoke the old certificate on all nodes", revoke)
+    plan.add("write and read through each node", lambda: deployment.cluster.verify(down, watch))
+    backup_host = deployment.backup_host(survey.manageable)
+    is_backup_lost = str(backup_host) == str(old.host) and not facts.backup.is_active
+    if is_backup_lost and backup_progress(deployment.cluster.url):  # Otherwise the operator has stopped it.
+        services.backup_facts(deployment, old.host, [old])
+        plan.add(
+            f"start the backup on {old.address}, and wait for a recovery point",
+            partial(deployment.install_backup, old.host),
+        )
+    plan.result = f"node {place} is rebuilt, and is now {new}"
+    if new == old and len(lineage) == 1 and not is_unrevoked:
+        plan.result = f"{new} is healthy since its last rebuild; pass --force to rebuild it again"
+    return plan
+
+
+def _stop(deployment: Deployment, old: Node, lineage: list[int]) -> None:
+    deployment.cluster.require_majority_without(lineage)
+    if deployment.facts(old).node.has_unit:
+        old.host.systemctl("stop", old.service)
+
+
+def _issue(deployment: Deployment, node: Node) -> None:
+    """Give a rebuilt node a folder, with the names in its predecessor's certificate."""
+    pki = deployment.pki
+    if not services.has_certificate(deployment, node.id):
+        issued = (each for each in reversed(pki.issued) if each.kind == NODE)
+        names = (each.hosts for each in issued if (int(each.name) - node.id) % REBUILD_ID_STEP == 0)
+        pki.issue_node(node.id, next(names, [node.address]))
+    write_node_folder(pki, node.id)
+
+
+def _invite(deployment: Deployment, place: int, new: Node) -> None:
+    cluster = deployment.cluster
+    cluster.open_admin_ports()
+    successor = invite_replacement(cluster.state(), place, {"peer": new.peer, "redis": new.redis})
+    if successor.node != new.id:
+        refuse(f"the members have changed, and the new node is {successor.node} instead of {new.id}")
+    # A reinstalled host lacks the account, and a new disk belongs to root.
+    _issue(deployment, new)
+    deployment.install(new, start=False)
+    path = f"{new.service.data}/{REPLACEMENT_FILE}"
+    new.host.write(path, msgspec.json.encode(successor) + b"\n", new.service.name)
+
+
+def _start(deployment: Deployment, new: Node, nodes: list[Node]) -> None:
+    _issue(deployment, new)
+    node_settings.update_members(deployment, new, nodes)
+    deployment.install(new)
+
+
+def _catch_up(deployment: Deployment, place: int, new: Node) -> None:
+    cluster = deployment.cluster
+    cluster.open_admin_ports()
+    cluster.wait(lambda: advance_rebuild(cluster.url, place, new.id), lambda: failure_among([new]))

@@ -1,0 +1,77 @@
+"""The members of a running cluster and their hosts, as a task finds them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.ops.deploy.checks import check_host
+from comity.ops.deploy.deployment import Deployment, Node
+from comity.ops.deploy.plan import refuse
+from comity.ops.hosts.nodes import all_hosts
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState
+
+
+@dataclass(frozen=True)
+class Survey:
+    """A cluster that has a leader. Some of its nodes may be down."""
+
+    deployment: Deployment
+    state: ClusterState
+    members: list[Node]
+
+    @classmethod
+    def of(cls, deployment: Deployment) -> Survey:
+        """Query the cluster, and check the host of each healthy node. Raises `CommandError`."""
+        state = deployment.cluster.state()
+        survey = cls(deployment, state, deployment.members(state))
+        for node in survey.healthy:
+            if node.id not in all_hosts(deployment.pki):
+                refuse(f"{deployment.path} has no record of {node}; pass its newest copy as --secrets")
+            check_host(deployment, node)
+        return survey
+
+    @property
+    def down(self) -> set[int]:
+        """The members that are not healthy."""
+        return {each.id for each in self.members if not self.state.is_healthy(each.id)}
+
+    @property
+    def healthy(self) -> list[Node]:
+        """The members that respond and are linked to the leader."""
+        return [each for each in self.members if self.state.is_healthy(each.id)]
+
+    @property
+    def manageable(self) -> list[Node]:
+        """The members that are installed on a host that admits a login."""
+        deployment = self.deployment
+        return [
+            each
+            for each in self.members
+            if deployment.can_reach(each)
+            and deployment.is_ours((found := deployment.facts(each).node).authority)
+            and found.installed_id == str(each.id)
+        ]
+
+    @property
+    def versions(self) -> set[str]:
+        """The releases that the nodes run."""
+        return {each.status["version"] for each in self.state.responding.values() if each.status}
+
+    @property
+    def data_bytes(self) -> int:
+        """The size of the largest healthy node's data, which a new node must expect."""
+        return max((self.deployment.facts(each).node.data_bytes for each in self.healthy), default=0)
+
+    def on(self, address: str) -> list[Node]:
+        """Return the members at an address, oldest first. There are several during a rebuild."""
+        return [each for each in self.members if each.address.lower() == address.lower()]
+
+    def named(self, node: int) -> Node:
+        """Return the newest member that has or had this ID, or else the newest such former member."""
+        known = all_hosts(self.deployment.pki) | {each.id: each.address for each in self.members}
+        if node not in known:
+            listed = ", ".join(str(each.id) for each in self.members)
+            refuse(f"there is no node {node}; the members are {listed}", 2)
+        lineage = [n for n, at in known.items() if at == known[node] and (n - node) % REBUILD_ID_STEP == 0]
+        members = [each.id for each in self.members if each.id in lineage]
+        return self.deployment.node_at(max(members or lineage), known[node])

@@ -1,0 +1,74 @@
+"""`comity deploy uninstall`: stop all services for good, and move their files aside."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from comity.ops.backup_control import RECOVERY_POINT_TIMEOUT_S
+from comity.ops.deploy import admin_profile, services
+from comity.ops.deploy.deployment import Deployment, Node
+from comity.ops.deploy.host import Host, ServiceFacts
+from comity.ops.deploy.plan import Plan
+from comity.ops.errors import CommandError
+from comity.ops.hosts.layout import BACKUP_SERVICE
+from comity.ops.profile import delete_profile
+
+
+def plan_uninstall(deployment: Deployment) -> Plan:
+    """Plan to remove the nodes and the backup's service. What the backup has stored stays, as do the programs
+    and the PKI directory.
+    """
+    nodes = deployment.nodes()
+    places: list[Node | Host] = [*nodes]
+    backup_host = deployment.backup_host(nodes)
+    if backup_host and all(str(each.host) != str(backup_host) for each in nodes):
+        places.append(backup_host)
+    reachable = [each for each in places if deployment.can_reach(each)]
+    missed = [
+        f"{each} was left out: {deployment.login_error(each)}" for each in places if each not in reachable
+    ]
+    plan = Plan(
+        f"the cluster is uninstalled; keep {deployment.path} as long as you need its data or its backup",
+        warnings=[*missed],
+    )
+
+    def is_installed(found: ServiceFacts) -> bool:
+        return bool(found.installed_id) and deployment.is_ours(found.authority)
+
+    for place in reachable:
+        if is_installed(found := deployment.facts(place).backup):
+            host = place.host if isinstance(place, Node) else place
+            plan.add(
+                f"let the backup on {host} store the last writes, and remove its service",
+                partial(_remove_backup, deployment, host, is_running=found.is_active),
+            )
+    if backup_host is None and deployment.backup_target() and not missed:
+        plan.warnings.append("no node's host has the backup; if another host has, pass --backup-host")
+    for node in nodes:
+        if node in reachable and is_installed(deployment.facts(node).node):
+            plan.add(
+                f"stop {node} for good, and move its files aside",
+                partial(services.remove_service, node.host, node.service, deployment.report),
+            )
+    if plan.steps:
+        plan.losses.append(f"the cluster {deployment.pki.cluster!r} will stop serving its data")
+
+    def verify() -> None:
+        if missed:
+            raise CommandError("\n".join(missed), 1)
+        if answering := [each for each in deployment.cluster.statuses() if each.status]:
+            raise CommandError(f"node {answering[0].node} still runs at {answering[0].redis}; stop it", 1)
+        if admin_profile.saved_login(deployment):
+            delete_profile()
+
+    plan.add("check that no node responds, and delete the cluster's profile", verify)
+    return plan
+
+
+def _remove_backup(deployment: Deployment, host: Host, *, is_running: bool) -> None:
+    if is_running:
+        try:
+            deployment.cluster.wait_for_recovery_point(timeout_s=RECOVERY_POINT_TIMEOUT_S)
+        except CommandError as error:  # A broken cluster must be removable, and its data is kept.
+            deployment.report(f"  the backup may lack the last writes: {error}")
+    services.remove_service(host, BACKUP_SERVICE, deployment.report)

@@ -1,0 +1,49 @@
+"""Creates a PKI directory with the folders of a new cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from comity.node.runtime.config import check_cluster_name
+from comity.ops.hosts import backup
+from comity.ops.hosts.nodes import have_own_hosts, write_initial_folders
+from comity.server.pki_dir import PkiDirectory, create_pki_directory
+
+
+def create_directory(
+    directory: Path,
+    cluster: str,
+    nodes: Mapping[int, Sequence[str]],
+    target: str,
+    keep_password: Callable[[str], None] = lambda _: None,
+) -> tuple[PkiDirectory, str]:
+    """Like `create_pki_directory`, and add the installers of the nodes and of a backup to `target`, if any.
+
+    Raises `BackupError`, `SettingsError` or `ValueError`.
+    """
+    check_cluster_name(cluster)
+    installable = have_own_hosts(nodes)
+    if target:
+        backup.archive_directory(target)
+        if not installable:
+            raise ValueError("--backup needs a different host for each node in --at")
+
+    def complete(pki: PkiDirectory) -> None:
+        if installable:
+            write_initial_folders(pki)
+        if target:
+            backup.write_backup_folder(pki, target)
+
+    more_users = backup.initial_user if target else None
+    return create_pki_directory(
+        directory, cluster, nodes, keep_password, more_users=more_users, complete=complete
+    )
+
+
+def tolerance_warning(nodes: int) -> str:
+    """Return a warning if a cluster of this size cannot lose a node, and otherwise ""."""
+    if nodes >= 3:
+        return ""
+    subject = "one node survives no failure" if nodes == 1 else "two nodes stop when either of them fails"
+    return f"{subject}; three tolerate one failure"

@@ -1,0 +1,319 @@
+"""The plans and refusals of `comity deploy`, for fake hosts. Making a plan must run no script on a host."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import tomllib
+from collections.abc import Iterator
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from comity.ops.deploy import node_settings, probe
+from comity.ops.deploy.cluster import Cluster
+from comity.ops.deploy.deployment import Deployment, NewHost
+from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
+from comity.ops.deploy.install import UNFINISHED_FILE, plan_install
+from comity.ops.deploy.membership import next_change, plan_add, plan_replace
+from comity.ops.deploy.plan import Plan
+from comity.ops.deploy.rebuild import plan_rebuild
+from comity.ops.deploy.renew import plan_renew
+from comity.ops.deploy.uninstall import plan_uninstall
+from comity.ops.errors import CommandError
+from comity.ops.hosts import backup
+from comity.ops.hosts.nodes import GENERATED_SETTINGS, write_initial_folders
+from comity.ops.keyspace_status import KeyspaceStatus
+from comity.ops.node_status import NodeStatus
+from comity.ops.rebuild.cluster_state import ClusterState
+from comity.server import pki_dir
+
+BLANK = HostFacts(version="1.0", node=ServiceFacts(free_bytes=1 << 30))
+FOURTH = NewHost.parse("root@10.0.0.4")
+
+
+class World:
+    """Three nodes of `comity init` that run, and blank hosts. A host that is None is off."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        nodes = {node: [f"10.0.0.{node}"] for node in (1, 2, 3)}
+        self.pki, _ = pki_dir.create_pki_directory(path, "comity", nodes, complete=write_initial_folders)
+        self.hosts: dict[int, HostFacts | None] = {4: BLANK, 5: BLANK, 6: BLANK}
+        self.members = {"voters": [1, 2, 3], "learners": [], "outgoing": []}
+        self.shards: dict[str, dict] = {}
+        self.down: set[int] = set()
+        self.blocked: set[tuple[str, int]] = set()
+        for node in nodes:
+            self.run(node)
+
+    def run(self, node: int) -> None:
+        if not (folder := self.path / f"node-{node}").exists():
+            self.pki.issue_node(node, [f"10.0.0.{node % 1000}"])
+        self.hosts[node % 1000] = BLANK
+        self.change(
+            node % 1000,
+            installed_id=str(node),
+            authority=(folder / "ca.crt").read_text(),
+            certificate=(folder / "node.crt").read_text(),
+            has_files=True,
+            has_unit=True,
+            is_active=True,
+            data_entries=("wal",),
+            data_id=node,
+            successor_id=node * (node > 1000),
+        )
+
+    def change(self, host: int, **facts: object) -> None:
+        self.hosts[host] = replace(self.hosts[host], node=replace(self.hosts[host].node, **facts))
+
+    def facts(self, host: Host) -> HostFacts:
+        if (found := self.hosts[int(str(host).rpartition(".")[2])]) is None:
+            raise HostUnreachableError(f"ssh {host.destination} failed")
+        return found
+
+    def state(self) -> ClusterState:
+        nodes = [*self.members["voters"], *self.members["learners"]]
+        status = {
+            "version": "1.0",
+            "links": {"1": True},
+            "addresses": {str(n): {"peer": f"10.0.0.{n % 1000}:6479", "redis": ""} for n in nodes},
+            "groups": {"default": {"protocol": "raft", "leader": 1, "members": self.members}, **self.shards},
+        }
+        seen = {node: NodeStatus(node, "", status) for node in nodes if node not in self.down}
+        keyspaces = [
+            KeyspaceStatus(
+                name, each["protocol"], "", "active", {"options": {}, "replicas": len(each["nodes"])}
+            )
+            for name, each in self.shards.items()
+        ]
+        return ClusterState(seen[1], seen, keyspaces)
+
+    def plan(self, task, *arguments, path: Path | None = None, **options) -> Plan:
+        def files() -> dict[Path, bytes]:
+            return {each: each.read_bytes() for each in self.path.parent.rglob("*") if each.is_file()}
+
+        before, deployment = files(), Deployment(path or self.path, print, 1)
+        try:
+            with deployment.locked():
+                return task(deployment, *arguments, **options)
+        finally:
+            assert files() == before
+
+    def steps(self, task, *arguments, **options) -> str:
+        return "\n".join(step.text for step in self.plan(task, *arguments, **options).steps)
+
+    def refusal(self, task, *arguments, **options) -> str:
+        with pytest.raises(CommandError) as caught:
+            self.plan(task, *arguments, **options)
+        return str(caught.value)
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+    monkeypatch.setattr(pki_dir, "argon2_hash", lambda _: "nopass")
+    made = World(tmp_path / "secrets")
+
+    def errors(targets: list[tuple[str, int]]) -> list[str]:
+        return ["timed out" * (each in made.blocked) for each in targets]
+
+    monkeypatch.setattr(Host, "facts", lambda host, *_: made.facts(host))
+    monkeypatch.setattr(Host, "listening", lambda *_: nullcontext())
+    monkeypatch.setattr(Host, "connect_errors", lambda _, targets: errors(targets))
+    monkeypatch.setattr(Host, "_execute", lambda *_: pytest.fail("a script ran"))
+    monkeypatch.setattr(probe, "connect", errors)
+    monkeypatch.setattr(Cluster, "state", lambda _: made.state())
+    monkeypatch.setattr(
+        Cluster, "statuses", lambda _: [NodeStatus(n, "", None) for n in made.members["voters"]]
+    )
+    return made
+
+
+def unfit_hosts() -> Iterator[tuple[HostFacts | None, str]]:
+    yield None, "ssh root@10.0.0.4 failed"
+    yield replace(BLANK, address_error="does not have the address 10.0.0.4"), "does not have the address"
+    yield replace(BLANK, busy_ports=(6379,)), "port 6379 is in use"
+    yield replace(BLANK, missing=("systemd",)), "lacks systemd"
+    yield replace(BLANK, version=""), "--package"
+    yield replace(BLANK, version="2.0"), "other hosts have 1.0"
+    for facts, reason in (
+        ({"free_bytes": 1 << 20}, "1 MiB free"),
+        ({"authority": "theirs", "installed_id": "4", "has_files": True}, "another cluster"),
+        ({"has_files": True}, "by hand"),
+        ({"data_entries": ("dump.rdb",)}, "is not empty"),
+        ({"data_entries": ("wal",), "data_id": 4}, "is not empty"),
+    ):
+        yield replace(BLANK, node=replace(BLANK.node, **facts)), reason
+
+
+@pytest.mark.parametrize(("facts", "reason"), list(unfit_hosts()))
+def test_unfit_host_is_refused_by_every_task_that_takes_one(world: World, facts, reason: str) -> None:
+    world.hosts[4] = facts
+    hosts = [NewHost.parse("10.0.0.5"), FOURTH]
+    assert reason in world.refusal(plan_install, hosts, path=world.path.with_name("new"))
+    assert reason in world.refusal(plan_add, FOURTH)
+    assert reason in world.refusal(plan_replace, 3, FOURTH)
+
+
+@pytest.mark.parametrize(
+    "port", [("10.0.0.4", 6379), ("10.0.0.4", 6479), ("10.0.0.4", 6579), ("10.0.0.2", 6479)]
+)
+def test_blocked_port_is_named(world: World, port: tuple[str, int]) -> None:
+    world.blocked.add(port)
+    assert f"cannot reach {port[0]}:{port[1]}" in world.refusal(plan_add, FOURTH)
+
+
+def test_login_that_leads_to_another_node_is_refused(world: World) -> None:
+    world.down.add(3)
+    world.hosts[3] = world.hosts[2]
+    assert "is node 2, not node 3" in world.refusal(plan_rebuild, 3)
+    assert "is node 2, not node 3" in world.refusal(plan_replace, 3, FOURTH)
+    assert "is node 2, not node 3" in world.refusal(plan_renew, 400)
+
+
+def test_install_warns_of_two_nodes_and_rejects_a_shared_host(world: World) -> None:
+    new = world.path.with_name("new")
+    assert "either" in world.plan(plan_install, [FOURTH, NewHost.parse("10.0.0.5")], path=new).warnings[0]
+    assert "of its own" in world.refusal(plan_install, [FOURTH, NewHost.parse("10.0.0.4")], path=new)
+    assert "belongs to the cluster" in world.refusal(plan_install, [FOURTH])
+
+
+def test_install_starts_a_node_without_data_only_while_it_is_unfinished(world: World) -> None:
+    assert "install and start" not in world.steps(plan_install, [])
+    world.hosts[3] = BLANK
+    assert "comity deploy rebuild 3" in world.refusal(plan_install, [])
+    (world.path / UNFINISHED_FILE).touch()
+    assert world.steps(plan_install, []).count("install and start node") == 1
+
+
+def test_install_asks_before_it_starts_an_earlier_cluster_empty(world: World) -> None:
+    world.hosts |= dict.fromkeys((1, 2, 3), BLANK)
+    assert not world.plan(plan_install, []).losses
+    (world.path / "ssh.json").write_text("{}")
+    assert "will start empty" in world.plan(plan_install, []).losses[0]
+
+
+def test_no_task_takes_away_the_majority_of_the_cluster_or_of_a_shard(world: World) -> None:
+    for down, shard in (({2}, [1, 2, 3]), (set(), [3]), (set(), [1, 3])):
+        world.down, world.shards = down, {"orders": {"protocol": "raft", "nodes": shard}}
+        assert "the cluster needs node 3" in world.refusal(plan_rebuild, 3, force=True)
+        assert "the cluster needs node 3" in world.refusal(plan_replace, 3, FOURTH)
+
+
+def test_writes_that_only_a_lost_node_may_hold_need_agreement(world: World) -> None:
+    world.shards = {"carts": {"protocol": "gossip", "nodes": [1, 2, 3]}}
+    assert not world.plan(plan_replace, 3, FOURTH).losses
+    world.down.add(3)
+    for plan in (world.plan(plan_rebuild, 3), world.plan(plan_replace, 3, FOURTH)):
+        assert "'carts'" in plan.losses[0]
+        with pytest.raises(CommandError, match="nothing was changed"):
+            plan.run(print, lambda: False, pytest.fail)
+
+
+def test_rebuild_continues_where_it_was_interrupted(world: World) -> None:
+    assert "pass --force" in world.refusal(plan_rebuild, 3)
+    world.down = {3, 1003}
+    assert "add node 1003" in world.steps(plan_rebuild, 3)
+    world.members["learners"] = [1003]  # Its join token has not reached the host.
+    assert "add node 2003" in world.steps(plan_rebuild, 3)
+    world.run(1003)
+    assert world.steps(plan_rebuild, 3).startswith("start node 1003")
+    world.down, world.members["learners"], world.members["voters"] = set(), [], [1, 2, 1003]
+    assert "add node" not in world.steps(plan_rebuild, 3, force=True)
+    world.pki.revoke("node 3")
+    assert "add node" not in world.steps(plan_rebuild, 3)
+    assert "add node 2003" in world.steps(plan_rebuild, 3, force=True)
+
+
+def test_replace_continues_where_it_was_interrupted(world: World) -> None:
+    assert "add node 4 " in world.steps(plan_replace, 3, FOURTH)
+    assert "comity deploy rebuild 3" in world.refusal(plan_replace, 3, NewHost.parse("10.0.0.3"))
+    assert "a member already" in world.refusal(plan_replace, 3, NewHost.parse("10.0.0.2"))
+    world.run(4)
+    world.members["learners"] = [4]
+    assert world.steps(plan_replace, 3, FOURTH).startswith("let node 4 vote in place of node 3")
+    world.members |= {"voters": [1, 2, 4], "learners": []}
+    assert world.steps(plan_replace, 3, FOURTH).startswith(
+        "wait until the replicas of node 3 have moved\nstop"
+    )
+    assert "not a member" in world.refusal(plan_replace, 3, NewHost.parse("10.0.0.5"))
+
+
+def test_host_of_a_removed_node_is_reused_under_a_new_id(world: World) -> None:
+    world.members["voters"] = [1, 2]
+    steps = world.steps(plan_add, NewHost.parse("10.0.0.3"))
+    assert steps.startswith("move aside the files of node 3 on 10.0.0.3, which was removed\nadd node 4 ")
+
+
+def test_host_that_is_off_holds_up_neither_a_replacement_nor_a_renewal(world: World) -> None:
+    world.down, world.hosts[3] = {3}, None
+    assert "stays off" in world.plan(plan_replace, 3, FOURTH).warnings[0]
+    assert "comity deploy replace 3" in world.refusal(plan_rebuild, 3)
+    for plan in (world.plan(plan_renew, 400), world.plan(plan_uninstall)):
+        assert sum("10.0.0." in step.text for step in plan.steps) == 2
+        with pytest.raises(CommandError, match=r"node 3 on 10\.0\.0\.3 was left out"):
+            plan.steps[-1].action()
+
+
+def test_renew_delivers_only_what_a_host_lacks(world: World) -> None:
+    assert "deliver" not in world.steps(plan_renew, 30)
+    world.pki.issue_node(2, ["10.0.0.2"])
+    assert world.steps(plan_renew, 30).count("deliver") == 1
+    world.pki.issue_user("shop")
+    world.pki.revoke("user shop")
+    assert world.steps(plan_renew, 30).count("deliver") == 3
+
+
+def test_uninstall_asks_and_leaves_another_cluster_alone(world: World) -> None:
+    world.change(2, authority="theirs")
+    plan = world.plan(plan_uninstall)
+    assert plan.losses
+    assert [step.text[:11] for step in plan.steps[:-1]] == ["stop node 1", "stop node 3"]
+
+
+def test_learner_takes_the_vote_of_a_node_in_one_change(world: World) -> None:
+    world.members["learners"], world.down = [4], {4}
+    assert next_change(world.state(), 4, [3]) == "node 4 has not connected to the leader"
+    world.down = {2}
+    assert "too few remain" in next_change(world.state(), 4, [3])
+    world.down = {3}
+    assert next_change(world.state(), 4, [3]) == {"action": "replace", "voters": [1, 2, 4]}
+    assert next_change(world.state(), 4) == {"action": "promote", "node": 4}
+
+
+def test_second_task_is_refused_while_the_first_runs(world: World) -> None:
+    with Deployment(world.path, print, 1).locked():
+        assert "another comity deploy" in world.refusal(plan_renew, 30)
+    world.plan(plan_renew, 30)
+
+
+@pytest.mark.parametrize("members", ['"old"', "'old'", '"""\\\n1=a,\\\n2=b"""'])
+def test_members_are_edited_and_nothing_else(world: World, members: str) -> None:
+    nodes = [Deployment(world.path, print, 1).node_at(node, f"h{node % 1000}") for node in (1002, 1003)]
+    text = f'node = 2\n# members = "x"\nmembers = {members} # why\nlabels = "zone=a"\n'
+    edited = node_settings.with_members(text, nodes[0], nodes)
+    assert edited == text.replace(members, '"2=h2:6479/h2:6379,1003=h3:6479/h3:6379"')
+    assert node_settings.additions(text) == ["labels"]
+    assert node_settings.with_members("node = [", nodes[0], nodes) is None
+    assert tuple(tomllib.loads((world.path / "node-1/comity.toml").read_text())) == GENERATED_SETTINGS
+
+
+@pytest.mark.parametrize(
+    "text", ["", "root@", "@h", "-oProxyCommand=x", "-l@h", "a b", "h,", "*.x", "0.0.0.0"]
+)
+def test_invalid_host_is_rejected(text: str) -> None:
+    with pytest.raises(CommandError, match="must be"):
+        NewHost.parse(text)
+
+
+def test_text_stays_text_and_secrets_stay_out_of_the_arguments(world: World, monkeypatch) -> None:
+    text, calls = "/var/a b'\"$(exit)`exit`%n\\", []
+    monkeypatch.setattr(Host, "_execute", lambda _, *call: calls.append(call))
+    Host("h").run("true", text, secrets={"URL": "hidden"})
+    ((command, stdin),) = calls
+    assert (shlex.split(command[-1])[-1], stdin) == (text, b"hidden\n")
+    assert "hidden" not in json.dumps(command)
+    backup.write_backup_folder(world.pki, text)
+    assert backup.target_of(world.path) == text
