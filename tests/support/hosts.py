@@ -30,8 +30,8 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from tests.support import host_image
@@ -130,21 +130,21 @@ class Hosts:
         enter += [f"PATH={self.directory}/bin:{os.environ['PATH']}", "PYTHONUNBUFFERED=1", "sh", "-ec"]
         write(self.directory / "shell", f'#!/bin/sh\numask 022\nexec {shlex.join(enter)} "$*"\n', 0o755)
 
-    def _start(self, line: str, log: Path, typed: str = "") -> subprocess.Popen[bytes]:
-        for name, value in self.placeholders.items():
-            line = line.replace(name, value)
-        with log.open("wb") as output, tempfile.TemporaryFile(buffering=0) as keyboard:
-            keyboard.write(typed.encode())
-            keyboard.seek(0)
-            command = [self.directory / "shell", self._exports + line]
+    def _start(self, line: str, log: Path, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[bytes]:
+        with log.open("wb") as output:
+            command = [self.directory / "shell", line]
             return subprocess.Popen(
-                command, stdin=keyboard, stdout=output, stderr=output, start_new_session=True
+                command, stdin=stdin, stdout=output, stderr=output, start_new_session=True
             )
 
-    def _run(self, line: str, typed: str, wait: Callable[[subprocess.Popen[bytes], Path], object]):
-        with tempfile.NamedTemporaryFile() as file:
+    def _run(
+        self, line: str, wait: Callable[[subprocess.Popen[bytes], Path], object], typed: str, terminal: bool
+    ) -> tuple[int, str]:
+        for name, value in self.placeholders.items():
+            line = line.replace(name, value)
+        with tempfile.NamedTemporaryFile() as file, keyboard(typed, terminal) as stdin:
             log = Path(file.name)
-            process = self._start(line, log, typed)
+            process = self._start(self._exports + line, log, stdin)
             try:
                 wait(process, log)
             finally:
@@ -153,25 +153,26 @@ class Hosts:
                     process.wait()
                 output = log.read_text(errors="replace")
                 print(f"$ {line}\n{output}")
+        if line.startswith("export "):
+            self._exports += f"{line}\n"
         self.placeholders |= placeholders_in(output)
         assert "Traceback" not in output, output
         return process.returncode, output
 
-    def run(self, line: str, *, fails: bool = False, typed: str = "") -> str:
-        """Run a command on the administration machine, and return its output. An `export` line persists."""
-        status, output = self._run(line, typed, lambda process, _: process.wait(COMMAND_TIMEOUT_S))
+    def run(self, line: str, *, fails: bool = False, typed: str = "", terminal: bool = False) -> str:
+        """Run a command on the administration machine, and return its output. An `export` line persists.
+
+        The command reads `typed` from a pipe, or from a `terminal`.
+        """
+        status, output = self._run(line, lambda process, _: process.wait(COMMAND_TIMEOUT_S), typed, terminal)
         assert bool(status) == fails, output
-        if line.startswith("export "):
-            for name, value in self.placeholders.items():
-                line = line.replace(name, value)
-            self._exports += f"{line}\n"
         return output
 
     def interrupt(self, line: str, when: Callable[[str], object], *, typed: str = "") -> str:
         """Run a command, and kill it with its children as soon as `when(output so far)` holds.
 
-        The command stands still after each call of ssh until `when` has been asked, so a condition on a
-        host's state stops it at the same step every time. Fails if the command ends first.
+        The command stands still after each call of ssh until `when` has been asked, so it cannot run past a
+        state that such a call leaves. Fails if the command ends first.
         """
 
         def watch(process: subprocess.Popen[bytes], log: Path) -> None:
@@ -187,7 +188,7 @@ class Hosts:
             until("the point of the interruption", reached, COMMAND_TIMEOUT_S)
 
         with tempfile.TemporaryDirectory() as pauses:
-            return self._run(f"export PAUSES={pauses}; {line}", typed, watch)[1]
+            return self._run(f"PAUSES={pauses}; export PAUSES; {line}", watch, typed, False)[1]
 
     def enter_network(self) -> None:
         """Move the calling thread, which must not be the main one, to the administration machine."""
@@ -212,6 +213,17 @@ class Hosts:
         """Install a wheel in /opt/comity."""
         shutil.copy(wheel, self.root(host) / "root")
         self.on(host, f"python3 -m venv /opt/comity && /opt/comity/bin/pip install -q ./{wheel.name}")
+
+    def files(self, host: int) -> dict[Path, bytes]:
+        """Return the first MiB of each file in a host's /etc, /opt and /var."""
+        found = {}
+        for top in ("etc", "opt", "var"):
+            for folder, _, names in os.walk(self.root(host) / top):
+                for path in (Path(folder, name) for name in names):
+                    if not path.is_symlink():
+                        with suppress(FileNotFoundError), path.open("rb") as file:
+                            found[path] = file.read(1 << 20)
+        return found
 
     def process(self, host: int, service: str = "comity") -> int | None:
         """Return the ID on this machine of a service's first process, if it runs."""
@@ -261,7 +273,20 @@ class Hosts:
     def print_journals(self, lines: int = 40) -> None:
         """Print the end of what comity's services have logged on each host that is on."""
         for host in self._booted:
-            self.on(host, f"journalctl --quiet --unit 'comity*' --lines {lines} || true")
+            self.on(host, f"journalctl -q -u comity -u comity-backup --lines {lines} || true")
+
+
+@contextmanager
+def keyboard(typed: str, terminal: bool) -> Iterator[int]:
+    """Yield the descriptor of a pipe or a terminal from which a command can read `typed`."""
+    with ExitStack() as stack:
+        reading, writing = reversed(os.openpty()) if terminal else os.pipe()
+        stack.callback(os.close, reading)
+        keys = stack.enter_context(open(writing, "wb", buffering=0))
+        keys.write(typed.encode())
+        if not terminal:
+            keys.close()
+        yield reading
 
 
 def child_of(process: int) -> int:

@@ -50,6 +50,7 @@ class Load:
     def __exit__(self, *_: object) -> None:
         self._stopping.set()
         self._writing.result()
+        self.ended_s = time.time()
 
     def _connect(self) -> comity.Client:
         return comity.Client.from_url(self._url, ssl_ca_certs=self._ca)
