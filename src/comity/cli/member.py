@@ -271,12 +271,13 @@ def remove(
     url: Url = "",
     keyspace: Keyspace = "default",
     yes: Annotated[
-        bool, typer.Option("--yes", help="Remove a node that is down even if a keyspace is lost with it.")
+        bool, typer.Option("--yes", help="Do not ask before removing a node that a keyspace needs.")
     ] = False,
 ) -> None:
     """Remove a member from the cluster. Do not reuse its node ID.
 
-    If the node is down, and a keyspace would lose its data or its majority, this asks first.
+    If the node is down, and a keyspace would lose its data or its majority, this warns. At a terminal, it
+    also asks.
 
     \b
     Example:
@@ -306,7 +307,7 @@ def remove(
 
 
 def _confirm_losses(node: int, leader: NodeStatus, url: str, yes: bool) -> NodeStatus:
-    """Exit unless the removal loses nothing, or the operator accepts the loss. Return the current leader."""
+    """Warn of what the removal loses, and at a terminal, ask whether to go on. Return the current leader."""
     import redis
 
     from comity.ops.member_checks import removal_losses
@@ -318,17 +319,13 @@ def _confirm_losses(node: int, leader: NodeStatus, url: str, yes: bool) -> NodeS
         return leader
     if not losses:
         return leader
-    typer.echo(f"node {node} is down, and cannot return once it is removed:", err=True)
+    typer.echo(f"warning: node {node} is down, and cannot return once it is removed:", err=True)
     for loss in losses:
         typer.echo(f"  {loss}", err=True)
-    question = f"Remove node {node}, and lose these keyspaces?"
-    if not (yes or (sys.stdin is not None and sys.stdin.isatty() and typer.confirm(question, err=True))):
-        fail(
-            "member",
-            f"nothing was changed; start node {node} first, so that its replicas can move. If it is lost for "
-            "good, pass --yes, and restore these keyspaces from a backup",
-            1,
-        )
+    if yes or sys.stdin is None or not sys.stdin.isatty():
+        return leader
+    if not typer.confirm(f"Remove node {node}, and lose these keyspaces?", err=True):
+        fail("member", f"nothing was changed; start node {node} first, so that its replicas can move", 1)
     return _leader(url, "default")
 
 

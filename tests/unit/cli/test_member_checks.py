@@ -75,8 +75,12 @@ def test_removal_of_a_down_node_asks_only_if_a_keyspace_is_lost(monkeypatch, cap
     assert member_checks.removal_losses(3, leader_among(seen(), "default"), seen()) == []
     cluster.kill(3)
     cluster.run(3000)
+    assert remove(3) == 1  # A script is only warned.
+    said = capsys.readouterr().err
+    assert ("warning" in said, "'alone" in said, "'orders" in said) == (True, True, False)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
     with pytest.raises(typer.Exit):
         remove(3)
-    said = capsys.readouterr().err
-    assert (sent, "'alone" in said, "'orders" in said, "--yes" in said) == ([], True, False, True)
+    assert sent == []
     assert remove(3, yes=True) == 1
