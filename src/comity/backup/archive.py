@@ -13,6 +13,7 @@ from __future__ import annotations
 import secrets
 import sys
 import threading
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -66,9 +67,9 @@ MAX_BODY_BYTES = 1 << 30
 segment may end with the largest log entry or value that a node accepts.
 """
 PREFETCH_BYTES = 32 << 20
-"""The most stored bytes that a reader fetches ahead, unless a single segment is larger."""
+"""The most stored bytes that a reader fetches ahead, unless a single object is larger."""
 CACHED_BUNDLES = 2
-"""The number of bundles that a reader keeps in memory. Prefetching reaches into the next one."""
+"""The number of bundles that are kept in memory for reading single segments."""
 RECOVERY_POINT_GAP_MS = 5000
 """Recovery points that are at least this far apart are reported as having a gap between them."""
 
@@ -84,6 +85,30 @@ def _checksum(name: str, data: bytes | memoryview) -> bytes:
 def is_intact(name: str, data: bytes) -> bool:
     """Return True if an object's checksum matches its name and content."""
     return _checksum(name, memoryview(data)[:-CHECKSUM_BYTES]) == data[-CHECKSUM_BYTES:]
+
+
+def _loose_segments(sizes: Mapping[str, int]) -> dict[PackName, int]:
+    return {name: size for text, size in sizes.items() if (name := parse_pack_name(text))}
+
+
+def _series_by_object(
+    names: Sequence[PackName], bundles: Sequence[BundleName]
+) -> Iterator[tuple[PackName | BundleName, list[PackName]]]:
+    """Yield the object to fetch for each series of `names`: one of the sorted `bundles`, or a segment."""
+
+    def holds(bundle: BundleName, name: PackName) -> bool:
+        return bundle.run == name.run and name.number in bundle.numbers
+
+    left = deque(names)
+    while left:
+        series = [first := left.popleft()]
+        after = bisect_left(bundles, (first.run, first.number + 1), key=lambda each: (each.run, each.first))
+        if not after or not holds(bundle := bundles[after - 1], first):
+            yield first, series
+            continue
+        while left and holds(bundle, left[0]):
+            series.append(left.popleft())
+        yield bundle, series
 
 
 def ephemeral_cipher() -> Cipher:
@@ -222,8 +247,7 @@ class Archive:
         `BackupError` if the target holds no backup, or one that this process cannot read.
         """
         label, sizes = self._read_label(), self.target.sizes()
-        loose = {name: size for text, size in sizes.items() if (name := parse_pack_name(text))}
-        bundles = self._note_bundles(sizes)
+        loose, bundles = _loose_segments(sizes), self._note_bundles(sizes)
         if label is None and not loose and not bundles:
             raise NoBackupError(self.url)
         return loose, bundles
@@ -245,7 +269,11 @@ class Archive:
         found, earlier = self.list_objects()
         # A listing is not atomic: during compaction, it can miss both a segment and its new bundle. That
         # bundle exists by the time that the listing ends, so a second listing has it.
-        unread = seen = {*earlier, *self._list_bundles()}
+        # It may also have a newly uploaded bundle, which needs the segments that were uploaded before it.
+        sizes = self.target.sizes()
+        found |= _loose_segments(sizes)
+        self._bundles = self._note_bundles(sizes)
+        unread = seen = {*earlier, *self._bundles}
         damaged: dict[BundleName, str] = {}
         while unread:
             with TransferPool() as pool:
@@ -380,22 +408,43 @@ class Archive:
         return pack
 
     def read_packs(self, names: Sequence[PackName]) -> Iterator[Pack]:
-        """Yield the named backup segments (packs) in order, prefetching several in parallel.
+        """Yield the named backup segments (packs) in order, prefetching several objects in parallel.
 
         A segment is decoded only in its turn, because it may then be many times larger.
         """
-        sizes, unrequested, coming_bytes = self._listed_sizes, deque(names), 0
+        loose, bundles = self._listed_sizes, self.bundle_sizes
+
+        def size_of(source: PackName | BundleName) -> int:
+            return bundles[source] if isinstance(source, BundleName) else loose.get(source, 0)
+
+        plan = list(_series_by_object(names, sorted(bundles)))
+        unrequested, coming_bytes = deque(source for source, _ in plan), 0
         with TransferPool() as pool:
-            coming: deque[Future[tuple[bytes, str]]] = deque()
-            for name in names:
+            coming: deque[Future[dict[PackName, tuple[bytes, str]]]] = deque()
+            for source, series in plan:
                 while unrequested and len(coming) < CONCURRENCY:
-                    size = sizes.get(unrequested[0], 0)
+                    size = size_of(unrequested[0])
                     if coming and coming_bytes + size > PREFETCH_BYTES:
                         break
-                    coming.append(pool.submit(self._fetch_pack, unrequested.popleft()))
+                    coming.append(pool.submit(self._fetch_segments, unrequested.popleft()))
                     coming_bytes += size
-                coming_bytes -= sizes.get(name, 0)
-                yield self._decode_pack(name, *coming.popleft().result())
+                coming_bytes -= size_of(source)
+                fetched = coming.popleft().result()
+                for name in series:
+                    yield self._decode_pack(name, *(fetched.pop(name, None) or self._fetch_pack(name)))
+
+    def _fetch_segments(self, source: PackName | BundleName) -> dict[PackName, tuple[bytes, str]]:
+        """Return the object and the place of a segment, or of those that a bundle still has intact."""
+        if isinstance(source, PackName):
+            return {source: self._fetch_pack(source)}
+        copies: dict[PackName, bytes] = {}
+        with suppress(DamageError):
+            copies = self.read_bundle(source)
+        return {
+            name: (data, f"{self.url}/{source}: segment {name}")
+            for name, data in copies.items()
+            if is_intact(str(name), data)
+        }
 
     def verify_packs(self, names: Sequence[PackName], advance: Callable[[int, int], None]) -> None:
         """Read every listed backup segment (pack), and fail if one is corrupt or their numbering has a gap.

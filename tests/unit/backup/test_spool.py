@@ -1,5 +1,6 @@
 """The spool keeps up with a slow target, and uploads no recovery point before the segments that it needs."""
 
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ from comity.backup import spool as spool_module
 from comity.backup.archive import Archive
 from comity.backup.format import WHOLE, Pack, PackName
 from comity.backup.housekeeping import Housekeeper
+from comity.backup.request_policy import CONCURRENCY
 from comity.backup.spool import Spool
 from comity.formats.versions import WITH_BACKUP_BUNDLES
 
@@ -78,3 +80,45 @@ def test_joined_segments_are_limited_in_size_and_end_before_a_corrupt_one(tmp_pa
     assert [len(each.numbers) for each in Archive(target).list_objects()[1]] == [3, 3, 3]
     assert (target.stored(), target.spool.broken_runs) == (target.names[:10], {"run"})
     assert (target.spool.newest_ms, target.spool.pending_bytes) == (10_000, 0)
+
+
+def store(archive: Archive, *numbers: int) -> list[PackName]:
+    """Upload consecutive segments as the spool does."""
+    names = [PackName("run", number, 1, 1000 * number, WHOLE) for number in numbers]
+    data = {name: archive.encode(str(name), Pack(WITH_BACKUP_BUNDLES, [], None)) for name in names}
+    if len(names) > 1:
+        archive.write_bundle(data)
+    else:
+        archive.write_pack(*data.popitem())
+    return names
+
+
+def test_listing_has_no_gap_if_a_segment_and_a_bundle_arrive_meanwhile(monkeypatch):
+    archive = Archive(target := MemoryTarget())
+    names, sizes = store(archive, 1), target.sizes
+
+    def list_and_upload():
+        found = sizes()
+        if len(names) == 1:
+            names.extend(store(archive, 2) + store(archive, 3, 4))
+        return found
+
+    monkeypatch.setattr(target, "sizes", list_and_upload)
+    assert list(Archive(target).list_packs()) == names
+
+
+def test_small_bundles_are_downloaded_concurrently_and_once(monkeypatch):
+    archive = Archive(target := MemoryTarget())
+    for first in range(1, 6 * CONCURRENCY, 3):
+        store(archive, first, first + 1, first + 2)
+    names, fetched, get = list(archive.list_packs()), [], target.get
+    together = threading.Barrier(CONCURRENCY, timeout=10)
+
+    def get_together(name):
+        fetched.append(name)
+        together.wait()
+        return get(name)
+
+    monkeypatch.setattr(target, "get", get_together)
+    assert len(list(archive.read_packs(names))) == len(names)
+    assert sorted(fetched) == sorted(target.objects)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from comity.backup.archive import Archive, newest_recovery_point
 from comity.backup.errors import BackupError, DamageError, TargetError
 from comity.backup.format import WHOLE, BundleName, PackName
+from comity.backup.request_policy import TransferPool
 from comity.ops.follow.segments.inbox import Inbox
 from comity.replica import NEVER
 
@@ -60,9 +61,10 @@ class TargetOrigin:
             number = newest.first - 1
         number = min(number, newest.number - 1)
         names = list(loose)
-        for bundle in bundles:
-            if bundle.run == newest.run and bundle.last > number:
-                names += archive.read_index(bundle)
+        unread = [each for each in bundles if each.run == newest.run and each.last > number]
+        with TransferPool() as pool:
+            for index in pool.map(archive.read_index, unread):
+                names += index
         needed = archive.packs_needed(names, newest, number + 1)
         for name, pack in zip(needed, archive.read_packs(needed), strict=True):
             if self._is_closed:
