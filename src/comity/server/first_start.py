@@ -9,7 +9,7 @@ import os
 
 from comity.security import users
 from comity.security.rights import is_open
-from comity.server.config import ServerConfig, is_externally_reachable, read_users_file
+from comity.server.config import ServerConfig, is_externally_reachable, load, read_users_file
 from comity.server.config_file import is_blank_file
 from comity.server.datadir import is_unused
 from comity.server.errors import SettingsError
@@ -30,7 +30,8 @@ def check_first_start(settings: ServerConfig, file: str | None) -> None:
         return
     if settings.secrets:
         _check_users(settings)
-    elif file and is_blank_file(file):
+    elif file and is_blank_file(file) and settings == load(None, {"data": settings.data}, {}):
+        # Only the file could have configured this node, as with the installed service.
         raise SettingsError(
             f"the file {file} is empty, so this would start a new cluster without TLS and users",
             "restore its settings, or pass --insecure",

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.server.config import ServerConfig
+from comity.server.config import ServerConfig, load
 from comity.server.errors import SettingsError
 from comity.server.first_start import check_first_start
 from comity.server.replacement import Replacement
@@ -73,8 +73,14 @@ def test_node_of_an_existing_cluster_starts_with_any_users():
 def test_new_node_refuses_an_empty_settings_file():
     Path("node.toml").write_text("\n")
     with pytest.raises(SettingsError, match="is empty"):
-        check_first_start(ServerConfig(), "node.toml")
+        check_first_start(load("node.toml", {"data": "data"}, {}), "node.toml")
     check_first_start(ServerConfig(insecure=True), "node.toml")
     check_first_start(ServerConfig(), "/dev/null")
     Path("node.toml").write_text("# The defaults.\n")
     check_first_start(ServerConfig(), "node.toml")
+
+
+@pytest.mark.parametrize("settings", [{"engine": "memory"}, {"node": 2}, {"redis": "127.0.0.1:1"}])
+def test_empty_settings_file_is_accepted_beside_flags_or_variables(settings):
+    Path("node.toml").touch()
+    check_first_start(ServerConfig(**settings), "node.toml")
