@@ -19,7 +19,7 @@ from comity.ops.doctor import cluster, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members, query_reports
-from comity.ops.own_node import own_config, redis_addresses, url_for_node
+from comity.ops.own_node import own_config, own_settings, redis_addresses, url_for_node
 from comity.ops.profile import has_profile
 from comity.ops.redis_connection import explain_error, resolve_url
 from comity.server.config import ServerConfig, load
@@ -60,7 +60,7 @@ def doctor(
     """
     try:
         is_unspecified = data is None and not DEFAULT_DATA_DIR.exists()
-        config = config or (own_config() if is_unspecified else None)
+        config = config or (own_config() if is_unspecified and not url and _can_check_own_node() else None)
         settings = load(config, {"data": data})
         configured = bool(config or {"COMITY_CONFIG", "COMITY_REDIS"} & os.environ.keys())
         if is_unspecified and not (url or configured) and has_profile():
@@ -82,6 +82,12 @@ def doctor(
             if each.remedy:
                 typer.echo(f"{'':19} -> {each.remedy}")
     raise typer.Exit(int(any(each.level == PROBLEM for each in findings)))
+
+
+def _can_check_own_node() -> bool:
+    """Return whether this machine has a node whose files this account may read."""
+    own = own_settings()
+    return own is not None and (os.access(own.data, os.R_OK) or not os.path.exists(own.data))
 
 
 def _configured_node(settings: ServerConfig, url: str) -> tuple[list[LocalNode], str]:

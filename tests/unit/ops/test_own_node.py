@@ -3,7 +3,9 @@
 from pathlib import Path
 
 import pytest
+import typer
 
+from comity.cli import doctor
 from comity.cli.rebuild import _settings_of
 from comity.ops import own_node
 from comity.ops.cluster_lookup import DEFAULT_NODES, find_cluster
@@ -80,3 +82,25 @@ def test_rebuild_asks_for_a_password_only_if_the_cluster_demands_one(monkeypatch
 
     monkeypatch.setattr(procedure, "query_members", fail)
     assert procedure._with_password("rediss://one:1", lambda: "typed") == f"rediss://{login}one:1"
+
+
+@pytest.mark.parametrize(
+    ("url", "settings", "is_readable", "is_checked"),
+    [
+        ("", SETTINGS, True, True),
+        ("", SETTINGS, False, False),
+        ("", "not TOML", True, False),
+        ("far:1", SETTINGS, True, False),
+    ],
+)
+def test_doctor_checks_the_installed_node_unasked_only_if_it_can(
+    monkeypatch, url, settings, is_readable, is_checked
+):
+    Path("comity.toml").write_text(settings)
+    Path("data").mkdir()
+    checked = []
+    monkeypatch.setattr("os.access", lambda path, _: is_readable or Path(path).name != "data")
+    monkeypatch.setattr(doctor, "_findings", lambda settings, *_: checked.append(settings.node) or ())
+    with pytest.raises(typer.Exit) as raised:
+        doctor.doctor(url=url)
+    assert (raised.value.exit_code, checked == [2]) == (0, is_checked)
