@@ -71,8 +71,14 @@ def test_node_that_missed_a_deletion_is_named_until_it_has_caught_up(monkeypatch
     for node in (1, 2):
         cluster.kill(node)
         cluster.start(node)
+    cluster.run(3000)
+    cluster.run_ok(1, "CONFIG", "SET", "comity-alerts-off", "users-outdated")
     cluster.run(45_000)
     assert cluster.subjects("users-outdated") == ["node 3"]
+    for silenced in (True, False):
+        active = [each["name"] for each in json.loads(cluster.reply(1, "COMITY.CLUSTER"))["alerts"]]
+        assert ("users-outdated node 3" in active) != silenced
+        cluster.run_ok(1, "CONFIG", "SET", "comity-alerts-off", "")
 
     cluster.cut.clear()
     cluster.run(3000)

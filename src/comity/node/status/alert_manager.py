@@ -116,7 +116,7 @@ class AlertManager:
             self._record_detections(now_ns, self._evaluate_rules(self._rule_input(now_ns, fresh)))
             self._update_catalogue(now_ns)
         self._last_evaluation_ns = now_ns
-        for name, alert in self.metadata.catalogue.alerts.items():
+        for name, alert in self.cluster_status.recorded_alerts().items():
             if not alert.notified and name not in self._notifications_in_flight | self._notified_alerts:
                 self._notify(name, alert)
 
@@ -185,7 +185,8 @@ class AlertManager:
             name: found for name, found in self._detected_ns.items() if name in known or name not in cleared
         }
         self._notified_alerts &= known.keys()
-        ended, notified = cleared & known.keys(), set(self._notified_alerts)
+        ended = {name for name in cleared & known.keys() if not name.startswith(USERS_OUTDATED_ALERT)}
+        notified = set(self._notified_alerts)
         if self._change_in_flight or not (raised or ended or notified):
             return
         self._change_in_flight = True

@@ -24,7 +24,7 @@ from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.alert_rules import REMEDIES, VERDICT_MAX_AGE_S, parse_silences
+from comity.node.runtime.alert_rules import REMEDIES, USERS_OUTDATED_ALERT, VERDICT_MAX_AGE_S, parse_silences
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_log import EVENT_BUFFER_SIZE, is_routine
@@ -177,6 +177,15 @@ class ClusterStatus:
         """Return for each keyspace one sentence per setting that has no effect on it."""
         return ineffective_settings(self.context.settings, self.metadata.catalogue, self.router)
 
+    def recorded_alerts(self) -> dict[str, Alert]:
+        """Return the catalogue's active alerts. The record of a missed revocation outlasts a silence."""
+        alerts, is_silenced = self.metadata.catalogue.alerts, USERS_OUTDATED_ALERT in self.silences()
+        return {
+            name: alert
+            for name, alert in alerts.items()
+            if not (is_silenced and name.startswith(USERS_OUTDATED_ALERT))
+        }
+
     def silences(self) -> dict[str, int]:
         """Return the rules that are silenced now, each with the end in Unix seconds, or 0 for none."""
         return {
@@ -315,7 +324,7 @@ class ClusterStatus:
             "keyspaces": list(self._keyspaces(catalogue)),
             "alerts": [
                 {"name": name, "since_ms": alert.since_ms, "text": alert.text}
-                for name, alert in (unrecorded | dict(catalogue.alerts)).items()
+                for name, alert in (unrecorded | self.recorded_alerts()).items()
             ],
             "ineffective_settings": self.ineffective_settings(),
             "remedies": REMEDIES,
