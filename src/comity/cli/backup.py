@@ -263,7 +263,7 @@ def status(
     """Show the state of the backup and its latest recovery point.
 
     With a URL, list the recovery points at that target; this needs no cluster. Exits with status 1 if
-    the latest recovery point cannot be restored, or if the running backup is stale or failed verification.
+    there is no recovery point, or if the running backup is stale or failed verification.
 
     \b
     Example:
@@ -313,7 +313,7 @@ def _print_target_status(place: str, url: str, key: str, as_json: bool) -> None:
         typer.echo(f"{found.segments:,} segments, {found.size_bytes:,} bytes{none}")
         for first_ms, last_ms in found.spans:
             typer.echo(f"recovery points from {format_time(first_ms)} to {format_time(last_ms)} UTC")
-    raise typer.Exit(0 if found.has_latest else 1)
+    raise typer.Exit(0 if found.spans else 1)
 
 
 @app.command()
