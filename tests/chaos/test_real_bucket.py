@@ -121,8 +121,9 @@ def test_backup_and_restore_under_faults_give_equal_data(
         assert all(proxy.injected[fault] for fault in FAULTS)
 
         listing = archive.list_packs()
-        Housekeeper(archive, "the_next_run", 1, pytest.fail).compact()
-        assert archive.list_packs() == listing
+        for _ in range(2):  # The second pass deletes the bundles that the first has merged.
+            Housekeeper(archive, "the_next_run", 1, pytest.fail).compact()
+            assert archive.list_packs() == listing
         proxy.fail_next()
         check_restore(tmp_path / "compacted")
 

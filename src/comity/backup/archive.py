@@ -210,14 +210,16 @@ class Archive:
         """Write this process's label again if it is missing or corrupt, and return whether it was."""
         if not self._label:
             return False
+        cluster, data = None, self.target.get(LABEL_OBJECT_NAME) or b""
         with suppress(DamageError):
-            if (cluster := self._read_label()) == self._cluster:
-                return False
-            if cluster is not None:
-                raise BackupError(f"another cluster has taken {self.url}; choose a different target")
-        with self._label_lock:
-            self.target.put(LABEL_OBJECT_NAME, self._label)
-        return True
+            cluster = self._decode_label(data)
+        if cluster not in (None, self._cluster):
+            raise BackupError(f"another cluster has taken {self.url}; choose a different target")
+        # A request that was repeated may arrive late, and bring the label of version 1 back.
+        if cluster is None or (self._has_version_2_label and data.startswith((PLAIN, ENCRYPTED))):
+            with self._label_lock:
+                self.target.put(LABEL_OBJECT_NAME, self._label)
+        return cluster is None
 
     def _upgrade_label(self) -> None:
         """Give the label version 2, before the first bundle or idle period is stored."""
@@ -241,6 +243,12 @@ class Archive:
         for name in names:
             self.stored_sizes.pop(name, None)
         self.target.delete([str(name) for name in names])
+
+    def delete_copied(self, names: Collection[PackName | BundleName], bundle: BundleName) -> None:
+        """Remove objects that a listed bundle replaces. It counts as stored even if its upload failed."""
+        if (size := self.bundle_sizes.get(bundle)) is not None:
+            self.stored_sizes.setdefault(bundle, size)
+        self.delete(names)
 
     def list_objects(self) -> tuple[dict[PackName, int], list[BundleName]]:
         """Return the sizes of the segments that are objects of their own, and the bundles. Raise

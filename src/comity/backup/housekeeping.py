@@ -3,7 +3,8 @@
 Compaction copies segments byte for byte, so it keeps every recovery point and encrypts no data again. It
 writes a bundle, reads it back, and only then deletes the segments. A crash in between leaves both copies, and
 the next pass finishes the work. The small bundles that the spool writes to a slow target are merged in the
-same way. Any other bundle stays in place until it expires.
+same way, but deleted only by the next pass: a reader of an earlier release takes a listed bundle that
+disappears for expired, and does not look for a new one. Any other bundle stays in place until it expires.
 """
 
 from __future__ import annotations
@@ -194,7 +195,7 @@ class Housekeeper:
                 self._bundle(batch, [name for name in batch if name in loose], sources)
 
     def _delete_merged(self, bundles: Sequence[BundleName]) -> None:
-        """Delete the small bundles of which a larger one has intact copies, as an interrupted pass leaves."""
+        """Delete the small bundles of which a larger one has intact copies."""
         for larger in bundles:
             inner = [
                 each
@@ -205,15 +206,15 @@ class Housekeeper:
             ]
             copies = self._intact_copies(larger) if inner else {}
             if merged := [each for each in inner if self._small[each].keys() <= copies.keys()]:
-                self.archive.delete(merged)
+                self.archive.delete_copied(merged, larger)
                 for each in merged:
                     del self._small[each]
 
     def _bundle(
         self, names: Sequence[PackName], loose: Sequence[PackName], sources: Sequence[BundleName]
     ) -> None:
-        """Replace consecutive segments, which are `loose` or in the bundles `sources`, with one bundle. A
-        corrupt segment stays, and splits the bundle.
+        """Copy consecutive segments, which are `loose` or in the bundles `sources`, into one bundle, and
+        delete the loose ones. A corrupt segment stays, and splits the bundle.
         """
         fetched: dict[PackName, bytes] = {}
         with TransferPool() as pool:
@@ -228,9 +229,7 @@ class Housekeeper:
                 copies = self.archive.read_bundle(bundle)
                 if not all(is_intact(str(name), copies.get(name, b"")) for name in series):
                     raise DamageError(f"{self.archive.url}/{bundle} is corrupt: checksum mismatch")
-                merged = [each for each in sources if _lies_within(each, series)]
-                copied = [name for name in loose if name in copies]
-                self.archive.delete([*copied, *merged])
+                self.archive.delete([name for name in loose if name in copies])
 
     def _intact_copies(self, source: PackName | BundleName) -> dict[PackName, bytes]:
         """Fetch a segment or a bundle, and return the segments that are intact."""
@@ -247,5 +246,5 @@ class Housekeeper:
         copies = self.archive.read_bundle(bundle)
         copied = [name for name in names if is_intact(str(name), copies.get(name, b""))]
         if copied:
-            self.archive.delete(copied)
+            self.archive.delete_copied(copied, bundle)
         return copied

@@ -129,7 +129,7 @@ def test_compacted_directory_restores_every_recovery_point_and_stays_encrypted(t
 
 
 @pytest.mark.slow
-def test_crash_at_any_step_loses_nothing_and_the_next_pass_finishes() -> None:
+def test_crash_at_any_step_loses_nothing_and_the_next_passes_finish() -> None:
     def crash() -> None:
         raise CrashError
 
@@ -139,16 +139,30 @@ def test_crash_at_any_step_loses_nothing_and_the_next_pass_finishes() -> None:
             compact(SteppedTarget(objects, at_step(step, crash)))
             break
         assert restore_all(SteppedTarget(objects)) == contents
-        assert compact(SteppedTarget(objects)) == []
+        assert compact(SteppedTarget(objects)) == compact(SteppedTarget(objects)) == []
         assert len(objects) == 1 + len(bundles_in(objects)) == 3
         assert restore_all(SteppedTarget(objects)) == contents
     assert step > 2 * len(contents)
 
 
+def test_pass_deletes_no_bundle_that_a_reader_has_just_listed_as_the_only_copy() -> None:
+    """Earlier releases take a bundle that disappears for expired, and would restore an older point."""
+    objects, contents = recorded(joined=True)
+    listed = bundles_in(objects)
+    compact(SteppedTarget(objects))
+    assert set(listed) < objects.keys()
+    compact(SteppedTarget(objects))
+    assert objects.keys().isdisjoint(listed)
+    assert restore_all(SteppedTarget(objects)) == contents
+
+
 @pytest.mark.slow
-def test_restore_and_verification_succeed_if_compaction_runs_at_any_of_their_steps() -> None:
+@pytest.mark.parametrize("earlier_passes", [0, 1])
+def test_restore_and_verification_succeed_if_compaction_runs_at_any_of_their_steps(earlier_passes) -> None:
     for step in count():
         objects, contents = recorded(joined=True)
+        for _ in range(earlier_passes):
+            compact(SteppedTarget(objects))
         before = set(objects)
         meanwhile = at_step(step, lambda objects=objects: compact(SteppedTarget(objects)))
         assert restore_all(SteppedTarget(objects, meanwhile)) == contents

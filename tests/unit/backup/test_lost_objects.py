@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import typer
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.backup_timeline import DEFAULT_PLAN, Timeline, set_payload
 from tests.support.memory_cluster import Cluster
@@ -24,6 +25,7 @@ from comity.backup.service import Service
 from comity.backup.spool import Spool
 from comity.backup.targets import Folder
 from comity.backup.verification_schedule import VerificationSchedule
+from comity.cli import backup as backup_cli
 from comity.node.runtime.alert_rules import AlertInput, backup_damaged, backup_outdated
 from comity.node.runtime.backup_messages import CHECK_TARGET, Progress
 from comity.ops.backup_common import recovery_point_before
@@ -163,6 +165,57 @@ def test_housekeeping_is_no_loss_and_a_check_makes_two_requests(monkeypatch, tmp
         method = getattr(shelf, name)
         monkeypatch.setattr(shelf, name, lambda *args, f=method: requests.append(f) or f(*args))
     assert (site.check().recent_loss, len(requests)) == ("", 2)
+
+
+def test_bundle_whose_upload_seemed_to_fail_is_watched_once_it_is_the_only_copy(monkeypatch, tmp_path):
+    monkeypatch.setattr(housekeeping, "BUNDLE_SEGMENTS", 2)
+    site = Site(tmp_path)
+    for _ in range(2):
+        site.write()
+        site.settle()
+
+    def lose_reply(name: str, data: bytes) -> None:
+        site.objects[name] = data
+        if name.endswith(".bundle"):
+            raise TargetError("no reply")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(site.backup.shelf, "put", lose_reply)
+        with pytest.raises(TargetError):
+            site.housekeeper.compact()
+    (bundle,) = filter(parse_bundle_name, site.objects)
+    site.housekeeper.compact()
+    del site.objects[bundle]
+    assert bundle in site.check().recent_loss
+
+
+def test_label_is_repaired_if_a_late_duplicate_of_an_upload_takes_its_version_back(monkeypatch, tmp_path):
+    monkeypatch.setattr(housekeeping, "BUNDLE_SEGMENTS", 2)
+    site = Site(tmp_path)
+    first = site.objects["label"]
+    for _ in range(2):
+        site.write()
+        site.settle()
+    site.housekeeper.compact()
+    second, site.objects["label"] = site.objects["label"], first
+    assert (site.check().recent_loss, site.objects["label"]) == ("", second)
+    assert first != second
+
+
+def test_status_of_a_target_fails_only_without_any_restorable_point(monkeypatch, tmp_path, capsys) -> None:
+    site = Site(tmp_path)
+    for _ in range(3):
+        site.write()
+        site.settle()
+    monkeypatch.setattr(backup_cli, "archive_at", lambda *_: Archive(site.backup.shelf, KEY))
+    for lost, code in ((sorted(site.objects)[-1:], 0), (site.objects.keys() - {"label"}, 1)):
+        site.objects |= dict.fromkeys(lost, b"torn")
+        with pytest.raises(typer.Exit) as raised:
+            backup_cli.status(place="shelf://")
+        assert (raised.value.exit_code, "the latest recovery point" in capsys.readouterr().err) == (
+            code,
+            True,
+        )
 
 
 def test_restarted_backup_withdraws_a_recovery_point_that_was_lost_meanwhile(tmp_path) -> None:

@@ -59,7 +59,8 @@ def test_lag_stays_bounded_and_compaction_merges_the_small_bundles(tmp_path, mon
     assert target.stored() == target.names
     later = MemoryTarget()
     later.objects = target.objects
-    Housekeeper(Archive(later), "the_next_run", 1, pytest.fail).compact()
+    for _ in range(2):
+        Housekeeper(Archive(later), "the_next_run", 1, pytest.fail).compact()
     assert (len(later.objects), target.stored()) == (1, target.names)
 
 
