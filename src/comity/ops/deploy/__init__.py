@@ -7,6 +7,8 @@
 | `cluster` | query the running cluster, guard its majority, wait for it and test it |
 | `checks` | refuse a host that is the wrong one, or is not ready |
 | `programs` | put a release on a host, and select the one that its services run |
+| `survey` | the members of a running cluster, with their hosts checked |
+| `services`, `node_settings`, `admin_profile` | steps that several tasks share |
 | `plan` | show the steps, ask, and run them |
 
 A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own, and a command in

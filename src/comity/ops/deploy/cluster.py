@@ -118,13 +118,12 @@ class Cluster:
             time.sleep(POLL_S)
 
     def unsettled(self, down: Collection[int] = ()) -> str:
-        """Return what the cluster is still doing, or "". The nodes in `down` need not respond."""
+        """Return what the cluster is still doing, or "". The nodes in `down` need not be ready."""
         try:
             seen = self._query_members()
         except NoNodeReachableError as error:
             return str(error)
-        expected = [each for each in seen if each.status or each.node not in down]
-        return "; ".join(unsettled_reasons(statuses_of(expected))[:3])
+        return "; ".join(unsettled_reasons(statuses_of(_expected(seen, down)))[:3])
 
     def wait_until_settled(self, down: Collection[int] = (), watch: Callable[[], str] = str) -> None:
         """Wait until `unsettled` has nothing to report. See `wait` for `watch`."""
@@ -137,7 +136,7 @@ class Cluster:
             if reason := self.unsettled(down):
                 return reason
             seen = self.statuses()
-            errors = (_round_trip_error(each) for each in seen if each.status or each.node not in down)
+            errors = (_round_trip_error(each) for each in _expected(seen, down))
             return next(filter(None, errors), "") if seen else "no node responds"
 
         self.wait(pending, watch)
@@ -158,6 +157,11 @@ class Cluster:
             return f"the backup has no new recovery point{progress.trouble and ': '}{progress.trouble}"
 
         self.wait(pending, watch, timeout_s)
+
+
+def _expected(seen: list[NodeStatus], down: Collection[int]) -> list[NodeStatus]:
+    """Leave out the nodes in `down`, unless they are back. One that is cut off may still respond."""
+    return [each for each in seen if each.node not in down or (each.status and each.status["ready"])]
 
 
 def _round_trip_error(node: NodeStatus) -> str:

@@ -16,6 +16,7 @@ from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.hosts import backup
 from comity.ops.hosts.creation import create_directory, tolerance_warning
 from comity.ops.hosts.nodes import have_own_hosts, initial_nodes
+from comity.server.errors import SettingsError
 from comity.server.pki_dir import ADMIN
 from comity.server.tls import CA_CERTIFICATE_FILE
 from comity.system.files import make_directory, replace_file
@@ -58,7 +59,8 @@ def plan_install(
     for node in blank:
         checks.check_space(node, facts[node])
     lacking = {node.host: facts[node] for node in nodes if node in blank or not facts[node].version}
-    backup_host, options = None, backup_options.read_bytes() if backup_options else None
+    backup_host: Host | None = None
+    options = backup_options.read_bytes() if backup_options else None
     if target := target or deployment.backup_target():
         backup_host = _choose_backup_host(plan, deployment, nodes, target, is_new=len(blank) == len(nodes))
     elif options is not None or deployment.chosen_backup_host:
@@ -172,7 +174,10 @@ def _prepare(
     if hosts:
         names = {node: each.names for node, each in hosts.items()}
         keep = partial(admin_profile.keep_password, deployment)
-        create_directory(deployment.path, cluster or "comity", names, target, keep)
+        try:
+            create_directory(deployment.path, cluster or "comity", names, target, keep)
+        except SettingsError as error:
+            refuse(str(error))
 
 
 def _verify(deployment: Deployment, nodes: list[Node]) -> None:

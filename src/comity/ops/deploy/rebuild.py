@@ -12,7 +12,8 @@ from comity.ops.deploy import checks, node_settings, services
 from comity.ops.deploy.deployment import Deployment, Node, failure_among
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.survey import Survey
-from comity.ops.hosts.nodes import all_hosts, lineage_of, write_node_folder
+from comity.ops.hosts.nodes import address_of, all_hosts, lineage_of, write_node_folder
+from comity.ops.hosts.rendering import INSTALLER
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.ops.rebuild.procedure import advance_rebuild, invite_replacement
 from comity.server.certificates import NODE
@@ -97,10 +98,11 @@ def _stop(deployment: Deployment, old: Node, lineage: list[int]) -> None:
 def _issue(deployment: Deployment, node: Node) -> None:
     """Give a rebuilt node a folder, with the names in its predecessor's certificate."""
     pki = deployment.pki
-    if not services.has_certificate(deployment, node.id):
-        issued = (each for each in reversed(pki.issued) if each.kind == NODE)
-        names = (each.hosts for each in issued if (int(each.name) - node.id) % REBUILD_ID_STEP == 0)
-        pki.issue_node(node.id, next(names, [node.address]))
+    issued = (each for each in reversed(pki.issued) if each.kind == NODE)
+    names = (each.hosts for each in issued if (int(each.name) - node.id) % REBUILD_ID_STEP == 0)
+    pki.issue_node(
+        node.id, next((each for each in names if address_of(each) == node.address), [node.address])
+    )
     write_node_folder(pki, node.id)
 
 
@@ -110,15 +112,18 @@ def _invite(deployment: Deployment, place: int, new: Node) -> None:
     successor = invite_replacement(cluster.state(), place, {"peer": new.peer, "redis": new.redis})
     if successor.node != new.id:
         refuse(f"the members have changed, and the new node is {successor.node} instead of {new.id}")
-    # A reinstalled host lacks the account, and a new disk belongs to root.
     _issue(deployment, new)
+    # A reinstalled host lacks the account, and the files that it has kept belong to another user ID.
     deployment.install(new, start=False)
+    script = 'find "$1/" -mindepth 1 -maxdepth 1 ! -name lost+found ! -user "$2" -exec chown -hR "$2:" {} +'
+    new.host.run(script, new.service.data, new.service.name)
     path = f"{new.service.data}/{REPLACEMENT_FILE}"
     new.host.write(path, msgspec.json.encode(successor) + b"\n", new.service.name)
 
 
 def _start(deployment: Deployment, new: Node, nodes: list[Node]) -> None:
-    _issue(deployment, new)
+    if not (deployment.folder(new) / INSTALLER).exists():  # The operator has begun with `comity rebuild`.
+        _issue(deployment, new)
     node_settings.update_members(deployment, new, nodes)
     deployment.install(new)
 

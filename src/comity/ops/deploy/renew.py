@@ -74,4 +74,6 @@ def _verify(deployment: Deployment, nodes: list[Node], running: list[Node], miss
     stopped = [each for each in nodes if each not in running]
     if 2 * len(stopped) >= len(nodes):
         raise CommandError(f"{stopped[0]} is not running; start it with systemctl start comity", 1)
-    deployment.cluster.verify([each.id for each in stopped], lambda: failure_among(running))
+    # This also leaves out a member whose certificate is revoked.
+    down = {each.node for each in deployment.cluster.statuses()} - {each.id for each in running}
+    deployment.cluster.verify(down | {each.id for each in stopped}, lambda: failure_among(running))

@@ -283,6 +283,22 @@ def test_learner_takes_the_vote_of_a_node_in_one_change(world: World) -> None:
     assert next_change(world.state(), 4) == {"action": "promote", "node": 4}
 
 
+def test_node_that_was_cut_off_holds_up_no_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    seen = [NodeStatus(node, "", {"ready": node != 3, "groups": {}}) for node in (1, 2, 3)]
+    monkeypatch.setattr(Cluster, "_query_members", lambda _: seen)
+    cluster = Deployment(world.path, print, 1).cluster
+    assert "node 3 is not ready" in cluster.unsettled()
+    assert not cluster.unsettled(down=[3])
+
+
+def test_leader_is_asked_before_a_node_that_may_be_removed(world: World, monkeypatch) -> None:
+    state = ClusterState(NodeStatus(2, "10.0.0.2:6379", {}), {}, [])
+    monkeypatch.setattr("comity.ops.deploy.cluster.query_cluster_state", lambda _: state)
+    cluster = Deployment(world.path, print, 1).cluster
+    cluster.current_state()
+    assert cluster.url.startswith("rediss://10.0.0.2:6379,10.0.0.1:6379,10.0.0.3:6379?")
+
+
 def test_second_task_is_refused_while_the_first_runs(world: World) -> None:
     with Deployment(world.path, print, 1).locked():
         assert "another comity deploy" in world.refusal(plan_renew, 30)
