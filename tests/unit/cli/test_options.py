@@ -57,6 +57,7 @@ def test_every_command_that_reports_has_json() -> None:
     changes |= {f"charter {word}" for word in ("amend", "apply", "create", "upgrade")}
     changes |= {f"backup {word}" for word in ("start", "run", "stop")}
     changes |= {"login", "logout"}
+    changes |= {name for name, _ in every_command() if name.startswith("deploy ")}
     assert reporting == {name for name, _ in every_command()} - silent - changes - {"audit verify", "changes"}
 
 
