@@ -8,12 +8,12 @@ from collections.abc import Callable
 import pytest
 from tests.support.delayed_cluster import DelayedCluster
 from tests.support.settled_cluster import settled_cluster
+from tests.support.verdicts import reports_of
 
-from comity.cli.status import _health_notes
 from comity.node import NodeLimits
 from comity.node.groups.log import catch_up
 from comity.node.groups.log.replica import LogReplica
-from comity.ops.node_status import NodeStatus
+from comity.node.status.verdict import judge
 from comity.replica.logged import LoggedCore
 from comity.store.engines import layout
 
@@ -168,17 +168,16 @@ def test_follower_that_cannot_apply_stops_the_backlog(monkeypatch: pytest.Monkey
 
 def test_status_shows_the_progress_and_an_alert_says_when_the_backlog_is_too_small() -> None:
     run = CatchUp(backlog_bytes=40_000)
-    hosts = run.cluster.hosts
 
     def notes() -> str:
         assert run.stored_backlog_bytes() <= 40_000
-        return "\n".join(_health_notes([NodeStatus(node, "", host.status()) for node, host in hosts.items()]))
+        return "\n".join(each.text for each in judge(reports_of(run.cluster)).problems)
 
-    run.write_until(lambda: "node 3 is catching up on k: 0.1 MiB of a snapshot of about 0." in notes(), 5)
-    assert "cannot" not in notes()
+    run.write_until(lambda: "node 3: is catching up on k: 0.1 MiB of a snapshot of about 0." in notes(), 5)
+    assert "cannot catch up" not in notes()
     assert (far := run.replica(3)) is not None
     assert far.health() == "is catching up: 0.1 MiB of a snapshot received"
-    run.write_until(lambda: "node 3 cannot catch up on k: its backlog outgrew the limit" in notes(), 5)
+    run.write_until(lambda: "node 3: cannot catch up on k: its backlog outgrew the limit" in notes(), 5)
     run.write_until(lambda: "catch-up-stuck" in str(run.cluster.notes[-5:]), 45)
     run.cluster.run(6000)
     run.assert_converges()
