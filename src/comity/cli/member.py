@@ -290,7 +290,8 @@ def remove(
         fail(
             "member",
             f"without node {node}, the cluster would have no quorum, because node {down[0]} is down or cut "
-            f"off; nothing was changed; bring it back, or first run `comity member remove {down[0]}`",
+            f"off; nothing was changed; bring it back, or, if it is lost for good, first run "
+            f"`comity member remove {down[0]}`",
             1,
         )
     if keyspace == "default" and node in leader.addresses:

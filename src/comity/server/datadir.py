@@ -180,6 +180,8 @@ class DataDirectory:
             try:
                 with open(path, "rb") as file:
                     found.append((name, file.read()))
+            except PermissionError as error:
+                raise self._unusable_error(path, error) from error
             except OSError as error:
                 raise DataDirectoryError(
                     f"log segment {path} cannot be read: {error.strerror}",
@@ -319,6 +321,8 @@ class DataDirectory:
             return "a restore into it is running or was interrupted; wait for it, or run it again"
         if nodes := [name for name in names if identity_of(os.path.join(self.path, name))]:
             return f"a node's data is one level down: pass --data {os.path.join(self.path, nodes[0])}"
+        if {"wal", "state"} <= set(names):
+            return f"it looks like a node's data that has lost that file; put it back, or {REBUILD_ADVICE}"
         return "choose an empty or new directory with --data; to use a backup, run `comity restore`"
 
     def _lock(self) -> None:

@@ -27,6 +27,7 @@ from comity.parsing import MAX_KEY_BYTES, read_text
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, KeyCommandError, SettingsError, StartError
 from comity.server.start_files import read_from_disk
+from comity.store.errors import REBUILD_ADVICE
 from comity.system.files import (
     make_durable,
     replace_file,
@@ -131,9 +132,14 @@ class DataKeys:
                 "pass this directory's current master key; if that key is lost, the data is unreadable and "
                 "you must rebuild the node with comity rebuild",
             ) from error
-        except (OSError, ValueError, KeyError, AttributeError) as error:
+        except OSError as error:
             raise DataDirectoryError(
-                f"{self.path} cannot be read: {error}", "restore it from a copy"
+                f"{self.path} cannot be read: {error}", "check the disk and this user's permissions"
+            ) from error
+        except (ValueError, KeyError, AttributeError) as error:
+            raise DataDirectoryError(
+                f"{self.path} cannot be read: {error}",
+                f"put back a copy that was made after the last key rotation, or {REBUILD_ADVICE}",
             ) from error
 
     def _write(self, master_key: bytes) -> None:

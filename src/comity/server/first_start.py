@@ -16,7 +16,10 @@ from comity.server.errors import SettingsError
 from comity.server.replacement import read_replacement
 from comity.server.tls import USERS_FILE
 
-_COPY_USERS = "copy the file again from the directory that `comity init` created, or pass --insecure"
+_COPY_USERS = (
+    "copy the file again from the directory that `comity init` created, or pass --insecure "
+    "on a trusted network"
+)
 
 
 def check_first_start(settings: ServerConfig, file: str | None) -> None:
@@ -34,7 +37,7 @@ def check_first_start(settings: ServerConfig, file: str | None) -> None:
         # Only the file could have configured this node, as with the installed service.
         raise SettingsError(
             f"the file {file} is empty, so this would start a new cluster without TLS and users",
-            "restore its settings, or pass --insecure",
+            "restore its settings, or pass --insecure on a trusted network",
         )
 
 

@@ -166,7 +166,7 @@ class Inbound(asyncio.Protocol):
             raise FrameError(
                 f"node {hello.node} has a different cluster key than node {auth.node}; copy "
                 "cluster.key from a member's data directory, or start both with the same "
-                "--cluster-key-file. After a restore or recovery, empty the old node's directory and use "
+                "--cluster-key-file. After a restore or recovery, move the old node's data aside and use "
                 "`comity member add` instead"
             )
         auth.authenticated[hello.node] = hello.directory

@@ -128,3 +128,27 @@ def test_recovery_syncs_the_last_segment_without_a_torn_end(tmp_path: Path, monk
     node.open_offline()
     asyncio.run(node.close())
     assert {segment.stat().st_ino, segment.parent.stat().st_ino} <= set(synced)
+
+
+def test_data_without_its_identity_is_not_taken_for_foreign_files(tmp_path: Path) -> None:
+    DataDirectory(str(tmp_path), "comity", 1).close()
+    (tmp_path / "state").mkdir(exist_ok=True)
+    (tmp_path / "identity.json").unlink()
+    with pytest.raises(DataDirectoryError) as raised:
+        DataDirectory(str(tmp_path), "comity", 1)
+    assert "put it back" in raised.value.remedy
+
+
+def test_missing_permission_is_not_answered_by_a_rebuild(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(*_: object) -> None:
+        raise PermissionError(13, "Permission denied")
+
+    directory = DataDirectory(str(tmp_path), "comity", 1)
+    monkeypatch.setattr(directory, "segment_names", lambda: ["1.wal"])
+    monkeypatch.setattr("comity.server.datadir.open", deny, raising=False)
+    with pytest.raises(DataDirectoryError) as raised:
+        directory.segments()
+    directory.close()
+    assert raised.value.remedy == "check the disk and this user's permissions"

@@ -54,7 +54,7 @@ class StoredGroup:
 
     @property
     def no_peer_advice(self) -> str:
-        return f"no healthy peer has {self.name}; start one, or restore a backup"
+        return f"no healthy peer has {self.name}; start or reconnect one; if all are lost, restore a backup"
 
 
 def configured_groups(factory: ReplicaFactory) -> list[StoredGroup]:

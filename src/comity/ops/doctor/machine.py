@@ -122,7 +122,8 @@ def check_leftovers(directory: Path, rebuild: str, members: Collection[int]) -> 
     for aside in sorted([*directory.glob(f"{DAMAGED_DIR_PREFIX}*"), *directory.glob("before-recovery-*")]):
         size = sum(path.lstat().st_size for path in aside.rglob("*"))
         text = f"{aside} holds {size / 1e6:.0f} MB from before a rebuild or recovery"
-        yield Finding(WARNING, "leftovers", text, "delete it unless you need it to investigate the damage")
+        remedy = "delete it once the cluster is healthy and lacks no data, unless you want to investigate"
+        yield Finding(WARNING, "leftovers", text, remedy)
 
 
 def check_log_sizes(data: Path) -> Iterator[Finding]:
