@@ -67,7 +67,7 @@ class NodeStatus:
 
 
 def query_members(url: str, open_client: Callable[[str, float], Any] | None = None) -> list[NodeStatus]:
-    """Query every member that the first responding node knows, and return the results in node ID order.
+    """Query every member, starting from the nodes in the URL, and return the results in node ID order.
 
     `open_client` replaces `connect`. Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if
     no node responds.
@@ -80,6 +80,14 @@ def query_addresses(
 ) -> list[NodeStatus]:
     """Like `query_members`, but start from Redis addresses. The login is that of the URL resolved last."""
     query = partial(_status, open_client or connect)
+
+    def query_listed(status: Mapping[str, Any]) -> dict[int, str]:
+        """Query the members that a node lists, and return their Redis addresses."""
+        listed = {int(node): found["redis"] for node, found in status["addresses"].items()}
+        unqueried = [redis for redis in listed.values() if redis and redis not in replies]
+        replies.update(zip(unqueried, pool.map(query, unqueried), strict=True))
+        return listed
+
     with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
         replies = dict(zip(addresses, pool.map(query, addresses), strict=True))
         answers = [found for found in replies.values() if isinstance(found, dict)]
@@ -87,11 +95,19 @@ def query_addresses(
             causes = [f"{address}: {error}" for address, error in replies.items()]
             raise NoNodeReachableError(unreachable_message(addresses, *causes))
         # A node without a catalogue, such as one that has lost its disk, knows only its configured members.
-        first = max(answers, key=lambda status: bool(status.get("catalogue", {}).get("version")))
-        members = {int(node): found["redis"] for node, found in first["addresses"].items()}
-        unqueried = [redis for redis in members.values() if redis and redis not in replies]
-        replies.update(zip(unqueried, pool.map(query, unqueried), strict=True))
+        first = max(answers, key=_authority)
+        members = query_listed(first)
+        if not first.get("ready"):
+            # Its list may be outdated. It stays in the result, even if it is no longer a member.
+            found = [each.status for each in _match_replies(members, replies) if each.status is not None]
+            if ready := next((status for status in found if status.get("ready")), None):
+                own = {node: address for node, address in members.items() if node == first["node"]}
+                members = own | query_listed(ready)
     return _match_replies(members, replies)
+
+
+def _authority(status: Mapping[str, Any]) -> tuple[bool, bool]:
+    return bool(status.get("catalogue", {}).get("version")), bool(status.get("ready"))
 
 
 def query_reports(seen: Sequence[NodeStatus]) -> list[Report]:

@@ -14,6 +14,7 @@ import pytest
 
 from comity.ops.cluster_lookup import DEFAULT_NODES
 from comity.ops.doctor import machine
+from comity.ops.node_status import query_addresses
 from comity.ops.redis_connection import explain_error, unreachable_message
 
 
@@ -68,3 +69,19 @@ def test_local_launcher_is_advised_only_for_its_own_addresses() -> None:
 )
 def test_failed_connection_is_explained_by_its_own_cause(error: str, advice: str) -> None:
     assert advice in explain_error(OSError(error))
+
+
+@pytest.mark.parametrize(
+    ("asked", "members"), [((1,), [1, 2, 4]), ((3,), [1, 2, 3, 4]), ((3, 2), [1, 2, 4]), ((4,), [1, 2, 4])]
+)
+def test_members_are_taken_from_a_ready_node(asked: tuple[int, ...], members: list[int]) -> None:
+    """Node 4 has replaced node 3, which still runs. Node 1 has lost its disk."""
+
+    def open_client(address: str, _: float) -> SimpleNamespace:
+        node = int(address)
+        is_ready = node in (2, 4)
+        addresses = {each: {"redis": str(each)} for each in (1, 2, 4 if is_ready else 3)}
+        status = {"node": node, "ready": is_ready, "addresses": addresses, "catalogue": {"version": node - 1}}
+        return SimpleNamespace(execute_command=lambda _: json.dumps(status), close=lambda: None)
+
+    assert [each.node for each in query_addresses(list(map(str, asked)), open_client)] == members
