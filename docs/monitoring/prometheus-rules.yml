@@ -31,7 +31,7 @@ groups:
         expr: "comity_keyspace_readable == 0 or (comity_keyspace_writable == 0 unless on (instance) (comity_writes_blocked == 1 or comity_standby == 1))"
         for: 15s
         annotations:
-          summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Remove the cause that the alert names. Until then, send clients to a node that can serve the keyspace."
+          summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Remove the cause that is named. Until then, send clients to a node that can serve the keyspace."
       - alert: ComityCatchUpStuck
         expr: "comity_stuck_replicas > 0"
         for: 30s
@@ -156,4 +156,4 @@ groups:
         expr: "max(comity_scrub_findings{kind='repair-waits'}) > 0"
         for: 15s
         annotations:
-          summary: "A node has damaged data, and its repair cannot proceed. Remove the cause that the alert names: free disk space, or bring back the other nodes. If that is impossible, run `comity rebuild`."
+          summary: "A node has damaged data, and its repair cannot proceed. Remove the cause that the alert names: free disk space, or bring back the other nodes. If they are healthy and it still waits, run `comity rebuild`. If they are lost, see Disaster recovery."

@@ -55,19 +55,23 @@ def alerts(
 ) -> None:
     """List active alerts and how to resolve them.
 
-    Exits with status 1 if any alert is active.
+    Exits with status 1 if any alert is active, except those that only remind you to finish an upgrade.
 
     \b
     Example:
         comity alerts
         comity alerts --silence slow-disk --for 2h
     """
-    from comity.node.runtime.alert_rules import remedy_for
+    from comity.node.runtime.alert_rules import RULES, remedy_for
 
     if silence or hear:
         _update_silences(url, silence, duration, hear)
     status: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
     lost = status.get("quorum_lost", "")  # Without a quorum, most alerts cannot fire or resolve.
+    is_cut_off = bool(lost)
+    if other := _view_of_ready_node(url, status):
+        typer.echo(f"node {status['node']} is not ready, so node {other['node']} was asked", err=True)
+        status, lost = other, ""
     if as_json:
         typer.echo(json.dumps({"alerts": status["alerts"], "silences": status["silences"]}))
     else:
@@ -85,7 +89,22 @@ def alerts(
         for rule, until_s in status["silences"].items():
             typer.echo(f"{rule} is silenced" + (f" until {_format_time(until_s)}" if until_s else ""))
     warn_of_lost_quorum("alerts", lost)
-    raise typer.Exit(1 if status["alerts"] or lost else 0)
+    active = {each["name"].partition(" ")[0] for each in status["alerts"]}
+    raise typer.Exit(1 if is_cut_off or active - {rule.name for rule in RULES if rule.is_reminder} else 0)
+
+
+def _view_of_ready_node(url: str, view: dict[str, Any]) -> dict[str, Any] | None:
+    """If `view` is from a node that is not ready, and may thus be outdated, return that of one that is."""
+    from comity.ops.node_status import NoNodeReachableError, query_members, query_reports
+
+    own = [row for row in view["nodes"] if row["node"] == view["node"]]
+    if any(row.get("sight", {}).get("ready") for row in own):
+        return None
+    try:
+        ready = [each for each in query_members(url) if each.status and each.status["ready"]]
+    except NoNodeReachableError:
+        return None
+    return next((each.cluster for each in query_reports(ready[:1])), None)
 
 
 def _update_silences(url: str, silence: str, duration: str, hear: str) -> None:

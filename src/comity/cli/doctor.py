@@ -152,6 +152,7 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
         reports = query_reports(seen)
         checks += [
             ("nodes", cluster.check_verdict(reports)),
+            ("alerts", cluster.check_alerts(reports)),
             ("scrub", cluster.check_scrub(seen)),
             ("ports", cluster.check_this_machine(seen, reports)),
         ]

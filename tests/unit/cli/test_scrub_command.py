@@ -143,7 +143,7 @@ def test_unreachable_cluster_exits_3_and_denied_request_exits_2(script: Script) 
         (DONE, "finished 2 h ago, no damage found", ["ok"]),
         (RUNNING, "finished 2 h ago, no damage found, running (40 %)", ["ok"]),
         (replace(OLD, has_result=False), "none has finished yet", ["ok"]),
-        (replace(OLD, age_s=200_000), "finished 2 days ago, no damage found, overdue", ["problem"]),
+        (replace(OLD, age_s=200_000), "finished 2 days ago, no damage found, overdue", ["warning"]),
         (finding("repairing", "node 3"), "finished 2 h ago", ["ok", "warning"]),
         (finding("no-majority", "keyspace a"), "finished 2 h ago", ["ok", "problem"]),
     ],

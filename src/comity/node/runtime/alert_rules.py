@@ -105,6 +105,10 @@ class Rule(NamedTuple):
     """The part of the verdict, and the subject in `comity doctor`, to which its findings belong."""
     is_warning: bool = False
     """Whether the cluster works as it should meanwhile. A warning does not make `comity doctor` fail."""
+    is_reminder: bool = False
+    """Whether it is a warning about a step of an upgrade, which does not make `comity alerts` fail either."""
+    warns_first: bool = False
+    """Whether the condition is only a warning until the alert has fired."""
     needs_leader: bool = False
     """Whether only the metadata leader has the input, such as earlier samples. Tools then show the alert."""
 
@@ -417,7 +421,7 @@ KEYSPACE_UNAVAILABLE = Rule(
     "keyspace-unavailable",
     "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a "
     "majority.",
-    "Remove the cause that the alert names. Until then, send clients to a node that [can serve the "
+    "Remove the cause that is named. Until then, send clients to a node that [can serve the "
     "keyspace](../operating/monitoring.md#keyspace-availability).",
     "comity_keyspace_readable == 0 or (comity_keyspace_writable == 0 unless on (instance) "
     "(comity_writes_blocked == 1 or comity_standby == 1))",
@@ -485,6 +489,7 @@ RULES = (
         "comity_stuck_replicas > 0",
         stuck_replicas,
         30,
+        warns_first=True,
     ),
     Rule(
         "slow-disk",
@@ -514,6 +519,7 @@ RULES = (
         "comity_disk_free_bytes < comity_disk_bytes / 10",
         disk_full_soon,
         60,
+        warns_first=True,
     ),
     Rule(
         "certificate-ends",
@@ -560,6 +566,7 @@ RULES = (
         3600,
         topic="versions",
         is_warning=True,
+        is_reminder=True,
     ),
     Rule(
         "upgrade-unfinalized",
@@ -572,6 +579,7 @@ RULES = (
         DAY_S,
         topic="versions",
         is_warning=True,
+        is_reminder=True,
     ),
     Rule(
         "promise-broken",
@@ -675,6 +683,7 @@ RULES = (
         # A node that has missed the follower's reports shows a larger lag.
         f"min(comity_standby_lag_seconds > 0) > {MAX_STANDBY_LAG_S}",
         standby_behind,
+        warns_first=True,
     ),
     Rule(
         "backup-unverified",
@@ -703,6 +712,8 @@ RULES = (
         "max(comity_backup_outdated) > 0",
         backup_outdated,
         topic="backup",
+        is_warning=True,
+        is_reminder=True,
     ),
     Rule(
         "scrub-overdue",
@@ -711,6 +722,7 @@ RULES = (
         "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0)",
         scrub_overdue,
         60,
+        warns_first=True,
         topic="scrub",
     ),
     Rule(
@@ -727,7 +739,8 @@ RULES = (
         "repair-waiting",
         "A node has damaged data, and its repair cannot proceed.",
         "Remove [the cause](../operating/scrubbing-and-repair.md#a-repair-waits) that the alert names: free "
-        "disk space, or bring back the other nodes. If that is impossible, run `comity rebuild`.",
+        "disk space, or bring back the other nodes. If they are healthy and it still waits, run `comity "
+        "rebuild`. If they are lost, see [Disaster recovery](../operating/disaster-recovery.md).",
         f"max(comity_scrub_findings{{kind='{REPAIR_WAITS}'}}) > 0",
         partial(integrity_findings, REPAIR_WAITS),
         topic="scrub",

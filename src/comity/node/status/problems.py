@@ -23,7 +23,10 @@ PROBLEM, WARNING, UNKNOWN = "problem", "warning", "unknown"
 LEVELS = (PROBLEM, WARNING, UNKNOWN)
 AVAILABILITY_TOPICS = ("quorum", "nodes", "ports", "disk", "keyspaces")
 _UNSILENCEABLE_TOPICS = (*AVAILABILITY_TOPICS, "clocks", "scrub")
-_CAUSES = ("majority-lost", "quorum-lost", "node-lost-data", "node-unlinked", "disk-stalled", "node-away")
+_CAUSES = (
+    *("majority-lost", "quorum-lost", "not-a-member"),
+    *("node-lost-data", "node-unlinked", "disk-stalled", "node-away"),
+)
 _CONSEQUENCES = ("keyspace-unserved", KEYSPACE_UNAVAILABLE.name, "node-not-ready")
 """Beside one of `_CAUSES`, these have no next step of their own."""
 _ORDER = {name: place for place, name in enumerate((*_CAUSES, *_CONSEQUENCES))}
@@ -50,6 +53,7 @@ def find_problems(survey: Survey) -> list[Problem]:
     """Return the problems, the most serious first, and causes before their consequences."""
     found = [
         *_quorum(survey),
+        *_non_members(survey),
         *_rule_findings(survey),
         *_keyspace_faults(survey),
         *_unfinished_work(survey),
@@ -95,6 +99,16 @@ def _quorum(survey: Survey) -> Iterator[Problem]:
         yield _problem(PROBLEM, "quorum-lost", "quorum", "cluster", survey.quorum_loss, remedy)
 
 
+def _non_members(survey: Survey) -> Iterator[Problem]:
+    remedy = (
+        "If it was removed, stop it, and take its address out of --url and your clients. If it is new, run "
+        "`comity member add`."
+    )
+    for node in sorted(survey.non_members):
+        text = "is running, but is not a member of the cluster"
+        yield _problem(PROBLEM, "not-a-member", "nodes", f"node {node}", text, remedy)
+
+
 def _rule_findings(survey: Survey) -> Iterator[Problem]:
     """Evaluate the alert rules, and add the active alerts of those that cannot be evaluated here."""
     rules, cluster, view = {rule.name: rule for rule in RULES}, survey.alert_input, survey.newest_view
@@ -106,16 +120,18 @@ def _rule_findings(survey: Survey) -> Iterator[Problem]:
         if rule.name != "keyspace-unserved" or _are_all_replicas_known(survey)
         for subject, text in rule.find(cluster).items()
     }
-    for alert in view.get("alerts", ()):
-        name, _, subject = alert["name"].partition(" ")
+    active = {alert["name"]: alert["text"] for alert in view.get("alerts", ())}
+    for alert, text in active.items():
+        name, _, subject = alert.partition(" ")
         if name not in rules or rules[name].needs_leader:
-            found[name, subject] = alert["text"]
+            found[name, subject] = text
     numbers = survey.newest_answer.get("databases", {})
     for (name, subject), text in found.items():
         rule = rules.get(name)
         topic, is_warning = (rule.topic, rule.is_warning) if rule else ("alerts", False)
         is_silenced = name in view.get("silences", ()) and topic not in _UNSILENCEABLE_TOPICS
-        level = WARNING if is_warning or is_silenced else PROBLEM
+        is_pending = rule is not None and rule.warns_first and f"{name} {subject}" not in active
+        level = WARNING if is_warning or is_silenced or is_pending else PROBLEM
         remedy = remedy_for(name, subject, view.get("remedies", {}))
         shown = shown_subject(with_database_number(subject, numbers))
         yield _problem(level, name, topic, shown, text + " (silenced)" * is_silenced, remedy)
@@ -242,7 +258,7 @@ def _unknowns(survey: Survey) -> Iterator[Problem]:
     if brief := survey.answers.keys() - survey.measured.keys():
         text = f"disks, certificates and the backup cannot be checked: {survey.reports[min(brief)].error}"
         remedy = "This check needs the command COMITY.CLUSTER."
-        yield _problem(UNKNOWN, "unchecked", "alerts", name_nodes(brief), text, remedy)
+        yield _problem(UNKNOWN, "query-refused", "alerts", name_nodes(brief), text, remedy)
     if survey.quorum_loss:
         text = "alerts on load and slow disks cannot fire or resolve without a quorum"
         yield _problem(UNKNOWN, "alerts-stopped", "alerts", "cluster", text)

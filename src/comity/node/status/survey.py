@@ -72,6 +72,8 @@ class Survey:
         }
         """The replies of these nodes to COMITY.CLUSTER."""
         self.newest_view: Json = max(self.views.values(), key=lambda view: view["version"], default={})
+        self.non_members = self._find_non_members()
+        """The nodes that have answered, but that no ready node lists as a member."""
         self.absences = dict.fromkeys(self.without_data, WITHOUT_DATA) | self._find_broken_links()
         for node in self.reports.keys() - answers.keys() - self.absences.keys():
             if absence := self._absence_of(node):
@@ -97,6 +99,11 @@ class Survey:
             if f"node {node} {LOST_STATE}" in answers.get(node, {}).get("health", "")
             or any(each.cause == LOST_DATA for each in self._absences_seen(node))
         }
+
+    def _find_non_members(self) -> set[int]:
+        ready = {node: each for node, each in self.answers.items() if each.get("ready")}
+        listed = {int(node) for each in ready.values() for node in each.get("addresses", ())}
+        return self.answers.keys() - ready.keys() - listed if listed else set()
 
     def _is_in_touch(self, node: int) -> bool:
         """Return whether some node is connected to a member, and none of those finds it silent."""
@@ -124,14 +131,14 @@ class Survey:
         """Describe the missing links between running nodes, each under the node that lacks the most."""
         running = {
             node
-            for node in self.reports.keys() - self.without_data
+            for node in self.reports.keys() - self.without_data - self.non_members
             if node in self.answers or self._is_in_touch(node)
         }
         broken = {
             (source, target)
             for source, status in self.answers.items()
             for target in running
-            if status.get("links", {}).get(str(target)) is False
+            if source in running and status.get("links", {}).get(str(target)) is False
         }
         found = {}
         while broken:
@@ -212,5 +219,7 @@ class Survey:
 
 def _brief_status(status: Json) -> NodeStatus:
     """Return the part of a node's full status that COMITY.STATUS has too."""
-    known = {key: status[key] for key in ("node", "version", "ready", "health", "integrity") if key in status}
+    known: Json = {
+        key: status[key] for key in ("node", "version", "ready", "health", "integrity") if key in status
+    }
     return msgspec.convert({**_NO_FIGURES, **known}, NodeStatus)

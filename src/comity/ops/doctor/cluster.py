@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from comity.node.status.problems import AVAILABILITY_TOPICS
-from comity.node.status.survey import Report, name_nodes
+from comity.node.runtime.alert_rules import RULES
+from comity.node.status.problems import AVAILABILITY_TOPICS, find_problems
+from comity.node.status.survey import Report, Survey, name_nodes
 from comity.node.status.verdict import judge
+from comity.observe.messages import shown_subject
 from comity.ops import admin_http
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.login import current
@@ -25,7 +27,10 @@ _AREA_TOPICS = {
 
 
 def check_verdict(reports: Sequence[Report]) -> Iterator[Finding]:
-    """Report the cluster's problems, and the areas that have none. What is unknown is a warning."""
+    """Report the cluster's problems, and the areas that have none.
+
+    What is unknown is a warning, unless a node has refused the query.
+    """
     verdict = judge(reports)
     topics = {each.topic for each in verdict.problems}
     if topics.isdisjoint(AVAILABILITY_TOPICS):
@@ -37,13 +42,32 @@ def check_verdict(reports: Sequence[Report]) -> Iterator[Finding]:
         if _AREA_TOPICS[area] not in topics:
             yield Finding(WARNING if area in verdict.unknown_areas else FINE, _AREA_TOPICS[area], text)
     for each in verdict.problems:
-        yield Finding(PROBLEM if each.level == PROBLEM else WARNING, each.topic, each.text, each.remedy)
+        fails = each.level == PROBLEM or each.name == "query-refused"
+        yield Finding(PROBLEM if fails else WARNING, each.topic, each.text, each.remedy)
     ends_ms = [end for each in reports for end in each.clock_ms or ()]
     if ends_ms and "clocks" not in topics:
         yield Finding(FINE, "clocks", f"node clocks agree within {max(ends_ms) - min(ends_ms):.0f} ms")
     encrypted = [each.node for each in reports if each.status and each.status.get("encrypted")]
     if encrypted and "encryption" not in topics:
         yield Finding(FINE, "encryption", f"data is encrypted at rest on {name_nodes(encrypted)}")
+
+
+def check_alerts(reports: Sequence[Report]) -> Iterator[Finding]:
+    """Report the alerts that are still active although the verdict no longer finds their cause."""
+    survey = Survey(reports)
+    alerts = survey.newest_view.get("alerts", ())
+    if survey.views and not (alerts or survey.quorum_loss):
+        yield Finding(FINE, "alerts", "none")
+    current = {each.name for each in find_problems(survey)}
+    warnings = {rule.name for rule in RULES if rule.is_warning}
+    for alert in alerts:
+        name, _, subject = alert["name"].partition(" ")
+        node = subject.removeprefix("node ")
+        is_harmless = name in warnings or (node.isdecimal() and int(node) not in survey.reports)
+        if name not in current:
+            text = f"{name}, {shown_subject(subject)}: still active, though its cause is no longer seen"
+            remedy = "an alert resolves 30 s after its cause has ended; then run `comity doctor` again"
+            yield Finding(WARNING if is_harmless else PROBLEM, "alerts", text, remedy)
 
 
 def check_scrub(seen: Sequence[NodeStatus]) -> Iterator[Finding]:

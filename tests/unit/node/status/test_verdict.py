@@ -5,18 +5,21 @@ The simulator's health drill covers real faults. These tests change the reports 
 
 from __future__ import annotations
 
+import json
 from copy import deepcopy
 
 import pytest
+from tests.support.cli_output import run_cli
 from tests.support.memory_client import started
 from tests.support.verdicts import reports_of
 
+from comity.cli import alerts
 from comity.node.groups.peers import LOST_STATE
 from comity.node.status.absences import absence_of
 from comity.node.status.problems import clock_skew
 from comity.node.status.survey import Report
 from comity.node.status.verdict import judge
-from comity.ops.doctor.cluster import check_verdict
+from comity.ops.doctor.cluster import check_alerts, check_verdict
 
 
 @pytest.fixture(scope="module")
@@ -182,3 +185,69 @@ def test_peer_that_is_still_heard_after_its_port_closed_is_running():
     cluster.run(1500)
     peers.last_contact_ns[3] = peers.context.now_ns
     assert absence_of(3, peers, is_overdue=False).cause == "unlinked"
+
+
+def doctor_fails(reports):
+    return any(each.level == "problem" for each in (*check_verdict(reports), *check_alerts(reports)))
+
+
+def raise_alert(reports, name):
+    for each in reports:
+        each.cluster["alerts"] = [{"name": name, "text": "so", "since_ms": 0}]
+
+
+SLOW_CONDITIONS = {
+    "disk-full-soon node 1": lambda each: sight(each).update(disk_bytes=100, disk_free_bytes=9),
+    "scrub-overdue node 1": lambda each: change(each, integrity={"age_s": 10**6, "period_s": 60}),
+    "catch-up-stuck node 2": lambda each: sight(each)["groups"][0].update(stuck={"2": "no room"}),
+    "standby-behind cluster": lambda each: each.status.update(standby_lag_ms=10**6),
+}
+
+
+@pytest.mark.parametrize("alert", SLOW_CONDITIONS)
+def test_condition_that_may_pass_is_a_warning_until_its_alert_fires(reports, alert):
+    for each in reports:
+        SLOW_CONDITIONS[alert](each)
+    assert {each.name for each in judge(reports).problems} == {alert.split()[0]}
+    assert not doctor_fails(reports)
+    raise_alert(reports, alert)
+    assert (judge(reports).state, doctor_fails(reports)) == ("degraded", True)
+
+
+@pytest.mark.parametrize(
+    ("alert", "doctor", "code"),
+    [
+        ("node-away node 2", True, 1),
+        ("node-lost-data node 9", False, 1),
+        ("setting-ineffective keyspace k", False, 1),
+        ("versions-differ cluster", False, 0),
+        ("upgrade-unfinalized cluster", False, 0),
+        ("backup-outdated cluster", False, 0),
+    ],
+)
+def test_active_alert_fails_the_tools_unless_it_concerns_an_upgrade(
+    reports, monkeypatch, capsys, alert, doctor, code
+):
+    raise_alert(reports, alert)
+    monkeypatch.setattr(alerts, "execute_or_exit", lambda *_: json.dumps(reports[0].cluster))
+    exit_code, out, _ = run_cli(capsys, "alerts")
+    assert (doctor_fails(reports), exit_code or 0, alert.split()[0] in out) == (doctor, code, True)
+
+
+def test_old_backup_process_is_a_warning(reports):
+    for each in reports:
+        sight(each).update(backup={"newest_ms": 1, "is_outdated": True})
+    assert [(each.name, each.level) for each in judge(reports).problems] == [("backup-outdated", "warning")]
+
+
+def test_doctor_does_not_pass_a_cluster_that_it_may_not_check(reports):
+    assert not doctor_fails(reports)
+    assert doctor_fails([each._replace(cluster=None, error="no permission") for each in reports])
+
+
+def test_removed_node_is_not_told_to_wait(reports):
+    for each in reports[:2]:
+        del each.status["addresses"]["3"], each.status["links"]["3"]
+    isolate(reports[2], 1)
+    change(reports[2], ready=False, health="no leader")
+    assert [each.name for each in judge(reports).problems if each.remedy] == ["not-a-member"]
