@@ -11,6 +11,7 @@ from random import Random
 
 from tests.operations.actions import WEIGHTS
 from tests.operations.actions.copies import SPARE_DATABASES, await_recovery_point
+from tests.operations.actions.health import check_last_verdicts
 from tests.operations.history import Entry, Finding, History
 from tests.operations.reading import SETTINGS, read_definitions
 from tests.operations.sites import Refused
@@ -86,6 +87,7 @@ class Run:
                 for area in world.areas:
                     area.verify(node)
             world.check_definitions(world.primary, time.time(), time.time())
+            check_last_verdicts(world)
 
     def _set_up(self) -> None:
         world, site = self.world, self.world.primary
