@@ -217,7 +217,6 @@ _ADVICE = {
     "authentication required": LOGIN_REQUIRED,
     "cannot reach the cluster to check permissions": "the node is running but has lost its quorum; start "
     "or reconnect the other nodes, or see `comity manual operating/disaster-recovery` if they are lost",
-    "no permissions": "the user lacks permission for this command",
     "certificate has expired": "the server's certificate has expired; run `comity deploy renew` or "
     "`comity certs renew`",
     "certificate is not yet valid": "the server's certificate is not valid yet; check this machine's clock",
