@@ -190,7 +190,7 @@ def test_up_skips_removed_member_and_starts_added_member(
             second.wait_for_stderr("node 3 was removed from the cluster")
             code, table = status(second)
             assert code == 0, table
-            assert re.findall(r"127\S+", table) == nodes
+            assert re.findall(r"^ *\d+ +(127\S+)", table, re.MULTILINE) == nodes
             third = Up(data, "--no-probe", base=second.base)
             _, err = third.process.communicate(timeout=TIMEOUT_S)
             assert "are running; starting only the other nodes" in err
