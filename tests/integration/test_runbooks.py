@@ -96,18 +96,18 @@ def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> 
     site.exported.clear()
 
     printed = ""
-    for machine, line in commands("disaster-recovery.md", "Restoring a cluster from a backup"):
+    for machine, line in commands(BY_HAND, "Restoring by hand"):
         if line.startswith("comity member add 2"):
             assert site.rewrite(2, line) in site.run(2, SERVE, fails=True)
             assert "only one node is restored" in site.run(2, f"{RESTORE} {BACKUP_KEY}", fails=True)
             assert not list((site.root(2) / "var/lib/comity").iterdir())
-        if machine == 3:
-            assert "move its contents aside" in site.run(3, line, fails=True)
+        if line.startswith("comity-secrets/node-3/"):
+            assert "move its contents aside" in site.run(3, f"{SERVE} --join-token TOKEN", fails=True)
             move_data_aside(site, 3)
-        if line.startswith(("comity member add", "comity member promote", "comity serve")):
-            assert site.rewrite(machine, line) in printed.replace(
-                "FILE", site.rewrite(machine, "/etc/comity.toml")
-            )
+        if line.startswith(("comity member add", "comity member promote")):
+            assert site.rewrite(machine, line) in printed
+        if line.startswith("comity-secrets/"):
+            assert site.rewrite(machine, line).removeprefix("comity-secrets/").partition("@")[0] in printed
         printed += site.run(machine, line)
 
     site.kill(2)

@@ -91,6 +91,8 @@ class Site:
             node, options = int(found[1]), found[2]
             self.install(node)
             return self.run(node, f"comity serve --config /etc/comity.toml {options}") if options else ""
+        if line == "systemctl enable --now comity":
+            line = "comity serve --config /etc/comity.toml"
         if line.startswith("comity serve") and not fails:
             self.start(machine, line)
             self.wait_until_ready(machine)

@@ -9,6 +9,7 @@
 | `programs` | put a release on a host, and select the one that its services run |
 | `survey` | the members of a running cluster, with their hosts checked |
 | `services`, `node_settings`, `admin_profile` | steps that several tasks share |
+| `agent`, `agent_program` | read the backup and move a node's data on a host |
 | `plan` | show the steps, ask, and run them |
 
 A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own, and a command in
@@ -16,4 +17,6 @@ A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own
 the steps that remain. It derives them from the hosts and the cluster, so that an interrupted task can be
 repeated. A step that takes a node away calls `Cluster.require_majority_without` again just before it does,
 and the last step is `Cluster.verify`.
+
+The commands for upgrades and restores are in `comity.cli.deploy_releases`.
 """

@@ -29,7 +29,7 @@ def plan_add(deployment: Deployment, host: NewHost, package: Path | None = None)
     plan = Plan("")
     new = _plan_learner(plan, deployment, survey, host, package)
     if new.id not in _members(survey.state)["voters"]:
-        plan.add(f"let node {new.id} vote once it has caught up", partial(_promote, deployment, new))
+        plan.add(f"let node {new.id} vote once it has caught up", partial(promote, deployment, new))
     _plan_follow_up(plan, deployment, survey, new, [], package)
     plan.result = f"{new} is a member; give {new.redis} to your clients and your monitoring"
     return plan
@@ -68,7 +68,7 @@ def plan_replace(deployment: Deployment, node: int, host: NewHost, package: Path
     if leaving:
         plan.add(
             f"let node {new.id} vote in place of node {old.id} once it has caught up",
-            partial(_promote, deployment, new, ids),
+            partial(promote, deployment, new, ids),
         )
     down = survey.down - {new.id}
     plan.add(
@@ -122,7 +122,7 @@ def _plan_learner(
             f"{others[0]} also has the settings {', '.join(added)}; give node {new.id} its own in "
             f"{new.service.settings}, and restart it"
         )
-    plan.add(f"add {new} as a learner, and start it", partial(_join, deployment, new, host.names))
+    plan.add(f"add {new} as a learner, and start it", partial(join, deployment, new, host.names))
     return new
 
 
@@ -147,7 +147,7 @@ def _stop(deployment: Deployment, node: Node, leaving: Sequence[int]) -> None:
     node.host.systemctl("stop", node.service)
 
 
-def _join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
+def join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
     cluster, pki = deployment.cluster, deployment.pki
     # An interrupted task, or a node that was removed by hand, may have left a certificate for the host.
     services.revoke_nodes(
@@ -193,7 +193,7 @@ def next_change(state: ClusterState, node: int, leaving: Sequence[int] = ()) -> 
     return {"action": "promote", "node": node}
 
 
-def _promote(deployment: Deployment, new: Node, leaving: Sequence[int] = ()) -> None:
+def promote(deployment: Deployment, new: Node, leaving: Sequence[int] = ()) -> None:
     cluster = deployment.cluster
     cluster.open_admin_ports()
 

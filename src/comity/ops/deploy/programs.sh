@@ -17,7 +17,7 @@ python_of() { sed -n '1s/^#! *\(.*python[0-9.]*\).*/\1/p' "$1" 2>/dev/null || :;
 as_each_service() {
     accounts=$(getent passwd comity comity-backup | cut -d: -f3,4)
     for account in ${accounts:-65534:65534}; do
-        setpriv --reuid "${account%:*}" --regid "${account#*:}" --clear-groups "$@"
+        setpriv --reuid "${account%:*}" --regid "${account#*:}" --clear-groups "$@" || return
     done
 }
 
@@ -68,7 +68,8 @@ put() {
 
 # describe PROGRAM DESCRIBE
 describe() {
-    as_each_service "$(python_of "$1")" -I -c "import comity.server.node, comity.backup.service; $2"
+    as_each_service "$(python_of "$1")" -I -c "import comity.server.node, comity.backup.service; $2" ||
+        fail "the services' accounts cannot load the code of $1"
     can_run "$1"
 }
 

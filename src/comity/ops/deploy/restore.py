@@ -1,0 +1,508 @@
+"""`comity deploy restore`: replace the whole cluster with one that is restored from its backup.
+
+One node is built from the backup while the old cluster still runs. Only then does the task stop the services
+and move their data aside. The other nodes join the first one.
+
+The hosts cannot tell an interrupted restore from a cluster that needs one, so this task keeps a `Record`. No
+restored node starts before the record says `SWAPPED`, and no step moves data afterwards.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from comity.backup.errors import BackupError, format_time
+from comity.backup.targets import local_path_of
+from comity.formats.keyspace_names import label_of
+from comity.keyspaces.catalogue import DEFAULT
+from comity.ops.backup_common import parse_time_ms
+from comity.ops.deploy import admin_profile, agent, checks, membership, node_settings, programs, services
+from comity.ops.deploy.deployment import OPTIONS_COPY, Deployment, NewHost, Node, failure_among
+from comity.ops.deploy.host import Host
+from comity.ops.deploy.plan import Plan, refuse
+from comity.ops.deploy.programs import Release
+from comity.ops.deploy.restore_source import (
+    Restored,
+    Source,
+    build_node,
+    choose_time_ms,
+    find_source,
+    next_target,
+    settings_on,
+)
+from comity.ops.errors import CommandError
+from comity.ops.hosts import backup
+from comity.ops.hosts.creation import tolerance_warning
+from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, Service
+from comity.ops.hosts.nodes import all_hosts, lineage_of, write_node_folder
+from comity.ops.keyspace_status import KeyspaceStatus, keyspace_statuses
+from comity.ops.login import Login
+from comity.ops.node_status import keyspaces_by_database
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
+from comity.ops.redis_connection import execute
+from comity.server.certificates import NODE
+from comity.server.tls import CA_CERTIFICATE_FILE
+from comity.system.files import replace_file
+
+RECORD_FILE = "restore.json"
+BUILT, SWAPPED, FINISHED = "built", "swapped", "finished"
+AGAIN_ADVICE = "to restore once more, pass --again"
+
+# A reboot must not start a node on an empty directory. The installer enables the service again.
+_STOP = '[ ! -e "$2" ] || systemctl disable --quiet --now "$1"'
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    """The options that decide the result. A repeated command has the same."""
+
+    hosts: tuple[str, ...] = ()
+    """The address of each host. The default is those of the present nodes."""
+    source: str = ""
+    at: str = ""
+    target: str = ""
+    partial: bool = False
+    engines: bool = False
+
+
+class Record(msgspec.Struct, kw_only=True):
+    """The contents of `RECORD_FILE`, which describe the latest restore that has stopped anything."""
+
+    request: Request
+    stamp: str
+    source: str
+    target: str
+    nodes: list[tuple[int, list[str]]]
+    """The ID and the names of each node. The restored one is first."""
+    retired: list[tuple[int, str]]
+    """The ID and the address of each old node whose host is not part of the new cluster."""
+    stage: str = ""
+    restored: Restored | None = None
+
+    @property
+    def name(self) -> str:
+        """The name under which the hosts keep their old data."""
+        return f"before-restore-{self.stamp}"
+
+
+@dataclass
+class _Restore:
+    """The steps of one restore."""
+
+    deployment: Deployment
+    record: Record
+    options: str
+    """The contents of --backup-env."""
+    plan: Plan = field(default_factory=lambda: Plan(""))
+
+    @property
+    def nodes(self) -> list[Node]:
+        return [self.deployment.node_at(node, names[0]) for node, names in self.record.nodes]
+
+    @property
+    def retired(self) -> list[Node]:
+        return [self.deployment.node_at(node, address) for node, address in self.record.retired]
+
+    @property
+    def backup_host(self) -> Host:
+        return Host(self.deployment.logins.backup)
+
+    @property
+    def places(self) -> dict[Host, Node | Host]:
+        """The hosts of the new cluster, each with the argument for `Deployment.facts`."""
+        found: dict[Host, Node | Host] = {each.host: each for each in self.nodes}
+        is_shared = str(self.backup_host) in map(str, found)
+        return found if is_shared else found | {self.backup_host: self.backup_host}
+
+    def save(self, stage: str) -> None:
+        self.record.stage = stage
+        self.deployment.save_logins()
+        text = msgspec.json.format(msgspec.json.encode(self.record))
+        replace_file(self.deployment.path / RECORD_FILE, text + b"\n")
+
+    # -- until the old data is moved aside
+
+    def plan_programs(self, release: Release | None) -> None:
+        facts = {host: self.deployment.facts(place) for host, place in self.places.items()}
+        if release is None:
+            services.provide_programs(self.plan, self.deployment, facts, None)
+            return
+        for host in facts:  # The old services keep their program until they have stopped.
+            found = programs.survey(host, release)
+            programs.check(host, found, release)
+            self.plan.add(f"put {release} on {host}", partial(programs.put, host, release, found.contents))
+
+    def plan_build(self, source: Source, release: Release | None, at_ms: int | None) -> None:
+        first, request = self.nodes[0], self.record.request
+        options = [f"--at={format_time(at_ms)}"] if at_ms else []
+        options += ["--partial"] * request.partial + ["--engines"] * request.engines
+        program = release.program if release else self.deployment.facts(first).program
+
+        def build() -> None:
+            if source.options:  # For the backup's next host.
+                replace_file(self.deployment.path / backup.FOLDER / OPTIONS_COPY, source.options.encode())
+            self.record.restored = restored = build_node(self.deployment, source, first, program, options)
+            self.deployment.report(f"  restored {format_time(restored.at_ms)} UTC")
+            for note in restored.notes:
+                self.deployment.report(f"  note: {note}")
+            self.save(BUILT)
+
+        copy = f"copy the backup from {source.host}, and " * source.must_be_copied_to(first)
+        self.plan.add(
+            f"{copy}restore it beside the data of {first}; if that fails, nothing is stopped", build
+        )
+
+    def plan_swap(self, release: Release | None, at_ms: int | None) -> None:
+        deployment, nodes = self.deployment, self.nodes
+        running = {each.redis: each.status for each in deployment.cluster.statuses() if each.status}
+        stopped = self._old_services(running)
+        if any(each["format"] < each["newest_format"] for each in running.values()):
+            self.plan.losses.append("the restore also finalizes the upgrade, so no rollback is possible")
+        point = f"{format_time(at_ms)} UTC" if at_ms else "the latest recovery point"
+        self.plan.losses.append(
+            f"the cluster stops, and returns to {point} in {self.record.source}; all later writes are lost "
+            "to it, and stay only in the data that is moved aside"
+        )
+
+        def stop() -> None:
+            for host, service in stopped:
+                host.run(_STOP, service.name, service.unit)
+            if left := [each for each in deployment.cluster.statuses() if each.status]:
+                refuse(f"node {left[0].node} still runs at {left[0].redis}; stop it")
+
+        def install() -> None:
+            self._issue_certificates()
+            if release is not None:
+                for host in self.places:
+                    programs.switch(host, release.program, deployment.report)
+            for node in nodes:
+                deployment.install(node, start=False)
+                node_settings.update_members(deployment, node, nodes)
+
+        def move_aside() -> None:
+            for node in nodes:
+                if aside := agent.call(node.host, str, "move_aside", node.service.data, self.record.name):
+                    deployment.report(f"  the old data of {node.address} is in {aside}")
+
+        def move_in() -> None:
+            agent.call(nodes[0].host, type(None), "move_in", nodes[0].service.data, self.record.name)
+            self.save(SWAPPED)
+
+        hosts = ", ".join(dict.fromkeys(str(host) for host, _ in stopped))
+        self.plan.add(f"stop the services on {hosts}" if hosts else "check that no old node runs", stop)
+        self.plan.add("move the old data aside", move_aside)
+        self.plan.add(f"issue certificates for {', '.join(map(str, nodes))}, and install them", install)
+        self.plan.add(f"move the restored data into node {nodes[0].id}", move_in)
+
+    def _old_services(self, running: Collection[str]) -> list[tuple[Host, Service]]:
+        """Return the installed services, with the backups first. `running` has the addresses that respond."""
+        deployment, places = self.deployment, self.places
+        for node in self.retired:
+            if deployment.can_reach(node):
+                places.setdefault(node.host, node)
+            elif node.redis in running:
+                refuse(f"{node} is running, but {deployment.login_error(node)}; stop it first")
+            else:
+                self.plan.losses.append(
+                    f"{node.address} cannot be reached; keep it off, or its old data may serve clients again"
+                )
+        facts = {host: deployment.facts(place) for host, place in places.items()}
+        return [
+            *(
+                (host, BACKUP_SERVICE)
+                for host, each in facts.items()
+                if deployment.is_ours(each.backup.authority)
+            ),
+            *(
+                (host, place.service)
+                for host, place in places.items()
+                if isinstance(place, Node) and deployment.is_ours(facts[host].node.authority)
+            ),
+        ]
+
+    def _issue_certificates(self) -> None:
+        """Make the PKI directory describe the new cluster. An installer takes no certificate that is older
+        than its host's, so each node gets a new one.
+        """
+        pki = self.deployment.pki
+        for node, names in self.record.nodes:
+            pki.issue_node(node, names)
+        services.revoke_nodes(self.deployment, all_hosts(pki).keys() - dict(self.record.nodes).keys())
+        for node, _ in self.record.nodes:
+            write_node_folder(pki, node)
+
+    # -- once the restored cluster may run
+
+    def plan_start(self) -> None:
+        deployment, (first, *others) = self.deployment, self.nodes
+        self.plan.add(f"start {first}", partial(self._start_first, first))
+        for node in others:
+            self.plan.add(f"let {node} copy the data, and vote", partial(self._join, node))
+        self.plan.add("wait until every keyspace has its replicas, and test the cluster", self._verify)
+        if admin_profile.saved_login(deployment):
+            self.plan.add(
+                "update the profile; if its password no longer works, give the user admin a further one",
+                partial(admin_profile.create_profile, deployment, self.nodes),
+            )
+        reachable = [*self.nodes, *filter(deployment.can_reach, self.retired)]
+        services.remove_other_backups(self.plan, deployment, self.backup_host, reachable)
+        self.plan.add(
+            f"start a backup to {self.record.target} on {self.backup_host}, and wait for a recovery point",
+            self._start_backup,
+        )
+        self.plan.add("compare the key counts", self._finish)
+
+    def _start_first(self, node: Node) -> None:
+        cluster = self.deployment.cluster
+        agent.call(node.host, type(None), "end_staging", node.service.data)
+        self.deployment.install(node)
+
+        def pending() -> str:
+            state = cluster.current_state()
+            return state if isinstance(state, str) else ""
+
+        cluster.wait(pending, lambda: failure_among([node]))
+
+    def _join(self, node: Node) -> None:
+        state = self.deployment.cluster.state()
+        if node.id not in state.leader.keyspaces[DEFAULT]["members"]["voters"]:
+            if node.id not in state.leader.addresses or not state.is_healthy(node.id):
+                membership.join(self.deployment, node, dict(self.record.nodes)[node.id])
+            membership.promote(self.deployment, node)
+
+    def _verify(self) -> None:
+        self.deployment.cluster.verify(watch=lambda: failure_among(self.nodes))
+
+    def _start_backup(self) -> None:
+        deployment, host = self.deployment, self.backup_host
+        # The recovery point may be older than the backup's user, or than its password.
+        options = (("ssl_ca_certs", str(deployment.path / CA_CERTIFICATE_FILE)),)
+        login = Login(
+            True, backup.USER, backup.password_file(deployment.path).read_text().strip(), "", options
+        )
+        try:
+            execute(login.url(self.nodes[0].redis), "PING")
+        except CommandError:
+            deployment.cluster.execute("ACL", "SETUSER", *backup.initial_user(deployment.path).split()[1:])
+        directory = backup.archive_directory(self.record.target)
+        if directory and not self.record.request.target:  # It is in the old backup, which may be root's copy.
+            host.run('[ ! -d "$1" ] || chmod go+x "$1" || :', str(Path(directory).parent))
+        deployment.install_backup(host, self.record.target, options=self.options.encode())
+
+    def _finish(self) -> None:
+        record, restored = self.record, self.record.restored
+        assert restored is not None
+        cluster = self.deployment.cluster
+        databases = {name: number for number, name in keyspaces_by_database(cluster.statuses()).items()}
+        lines, missing = compare_counts(restored.keys, keyspace_statuses(cluster.url), databases)
+        for line in lines:
+            self.deployment.report(f"  {line}")
+        self.save(FINISHED)
+        if missing:
+            raise CommandError(f"the cluster lacks the restored keyspaces {', '.join(missing)}", 1)
+        addresses = ",".join(each.redis for each in self.nodes)
+        self.plan.result = (
+            f"the cluster at {addresses} is restored to {format_time(restored.at_ms)} UTC\n"
+            f"the backup now goes to {record.target}; the old recovery points stay in {record.source}\n"
+            f"store a new copy of {self.deployment.path}; once you have checked the data, delete the "
+            f"directories named *{record.name} on the hosts"
+        )
+
+
+def plan_restore(
+    deployment: Deployment,
+    hosts: Sequence[NewHost],
+    request: Request,
+    *,
+    package: Path | None = None,
+    backup_options: Path | None = None,
+    again: bool = False,
+) -> Plan:
+    """Plan a restore, or what remains of the last one if that had the same `request`."""
+    deployment.logins.nodes |= {each.address: each.host.destination for each in hosts}
+    if not backup.target_of(deployment.pki.path):
+        refuse(
+            f"{deployment.path} has no backup; run comity init --backup URL, and put the backup's key in "
+            f"{backup.FOLDER}/backup.key there",
+            2,
+        )
+    last, release = read_record(deployment.path), Release.at(package) if package else None
+    options = backup_options.read_text() if backup_options else ""
+    if last is None or again or last.request != request:
+        return _plan_new(deployment, hosts, request, release, options, last)
+    assert last.restored is not None
+    task, began = (
+        _Restore(deployment, last, options),
+        f"the restore to {format_time(last.restored.at_ms)} UTC",
+    )
+    if last.stage == FINISHED:
+        try:
+            deployment.cluster.state()
+        except CommandError as error:
+            refuse(f"{began} had finished, but now {error}; {AGAIN_ADVICE}")
+        task.plan.add("test the cluster", deployment.cluster.verify)
+        task.plan.result = f"{began} has finished already; {AGAIN_ADVICE}"
+        return task.plan
+    task.plan.warnings.append(f"this continues {began}; to start over, pass --again")
+    for node in task.nodes:
+        checks.check_host(deployment, node, may_be_blank=True)
+    if last.stage == BUILT:
+        first = task.nodes[0]
+        if not agent.call(first.host, bool, "has_staged", first.service.data, last.name):
+            refuse(f"the restored data is gone from {first.address}; {AGAIN_ADVICE}")
+        task.plan_programs(release)
+        task.plan_swap(release, last.restored.at_ms)
+    task.plan_start()
+    return task.plan
+
+
+def read_record(directory: Path) -> Record | None:
+    """Return the record of a PKI directory's latest restore, if there was one. Raises `CommandError`."""
+    file = directory / RECORD_FILE
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=Record) if file.exists() else None
+    except ValueError as error:
+        refuse(f"{file} is damaged: {error}; delete it to begin a new restore", 2)
+
+
+def _plan_new(
+    deployment: Deployment,
+    hosts: Sequence[NewHost],
+    request: Request,
+    release: Release | None,
+    options: str,
+    last: Record | None,
+) -> Plan:
+    stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    url = request.source or (last.source if last and last.stage != FINISHED else deployment.backup_target())
+    target = request.target or next_target(deployment.backup_target(), stamp)
+    try:
+        at_ms = parse_time_ms(request.at) if request.at else None
+        backup.archive_directory(target)
+        local_path_of(url)
+    except (BackupError, ValueError) as error:
+        refuse(str(error), 2)
+    chosen, old = _choose_nodes(deployment, hosts), deployment.nodes()
+    source = _find_backup(deployment, url, options, list(chosen), old)
+    if (spans_ms := source.archive.spans_ms) is not None and not (request.partial and at_ms):
+        at_ms = choose_time_ms(url, spans_ms, at_ms)
+    # The node on the backup's host needs no copy of it.
+    nodes = sorted(chosen, key=lambda each: str(each.host) != str(source.host))
+    addresses = {each.address for each in nodes}
+    record = Record(
+        request=request,
+        stamp=stamp,
+        source=url,
+        target=target,
+        nodes=[(each.id, chosen[each]) for each in nodes],
+        retired=[(each.id, each.address) for each in old if each.address not in addresses],
+    )
+    task = _Restore(deployment, record, options)
+    _check_target(deployment, source, target)
+    _check_hosts(task, source)
+    task.plan_programs(release)
+    task.plan_build(source, release, at_ms)
+    task.plan_swap(release, at_ms)
+    task.plan_start()
+    return task.plan
+
+
+def _choose_nodes(deployment: Deployment, hosts: Sequence[NewHost]) -> dict[Node, list[str]]:
+    """Return the new cluster's nodes, each with the names for its certificate.
+
+    A rebuilt node returns to the ID in its settings, because the later one was kept in its data.
+    """
+    pki, present = deployment.pki, {each.address: each.id for each in deployment.nodes()}
+    issued = {int(each.name): list(each.hosts) for each in pki.issued if each.kind == NODE}
+    named = {each.address: list(each.names) for each in hosts} or {at: [at] for at in present}
+    if len(named) < len(hosts):
+        refuse("each node needs a host of its own", 2)
+    chosen: dict[Node, list[str]] = {}
+    unused = itertools.count(max(each % REBUILD_ID_STEP for each in issued) + 1)
+    for address, names in named.items():
+        place = deployment.node_at(0, address)
+        if error := deployment.login_error(place):
+            refuse(f"{error}\nif that host is lost, name all hosts of the new cluster as arguments")
+        is_installed = deployment.is_ours(deployment.facts(place).node.authority)
+        number = settings_on(deployment, place).get("node") if is_installed else None
+        if not isinstance(number, int):
+            number = lineage_of(pki, present[address])[0] if address in present else next(unused)
+        if any(each.id == number for each in chosen):
+            refuse(f"two of the hosts are set up as node {number}; leave out one of them", 2)
+        earlier = issued[present[address]] if address in present else []
+        node = deployment.node_at(number, address)
+        checks.check_host(deployment, node, may_be_blank=True)
+        chosen[node] = list(dict.fromkeys([*earlier, *names]))
+    return chosen
+
+
+def _find_backup(
+    deployment: Deployment, url: str, options: str, nodes: list[Node], old: list[Node]
+) -> Source:
+    """Find a host that can read the backup, and choose the host of the new cluster's backup."""
+    places: dict[str, Node | Host] = {str(each.host): each for each in (*old, *nodes)}
+    known = deployment.backup_host([*nodes, *old])
+    home = places.get(str(known), known) if known else None
+    if home is not None and not deployment.chosen_backup_host and not deployment.can_reach(home):
+        home = None
+    candidates = {
+        place.host if isinstance(place, Node) else place: deployment.facts(place)
+        for place in ([home, *nodes] if home else nodes)
+    }
+    if home is not None and not options:
+        options = next(iter(candidates)).read(BACKUP_OPTIONS_FILE)
+    copy = deployment.path / backup.FOLDER / OPTIONS_COPY
+    options = options or (copy.read_text() if copy.exists() else "")
+    program_of = {host: facts.program if facts.version else "" for host, facts in candidates.items()}
+    source = find_source(deployment, url, options, program_of)
+    # An old node that is left out gives up the backup too.
+    is_kept = isinstance(home, Host) or home in nodes or deployment.chosen_backup_host
+    in_cluster = source.host if source.host in [each.host for each in nodes] else nodes[0].host
+    deployment.logins.backup = (next(iter(candidates)) if is_kept else in_cluster).destination
+    return source
+
+
+def _check_target(deployment: Deployment, source: Source, target: str) -> None:
+    if source.archive.own_target:
+        refuse(f"{BACKUP_OPTIONS_FILE} sets BACKUP_URL; remove that line, and pass its URL as --from")
+    if target.rstrip("/") in (source.url.rstrip("/"), deployment.backup_target().rstrip("/")):
+        refuse("a restored cluster needs a new target for its backup; correct --backup", 2)
+
+
+def _check_hosts(task: _Restore, source: Source) -> None:
+    deployment, nodes, plan = task.deployment, task.nodes, task.plan
+    services.backup_facts(deployment, task.backup_host, nodes)
+    checks.check_network(deployment, nodes)
+    plan.warnings += filter(None, [tolerance_warning(len(nodes))])
+    old_bytes = max(deployment.facts(each).node.data_bytes for each in nodes)
+    for node in nodes:
+        facts, is_first = deployment.facts(node), node == nodes[0]
+        copy_bytes = source.archive.size_bytes if is_first and source.must_be_copied_to(node) else 0
+        checks.check_space(node, facts, copy_bytes)
+        # The old data includes a log, so this estimate must not prevent a restore.
+        if facts.node.free_bytes < (needed := copy_bytes + old_bytes * (2 if is_first else 1)):
+            free = f"{facts.node.free_bytes >> 20:,} MiB free"
+            plan.warnings.append(f"{node.address} has {free}, and may need {needed >> 20:,} MiB")
+
+
+def compare_counts(
+    restored: Mapping[str, int], found: Sequence[KeyspaceStatus], databases: Mapping[str, int]
+) -> tuple[list[str], list[str]]:
+    """Return a line for each restored keyspace, and the names of those that the cluster lacks.
+
+    Other differences are only shown, because keys expire and clients may have reconnected.
+    """
+    counts = {each.name: sum(shard["keys"] or 0 for shard in each.shards) for each in found}
+    lines = [
+        f"{label_of(name, databases.get(name, 0))}: {count:,} restored, {counts[name]:,} now"
+        + " (fewer: check whether keys have expired, or clients have deleted them)" * (counts[name] < count)
+        for name, count in restored.items()
+        if name in counts
+    ]
+    return lines, [name for name, count in restored.items() if count and name not in counts]

@@ -1,0 +1,310 @@
+"""`comity deploy upgrade` and `rollback`: restart the services with another program, one node at a time."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from comity.keyspaces.catalogue import DEFAULT
+from comity.ops.backup_control import backup_progress
+from comity.ops.deploy import programs
+from comity.ops.deploy.checks import check_host, check_space
+from comity.ops.deploy.deployment import Deployment, Node, failure_among
+from comity.ops.deploy.host import Host
+from comity.ops.deploy.plan import Plan, refuse
+from comity.ops.deploy.programs import Programs, Release
+from comity.ops.errors import CommandError
+from comity.ops.hosts.layout import BACKUP_SERVICE
+from comity.ops.node_status import NodeStatus
+from comity.ops.rebuild.cluster_state import ClusterState
+
+ROLLBACK_ADVICE = "to return to the previous release, run comity deploy rollback"
+
+
+@dataclass
+class _Survey:
+    """The cluster and its hosts before the task."""
+
+    deployment: Deployment
+    state: ClusterState | None
+    """None if the nodes have no leader."""
+    statuses: Mapping[int, NodeStatus]
+    """Those of the nodes that respond."""
+    nodes: list[Node]
+    backup: Host | None
+    is_backup_wanted: bool
+    """Whether the backup should run. One that was stopped on purpose stays stopped."""
+    programs: dict[Host, Programs]
+    excused: set[int]
+    """The members that this task neither manages nor waits for."""
+
+    def reported(self, name: str) -> dict[int, int]:
+        """Return a number from the status of each node that responds."""
+        return {node: each.status[name] for node, each in self.statuses.items() if each.status}
+
+    @property
+    def format(self) -> int:
+        """The format that the cluster writes, or 0 if no node responds."""
+        return max(self.reported("format").values(), default=0)
+
+    def version_on(self, host: Host) -> str:
+        """Return the version of a host's selected program."""
+        where = next((each for each in self.nodes if each.host == host), host)
+        return self.programs[host].contents.version or self.deployment.facts(where).version
+
+
+def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: bool) -> Plan:
+    """Install a release everywhere, finalize the upgrade, or both."""
+    plan = Plan("")
+    found = _survey(deployment, plan, deployment.cluster.state(), release)
+    if release is not None:
+        _add_preparation(plan, found, release)
+        _add_restarts(plan, found, dict.fromkeys(found.programs, release.program), release.version)
+    is_changing = bool(plan.steps)
+    _add_verification(plan, found)
+    if finalize and (is_changing or found.format < max(found.reported("newest_format").values())):
+        if not is_changing:
+            _check_uniform(found)
+        plan.losses.append("finalizing cannot be undone: no older release can run this cluster afterwards")
+        plan.add("finalize the upgrade", partial(_finalize, deployment))
+
+    def conclude() -> None:
+        plan.result = _upgrade_result(deployment.cluster.statuses())
+
+    plan.add("read the nodes' versions", conclude)
+    return plan
+
+
+def plan_rollback(deployment: Deployment) -> Plan:
+    """Return every host to the program that it had before the last upgrade."""
+    plan = Plan("")
+    try:
+        state = deployment.cluster.state()
+    except CommandError:  # The new release may be what keeps the nodes down.
+        state = None
+    found = _survey(deployment, plan, state, None)
+    previous = {host: each.previous for host, each in found.programs.items() if each.previous}
+    versions = {
+        previous[host].version if host in previous else found.version_on(host) for host in found.programs
+    }
+    otherwise = "to install a release of your choice, run comity deploy upgrade WHEEL"
+    if not previous:
+        refuse(f"comity deploy has not upgraded these hosts, so it knows no previous release; {otherwise}")
+    for each in previous.values():
+        if each.format < found.format:
+            refuse(
+                f"the upgrade is finalized: the cluster has format {found.format}, and comity {each.version} "
+                f"reads only up to {each.format}"
+            )
+    if len(versions) > 1:
+        refuse(f"the hosts would return to different releases ({', '.join(sorted(versions))}); {otherwise}")
+    for host, each in previous.items():
+        programs.check_runnable(host, each.program)
+    version = versions.pop()
+    wanted = {host: each.selected for host, each in found.programs.items()}
+    wanted |= {host: each.program for host, each in previous.items()}
+    _add_restarts(plan, found, wanted, version, advice="")
+    _add_verification(plan, found)
+    plan.result = f"every node runs comity {version}"
+    return plan
+
+
+def _survey(
+    deployment: Deployment, plan: Plan, state: ClusterState | None, release: Release | None
+) -> _Survey:
+    statuses = state.responding if state else {each.node: each for each in deployment.cluster.statuses()}
+    statuses = {node: each for node, each in statuses.items() if each.status}
+    learners = state.leader.keyspaces[DEFAULT]["members"]["learners"] if state else ()
+    nodes, excused = [], set()
+    for node in deployment.members() if state else deployment.nodes():
+        try:
+            facts = check_host(deployment, node)
+        except CommandError as error:
+            if node.id not in learners:
+                raise
+            plan.warnings.append(f"{node} does not vote, and is left to you: {error}")
+            excused.add(node.id)
+            continue
+        if release is not None:
+            check_space(node, facts)
+        nodes.append(node)
+    backup = deployment.backup_host(nodes)
+    backup = next((each.host for each in nodes if str(each.host) == str(backup)), backup)
+    if backup is None and deployment.backup_target():
+        plan.warnings.append("no node's host has the backup; to include it, pass --backup-host")
+    hosts = dict.fromkeys([*(each.host for each in nodes), *([backup] if backup else [])])
+    found = {host: programs.survey(host, release) for host in hosts}
+    for host, each in found.items():
+        programs.check(host, each, release)
+        facts = deployment.facts(next((node for node in nodes if node.host == host), host))
+        if host == backup and not deployment.is_ours(facts.backup.authority):
+            refuse(f"{host} does not have this cluster's backup; name its host with --backup-host")
+        if any(own and not deployment.is_ours(own) for own in (facts.node.authority, facts.backup.authority)):
+            plan.losses.append(f"{host} also serves another cluster, whose next start gets this program")
+    is_backup_wanted = backup is not None and (
+        found[backup].is_running(BACKUP_SERVICE)
+        or (state is not None and backup_progress(deployment.cluster.url) is not None)
+    )
+    return _Survey(deployment, state, statuses, nodes, backup, is_backup_wanted, found, excused)
+
+
+def _add_preparation(plan: Plan, found: _Survey, release: Release) -> None:
+    """Add the steps that change no service: install the release everywhere, and record the way back."""
+    behind = [host for host, each in found.programs.items() if not each.selects(release.program)]
+    versions = {host: found.version_on(host) for host in found.programs}
+    if newer := sorted({each for each in versions.values() if _numbers(each) > _numbers(release.version)}):
+        plan.losses.append(f"{release} is older than the installed release, {newer[-1]}")
+    for host in behind:
+        text = f"install {release} on {host} beside {versions[host] or 'its program'}, and check that it runs"
+        plan.add(text, partial(_put, found, host, release))
+    # While the hosts are mixed, the way back leads to the release that they last had in common.
+    is_mixed = len(set(versions.values())) > 1
+    if recorded := [host for host in behind if not (is_mixed and found.programs[host].previous)]:
+
+        def remember() -> None:
+            for host in recorded:
+                newest = found.programs[host].contents.format or min(found.reported("newest_format").values())
+                programs.remember(host, versions[host] or "unknown", newest)
+
+        plan.add("record the present programs for a rollback", remember)
+
+
+def _put(found: _Survey, host: Host, release: Release) -> None:
+    contents = programs.put(host, release, found.programs[host].contents)
+    if contents.format < found.format:
+        refuse(
+            f"the cluster has format {found.format}, and {release} reads only up to {contents.format}; "
+            "no service was changed; use a newer release"
+        )
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(each) for each in re.findall(r"\d+", version)[:3]]
+
+
+def _add_restarts(
+    plan: Plan, found: _Survey, wanted: Mapping[Host, str], version: str, advice: str = ROLLBACK_ADVICE
+) -> None:
+    """Restart the services that do not run the `wanted` programs: nodes that are down, the followers, the
+    leader, and the backup.
+    """
+    state, deployment = found.state, found.deployment
+    down = [each for each in found.nodes if state is None or each.id not in found.statuses]
+    pending = [
+        each for each in found.nodes if not found.programs[each.host].runs(each.service, wanted[each.host])
+    ]
+
+    def restart(node: Node) -> None:
+        programs.switch(node.host, wanted[node.host], deployment.report)
+        node.host.systemctl("restart", node.service)
+
+    def await_node(node: Node, excused: set[int]) -> None:
+        try:
+            deployment.cluster.verify(excused, lambda: failure_among([node]))
+            seen = {each.node: each.status or {} for each in deployment.cluster.statuses()}
+            if (running := seen.get(node.id, {}).get("version")) != version:
+                refuse(f"it runs version {running}; see systemctl cat {node.service.name}")
+        except CommandError as error:
+            reason = f"{node} has not come back with comity {version}: {error}"
+            raise CommandError("\n".join(filter(None, (reason, advice))), 1) from None
+
+    def revive(node: Node) -> None:
+        if node in pending:
+            restart(node)
+        if node == down[-1]:
+            await_node(node, found.excused)
+
+    def roll(node: Node, is_needed: bool) -> None:
+        deployment.cluster.wait_until_settled(found.excused, lambda: failure_among(found.nodes))
+        if not is_needed:
+            deployment.cluster.require_majority_without([node.id])
+        restart(node)
+        await_node(node, found.excused)
+
+    if 2 * len(down) >= len(found.nodes) and set(down) & set(pending):
+        plan.losses.append(
+            "this machine reaches no majority of the nodes, so they are restarted without waiting for each "
+            "other; if clients do reach them, that causes an outage"
+        )
+    for node in down:
+        plan.add(f"start {node} with comity {version}", partial(revive, node))
+    if state is not None:
+        for node in sorted(
+            set(pending) - set(down), key=lambda each: (each.id == state.leader.node, each.id)
+        ):
+            # With a node down, `roll` judges once that node is back.
+            blocker = "" if down else next(state.removal_blockers([node.id]), "")
+            if blocker:
+                plan.losses.append(f"some keys are unavailable while node {node.id} restarts: {blocker}")
+            plan.add(f"restart {node} with comity {version}", partial(roll, node, bool(blocker)))
+    if found.backup is not None:
+        _add_backup_restart(plan, found, found.backup, wanted[found.backup], version)
+
+
+def _add_backup_restart(plan: Plan, found: _Survey, host: Host, program: str, version: str) -> None:
+    def restart() -> None:
+        programs.switch(host, program, found.deployment.report)
+        if found.is_backup_wanted:
+            host.systemctl("restart", BACKUP_SERVICE)
+
+    if found.is_backup_wanted and not found.programs[host].runs(BACKUP_SERVICE, program):
+        plan.add(f"restart the backup on {host} with comity {version}", restart)
+    elif not found.programs[host].selects(program):
+        plan.add(f"select comity {version} for the stopped backup on {host}", restart)
+
+
+def _add_verification(plan: Plan, found: _Survey) -> None:
+    cluster, backup = found.deployment.cluster, found.backup
+    plan.add("test the cluster", lambda: cluster.verify(found.excused, lambda: failure_among(found.nodes)))
+    if backup is not None and found.is_backup_wanted:
+        plan.add(
+            "wait for a recovery point",
+            lambda: cluster.wait_for_recovery_point(lambda: backup.failure_of(BACKUP_SERVICE)),
+        )
+
+
+def _check_uniform(found: _Survey) -> None:
+    """Refuse to finalize while a service has, or would start with, another release than the others."""
+    advice = "first run comity deploy upgrade WHEEL"
+    versions = {found.version_on(host) for host in found.programs}
+    versions |= {each.status["version"] for each in found.statuses.values() if each.status}
+    if len(versions) > 1:
+        refuse(f"the cluster has the releases {', '.join(sorted(versions))}; {advice}")
+    if found.backup is not None and found.is_backup_wanted:
+        there = found.programs[found.backup]
+        if not there.runs(BACKUP_SERVICE, there.selected):
+            refuse(f"the backup on {found.backup} does not run the new release; {advice}")
+
+
+def _finalize(deployment: Deployment) -> None:
+    cluster = deployment.cluster
+    if behind := _not_finalized(cluster.statuses(), "newest_format"):
+        refuse(f"{behind}; upgrade and start every member, gateways included")
+    if _not_finalized(cluster.statuses(), "format"):
+        cluster.execute("COMITY.FINALIZE")
+    cluster.wait(lambda: _not_finalized(cluster.statuses(), "format"))
+    cluster.verify()
+
+
+def _not_finalized(seen: list[NodeStatus], name: str) -> str:
+    """Name a node whose status has less than the newest format under `name`, or return ""."""
+    newest = max((each.status["newest_format"] for each in seen if each.status), default=0)
+    for each in seen:
+        if each.status is None:
+            return f"node {each.node} does not respond"
+        if each.status[name] < newest:
+            return f"node {each.node} does not have format {newest}"
+    return "" if seen else "no node responds"
+
+
+def _upgrade_result(seen: list[NodeStatus]) -> str:
+    statuses = [each.status for each in seen if each.status]
+    versions = " and ".join(sorted({each["version"] for each in statuses}))
+    if any(each["format"] < each["newest_format"] for each in statuses):
+        return (
+            f"the nodes run comity {versions}, and comity deploy rollback is still possible\n"
+            "to enable the new features, run comity deploy upgrade --finalize"
+        )
+    return f"the nodes run comity {versions}, and the cluster has their newest format"

@@ -1,0 +1,285 @@
+"""The plan of `comity deploy restore` on fake hosts, and the parts of it and of `undo` that need no host."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import shutil
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from comity.ops.deploy import (
+    admin_profile,
+    agent,
+    agent_program,
+    checks,
+    membership,
+    node_settings,
+    restore,
+)
+from comity.ops.deploy.deployment import Deployment, NewHost
+from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
+from comity.ops.deploy.restore import Request, compare_counts, plan_restore
+from comity.ops.deploy.restore_source import Archive, Restored, choose_time_ms, next_target
+from comity.ops.deploy.undo import choose_event
+from comity.ops.errors import CommandError
+from comity.ops.hosts.creation import create_directory
+from comity.ops.hosts.nodes import current_hosts
+from comity.server.pki_dir import PkiDirectory
+
+TARGET = "file:///var/backups/comity"
+
+
+@dataclass
+class Machine:
+    node: int = 0
+    data: str = ""
+    is_running: bool = False
+    aside: list[str] = field(default_factory=list)
+
+
+class World:
+    """Stands for the hosts and their cluster. The backup is on host2, and host4 is blank."""
+
+    url = ""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
+        self.directory, self.authority = directory, (directory / "ca.crt").read_text()
+        self.machines = {f"host{each}": Machine(each, "old", True) for each in (1, 2, 3)} | {
+            "host4": Machine()
+        }
+        self.voters: set[int] = set()
+        self.is_restorable, self.is_staged, self.changes_left, self.backed_up_to = True, False, -1, ""
+        monkeypatch.setattr(Deployment, "cluster", self)
+        monkeypatch.setattr(Deployment, "install", lambda _, node, start=True: self.install(node, start))
+        monkeypatch.setattr(Deployment, "install_backup", lambda _, host, url, **__: self.install_backup(url))
+        monkeypatch.setattr(Host, "facts", lambda host, *_: self.facts(str(host)))
+        monkeypatch.setattr(Host, "run", lambda host, *words: self.run(str(host), *words))
+        monkeypatch.setattr(agent, "call", self.call)
+        monkeypatch.setattr(membership, "join", lambda _, node, names: self.install(node, True))
+        monkeypatch.setattr(membership, "promote", lambda _, node: self.promote(node))
+        monkeypatch.setattr(restore, "keyspaces_by_database", lambda _: {})
+        for module, name in [
+            (checks, "check_network"),
+            (node_settings, "update_members"),
+            (admin_profile, "saved_login"),
+            (restore, "execute"),
+            (restore, "keyspace_statuses"),
+        ]:
+            monkeypatch.setattr(module, name, lambda *_: [])
+
+    def plan(self, *hosts: str, again: bool = False, **options):
+        deployment = Deployment(self.directory, lambda _: None, 1)
+        named = [NewHost.parse(each) for each in hosts]
+        return plan_restore(deployment, named, Request(hosts=hosts, **options), again=again)
+
+    def restore(self, *hosts: str) -> None:
+        self.plan(*hosts).run(lambda _: None, lambda: True)
+
+    def change(self) -> None:
+        self.changes_left -= 1
+        if self.changes_left == -1:
+            raise CommandError("connection lost", 1)
+
+    # -- the hosts
+
+    def facts(self, name: str) -> HostFacts:
+        if name not in self.machines:
+            raise HostUnreachableError("no route to host")
+        number, own = self.machines[name].node, {"authority": self.authority, "free_bytes": 1 << 40}
+        node = ServiceFacts(installed_id=str(number), settings=f"node = {number % 1000}", **own)
+        return HostFacts(
+            version="1",
+            node=node if number else ServiceFacts(free_bytes=1 << 40),
+            backup=ServiceFacts(installed_id="backup", **own) if name == "host2" else ServiceFacts(),
+        )
+
+    def run(self, name: str, script: str, *words: str) -> str:
+        if "disable" in script and words[0] == "comity":
+            self.change()
+            self.machines[name].is_running = False
+        return ""
+
+    def call(self, host, result, function, *arguments, **secrets):
+        machine = self.machines[str(host)]
+        if function == "inspect":
+            return Archive(spans_ms=[(1000, 2000)])
+        if function == "has_staged":
+            return self.is_staged
+        self.change()
+        if function == "build":
+            if not self.is_restorable:
+                raise CommandError("a segment is missing", 1)
+            self.is_staged = True
+            return Restored(2000, {}, [])
+        if function == "move_aside" and machine.data != "restored":
+            assert not any(each.is_running for each in self.machines.values())
+            machine.aside += filter(None, [machine.data])
+            machine.data = ""
+        if function == "move_in":
+            machine.data = "restored"
+        return ""
+
+    def install(self, node, start: bool) -> None:
+        self.change()
+        machine = self.machines[node.address]
+        assert machine.data != "old", "an installer refuses the data of a rebuilt node"
+        machine.node = node.id
+        if start:
+            if machine.data == "restored":
+                self.voters.add(node.id)
+            machine.is_running, machine.data = True, "written since"
+
+    def promote(self, node) -> None:
+        self.change()
+        self.voters.add(node.id)
+
+    def install_backup(self, target: str) -> None:
+        self.change()
+        self.backed_up_to = target
+
+    # -- the cluster
+
+    def statuses(self):
+        return []
+
+    def state(self):
+        leader = SimpleNamespace(keyspaces={"default": {"members": {"voters": self.voters}}}, addresses={})
+        return SimpleNamespace(leader=leader)
+
+    def wait(self, *_) -> None: ...
+
+    def verify(self, **_) -> None: ...
+
+
+@pytest.fixture(scope="module")
+def secrets(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("restore") / "secrets"
+    create_directory(directory, "comity", {each: [f"host{each}"] for each in (1, 2, 3)}, TARGET)
+    return directory
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch, secrets: Path, tmp_path: Path) -> World:
+    return World(monkeypatch, shutil.copytree(secrets, tmp_path / "secrets"))
+
+
+@pytest.mark.slow
+def test_restore_survives_any_interruption_and_moves_only_the_old_data(monkeypatch, secrets, tmp_path):
+    hosts = ("host1", "host2", "host4")
+    for changes in itertools.count():
+        world = World(monkeypatch, shutil.copytree(secrets, tmp_path / str(changes)))
+        world.changes_left = changes
+        with contextlib.suppress(CommandError):
+            world.restore(*hosts)
+            break
+        has_started = any(each.data == "written since" for each in world.machines.values())
+        plan = world.plan(*hosts)
+        assert not (has_started and plan.losses)
+        assert plan.losses or not any("move" in each.text for each in plan.steps)
+        world.restore(*hosts)
+        world.restore(*hosts)
+        assert world.voters == {1, 2, 4}
+        assert [each.aside for each in world.machines.values()] == [["old"], ["old"], [], []]
+        assert world.backed_up_to.startswith(f"{TARGET}/restored-")
+    assert changes > 15
+
+
+def test_backup_that_cannot_be_restored_stops_nothing(world):
+    world.is_restorable = False
+    with pytest.raises(CommandError, match="segment is missing"):
+        world.restore("host1", "host2", "host4")
+    assert [each.is_running for each in world.machines.values()] == [True, True, True, False]
+    assert list(current_hosts(PkiDirectory(world.directory))) == [1, 2, 3]
+
+
+def test_second_restore_needs_other_options_or_again_and_asks(world):
+    world.restore()
+    assert not world.plan().losses
+    assert world.plan(again=True).losses
+    assert world.plan(at="10m ago").losses
+
+
+def test_rebuilt_node_returns_to_its_first_id_and_lost_hosts_must_be_left_out(world):
+    pki = PkiDirectory(world.directory)
+    pki.issue_node(1001, ["host1"])
+    pki.revoke("node 1")
+    world.machines["host1"].node = 1001
+    del world.machines["host3"]
+    with pytest.raises(CommandError, match="name all hosts"):
+        world.plan()
+    assert any("host3 cannot be reached" in each for each in world.plan("host1", "host2", "host4").losses)
+    world.restore("host1", "host2", "host4")
+    assert current_hosts(PkiDirectory(world.directory)) == {1: "host1", 2: "host2", 4: "host4"}
+
+
+def test_restore_refuses_to_back_up_to_the_old_target(world):
+    with pytest.raises(CommandError, match="needs a new target"):
+        world.plan(target=f"{TARGET}/")
+
+
+@pytest.mark.parametrize(("at_ms", "chosen_ms"), [(None, 90), (15, 15), (50, 20), (99, 90)])
+def test_chosen_time_is_the_latest_that_the_backup_covers(at_ms, chosen_ms):
+    assert choose_time_ms(TARGET, [(10, 20), (80, 90)], at_ms) == chosen_ms
+
+
+@pytest.mark.parametrize("spans_ms", [[], [(10, 20)]])
+def test_time_before_all_recovery_points_is_refused(spans_ms):
+    with pytest.raises(CommandError, match="--from"):
+        choose_time_ms(TARGET, spans_ms, 5)
+
+
+def test_targets_of_later_restores_do_not_nest():
+    first = next_target("s3://bucket/", "20260101T000000Z")
+    assert next_target(first, "20260102T000000Z") == "s3://bucket/restored-20260102T000000Z"
+
+
+def test_counts_name_lost_keys_and_missing_keyspaces():
+    found = [SimpleNamespace(name="a", shards=[{"keys": 1}, {"keys": 2}])]
+    assert compare_counts({"a": 3, "b": 1, "empty": 0}, found, {}) == (["a: 3 restored, 3 now"], ["b"])
+    assert "fewer" in compare_counts({"a": 4}, found, {})[0][0]
+
+
+def test_moving_in_can_be_repeated_after_any_rename(tmp_path, monkeypatch):
+    monkeypatch.setattr(agent_program, "_sync", lambda _: None)
+    rename = Path.rename
+    for allowed in range(5):
+        data, names = tmp_path / str(allowed), ["identity.json", "wal"]
+        for folder, text in ((data, "old"), (Path(f"{data}.{agent_program.STAGING}/node"), "new")):
+            folder.mkdir(parents=True)
+            for name in names:
+                (folder / name).write_text(text)
+        renames = iter([rename] * allowed)
+        with monkeypatch.context() as patch, contextlib.suppress(StopIteration):
+            patch.setattr(Path, "rename", lambda *paths, renames=renames: next(renames)(*paths))
+            agent_program.move_aside(str(data), "aside")
+            agent_program.move_in(str(data), "aside")
+        assert agent_program.has_staged(str(data), "aside")
+        aside = Path(agent_program.move_aside(str(data), "aside"))
+        agent_program.move_in(str(data), "aside")
+        assert [(each / name).read_text() for each in (data, aside) for name in names] == 2 * ["new"] + 2 * [
+            "old"
+        ]
+
+
+def test_environment_files_are_read_as_systemd_does():
+    text = '# A=comment\nOPTIONS=--keep 30d \n URL = "file:///a \\"b\\" \\$c\\d"\n'
+    text += "KEY='x\"$y'\nLONG=a\\\nb\nEMPTY=\n"
+    assert agent_program.parse_environment(text) == {
+        "OPTIONS": "--keep 30d",
+        "URL": 'file:///a "b" $c\\d',
+        "KEY": 'x"$y',
+        "LONG": "ab",
+        "EMPTY": "",
+    }
+
+
+def test_undo_takes_the_latest_event_unless_a_repeat_would_undo_the_undo():
+    flush, swap = SimpleNamespace(number=1, command="FLUSHALL"), SimpleNamespace(number=2, command="SWAPDB")
+    assert choose_event([flush], None) is choose_event([flush, swap], 1) is flush
+    for events, number in (([flush, swap], None), ([flush], 2), ([], None)):
+        with pytest.raises(CommandError):
+            choose_event(events, number)
