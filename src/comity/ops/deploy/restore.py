@@ -41,10 +41,10 @@ from comity.ops.errors import CommandError
 from comity.ops.hosts import backup
 from comity.ops.hosts.creation import tolerance_warning
 from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, Service
-from comity.ops.hosts.nodes import all_hosts, lineage_of, write_node_folder
+from comity.ops.hosts.nodes import address_of, all_hosts, lineage_of, write_node_folder
 from comity.ops.keyspace_status import KeyspaceStatus, keyspace_statuses
 from comity.ops.login import Login
-from comity.ops.node_status import keyspaces_by_database
+from comity.ops.node_status import keyspaces_by_database, leader_among
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.ops.redis_connection import execute
 from comity.server.certificates import NODE
@@ -103,7 +103,7 @@ class _Restore:
 
     @property
     def nodes(self) -> list[Node]:
-        return [self.deployment.node_at(node, names[0]) for node, names in self.record.nodes]
+        return [self.deployment.node_at(node, address_of(names)) for node, names in self.record.nodes]
 
     @property
     def retired(self) -> list[Node]:
@@ -334,6 +334,13 @@ def plan_restore(
         )
     last, release = read_record(deployment.path), Release.at(package) if package else None
     options = backup_options.read_text() if backup_options else ""
+    if last and last.stage == BUILT and leader_among(deployment.cluster.statuses(), DEFAULT):
+        last = None  # The old cluster has been running since, so the backup may have a later point.
+    if last and last.stage == SWAPPED and last.request != request and not again:
+        refuse(
+            "an unfinished restore had other options, and its cluster may have accepted writes; repeat that "
+            "command, or to start over, pass --again"
+        )
     if last is None or again or last.request != request:
         return _plan_new(deployment, hosts, request, release, options, last)
     assert last.restored is not None
@@ -352,12 +359,14 @@ def plan_restore(
     task.plan.warnings.append(f"this continues {began}; to start over, pass --again")
     for node in task.nodes:
         checks.check_host(deployment, node, may_be_blank=True)
+    first = task.nodes[0]
     if last.stage == BUILT:
-        first = task.nodes[0]
         if not agent.call(first.host, bool, "has_staged", first.service.data, last.name):
             refuse(f"the restored data is gone from {first.address}; {AGAIN_ADVICE}")
         task.plan_programs(release)
         task.plan_swap(release, last.restored.at_ms)
+    elif deployment.facts(first).node.data_id != first.id:  # It would start a new, empty cluster.
+        refuse(f"{first} no longer has the data of {began}; {AGAIN_ADVICE}")
     task.plan_start()
     return task.plan
 

@@ -28,6 +28,7 @@ from comity.ops.deploy.undo import choose_event
 from comity.ops.errors import CommandError
 from comity.ops.hosts.creation import create_directory
 from comity.ops.hosts.nodes import current_hosts
+from comity.ops.node_status import NodeStatus
 from comity.server.pki_dir import PkiDirectory
 
 TARGET = "file:///var/backups/comity"
@@ -52,6 +53,7 @@ class World:
             "host4": Machine()
         }
         self.voters: set[int] = set()
+        self.responding: list[NodeStatus] = []
         self.is_restorable, self.is_staged, self.changes_left, self.backed_up_to = True, False, -1, ""
         monkeypatch.setattr(Deployment, "cluster", self)
         monkeypatch.setattr(Deployment, "install", lambda _, node, start=True: self.install(node, start))
@@ -90,7 +92,12 @@ class World:
         if name not in self.machines:
             raise HostUnreachableError("no route to host")
         number, own = self.machines[name].node, {"authority": self.authority, "free_bytes": 1 << 40}
-        node = ServiceFacts(installed_id=str(number), settings=f"node = {number % 1000}", **own)
+        node = ServiceFacts(
+            installed_id=str(number),
+            data_id=number * bool(self.machines[name].data),
+            settings=f"node = {number % 1000}",
+            **own,
+        )
         return HostFacts(
             version="1",
             node=node if number else ServiceFacts(free_bytes=1 << 40),
@@ -144,7 +151,7 @@ class World:
     # -- the cluster
 
     def statuses(self):
-        return []
+        return self.responding
 
     def state(self):
         leader = SimpleNamespace(keyspaces={"default": {"members": {"voters": self.voters}}}, addresses={})
@@ -201,6 +208,29 @@ def test_second_restore_needs_other_options_or_again_and_asks(world):
     assert not world.plan().losses
     assert world.plan(again=True).losses
     assert world.plan(at="10m ago").losses
+
+
+def run_until(plan, text: str) -> None:
+    for step in itertools.takewhile(lambda each: not each.text.startswith(text), plan.steps):
+        step.action()
+
+
+def test_restore_that_left_the_old_cluster_running_begins_anew(world):
+    run_until(world.plan(), "stop")
+    assert world.plan().steps[0].text.startswith("stop")
+    status = {"groups": {"default": {"leader": 1}}, "format": 1, "newest_format": 1}
+    world.responding = [NodeStatus(1, "host1:6379", status)]
+    assert world.plan().steps[0].text.startswith("restore it")
+
+
+def test_started_restore_continues_only_with_its_options_and_its_data(world):
+    run_until(world.plan(), "let node")
+    with pytest.raises(CommandError, match="may have accepted writes"):
+        world.plan(at="10m ago")
+    world.machines["host2"].data = ""
+    with pytest.raises(CommandError, match="no longer has the data"):
+        world.plan()
+    assert world.plan(again=True).losses
 
 
 def test_rebuilt_node_returns_to_its_first_id_and_lost_hosts_must_be_left_out(world):
