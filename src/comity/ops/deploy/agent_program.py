@@ -81,6 +81,7 @@ def inspect(program: str, url: str, directory: str) -> dict[str, Any]:
     """Return the fields of `Archive`. `directory` is that of a file:// URL. Without `program`, read less."""
     variables = _backup_environment()
     found: dict[str, Any] = {"own_target": variables.get("BACKUP_URL", "")}
+    found["installed_target"] = _environment(BACKUP_ACCOUNT, INSTALLED_SETTINGS).get("BACKUP_URL", "")
     _become_reader_of(directory)
     if directory and not (os.path.isdir(directory) and os.listdir(directory)):
         return {**found, "error": f"{directory} is missing or empty"}

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
-from comity.ops.deploy import probe
+from comity.ops.deploy import node_settings, probe
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
 from comity.ops.deploy.plan import refuse
 from comity.ops.hosts.layout import Service
+from comity.ops.hosts.nodes import all_hosts
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.parsing.addresses import join_address
+from comity.server.certificates import revoked_serials_in
+from comity.server.tls import REVOCATION_LIST_FILE
 
 MIN_FREE_BYTES = 256 << 20
 """The free space that a host needs beyond the data that it will receive."""
+OUTDATED_ADVICE = "pass its newest copy as --secrets"
 
 
 def check_host(
@@ -56,6 +60,34 @@ def check_service(
         )
     if found.has_files and not found.installed_id:
         refuse(f"{service.name} was set up on {host} by hand; manage it by hand, or move its files aside")
+
+
+def check_directory(deployment: Deployment, nodes: Sequence[Node]) -> None:
+    """Check that the PKI directory knows every node and revocation that the cluster and the hosts of `nodes`
+    know. An outdated copy would leave nodes out, or be refused by an installer in the middle of a task.
+    """
+    named = {each.node for each in deployment.cluster.statuses() if each.status}
+    own_list = deployment.path / REVOCATION_LIST_FILE
+    revoked = _revoked_in(deployment, own_list.read_text() if own_list.exists() else "")
+    for node in filter(deployment.can_reach, nodes):
+        if deployment.is_ours((found := deployment.facts(node).node).authority):
+            named |= node_settings.member_ids(found.settings)
+            if _revoked_in(deployment, found.revocations) - revoked:
+                refuse(
+                    f"{deployment.path} lacks a revocation that {node.address} has; {OUTDATED_ADVICE}; if "
+                    f"that is lost, move aside {node.service.secrets}/{REVOCATION_LIST_FILE} on the hosts"
+                )
+    if unknown := named - all_hosts(deployment.pki).keys():
+        refuse(
+            f"{deployment.path} has no record of node {min(unknown)}; {OUTDATED_ADVICE}; if that is lost, "
+            f"run comity certs issue {min(unknown)}=HOST"
+        )
+
+
+def _revoked_in(deployment: Deployment, text: str) -> frozenset[str]:
+    with suppress(ValueError):  # As for the installer, a missing or damaged list revokes nothing.
+        return revoked_serials_in(text.encode(), deployment.pki.authority.certificate)
+    return frozenset()
 
 
 def check_space(node: Node, facts: HostFacts, incoming_bytes: int = 0) -> None:

@@ -87,7 +87,7 @@ class Cluster:
         if blockers := list(dict.fromkeys(self.state().removal_blockers(nodes))):
             refuse(
                 f"the cluster needs node {', '.join(map(str, sorted(nodes)))}: {'; '.join(blockers[:5])}; "
-                "start the nodes that are down, or give the keyspace more replicas"
+                "start the nodes that are down, add a node, or give the keyspace more replicas"
             )
 
     def open_admin_ports(self) -> None:

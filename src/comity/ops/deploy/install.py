@@ -22,8 +22,8 @@ from comity.server.tls import CA_CERTIFICATE_FILE
 from comity.system.files import make_directory, replace_file
 
 UNFINISHED_FILE = "installing"
-"""Exists until every node has started once. The hosts cannot tell: a node that has lost its disk looks like
-one that was never installed, and must not start under its old ID.
+"""Lists the nodes that have started, until the cluster works. The hosts cannot tell: a node that has lost its
+disk looks like one that was never installed, and must not start under its old ID.
 """
 
 
@@ -72,7 +72,9 @@ def plan_install(
         f"record the hosts in {deployment.path}"
         if exists
         else f"create the keys and certificates in {deployment.path}",
-        partial(_prepare, deployment, cluster, {} if exists else numbered, target, is_unfinished=bool(blank)),
+        partial(
+            _prepare, deployment, cluster, {} if exists else numbered, target, is_new=len(blank) == len(nodes)
+        ),
     )
     versions = {found.version for node, found in facts.items() if node.host not in lacking}
     services.provide_programs(plan, deployment, lacking, package, versions)
@@ -80,7 +82,7 @@ def plan_install(
         checks.check_network(deployment, nodes)
     for node in nodes:
         if node in stopped or not facts[node].node.installed_id:
-            plan.add(f"install and start {node}", partial(deployment.install, node))
+            plan.add(f"install and start {node}", partial(_start, deployment, node))
     plan.add("write and read through each node", partial(_verify, deployment, nodes))
     plan.add(
         f"save a profile for the user {ADMIN}" + ", with a further password if no saved one works" * exists,
@@ -127,8 +129,10 @@ def _check_arguments(
 
 def _check_blank_nodes(plan: Plan, deployment: Deployment, nodes: list[Node], blank: list[Node]) -> None:
     """Refuse to start nodes without data in a cluster that has run before."""
-    if (deployment.path / UNFINISHED_FILE).exists():
-        return
+    if (file := deployment.path / UNFINISHED_FILE).exists():
+        if not (lost := [each for each in blank if str(each.id) in file.read_text().split()]):
+            return
+        blank = blank if len(blank) == len(nodes) else lost
     if len(blank) < len(nodes):
         refuse(
             f"{blank[0]} has no data, but other nodes have; if it has lost its data, run comity deploy "
@@ -163,12 +167,12 @@ def _choose_backup_host(
 
 
 def _prepare(
-    deployment: Deployment, cluster: str, hosts: Mapping[int, NewHost], target: str, *, is_unfinished: bool
+    deployment: Deployment, cluster: str, hosts: Mapping[int, NewHost], target: str, *, is_new: bool
 ) -> None:
     """Create the PKI directory if there are `hosts`, and record the logins."""
     make_directory(deployment.path, 0o700)
     deployment.lock()
-    if is_unfinished:
+    if is_new:
         replace_file(deployment.path / UNFINISHED_FILE, b"")
     deployment.save_logins()
     if hosts:
@@ -178,6 +182,12 @@ def _prepare(
             create_directory(deployment.path, cluster or "comity", names, target, keep)
         except SettingsError as error:
             refuse(str(error))
+
+
+def _start(deployment: Deployment, node: Node) -> None:
+    deployment.install(node)
+    if (file := deployment.path / UNFINISHED_FILE).exists():
+        replace_file(file, file.read_bytes() + b"%d\n" % node.id)
 
 
 def _verify(deployment: Deployment, nodes: list[Node]) -> None:

@@ -104,7 +104,8 @@ def _plan_learner(
         refuse(f"node {present[0].id} is being rebuilt; repeat comity deploy rebuild {present[0].id}")
     facts = deployment.facts(new)
     if former := _former_member(deployment, survey, new, facts):
-        checks.check_host(deployment, former)
+        if checks.check_host(deployment, former).node.is_active:  # Its replicas may still be moving.
+            deployment.cluster.require_majority_without([former.id])
         plan.add(
             f"move aside the files of {former}, which was removed",
             partial(services.remove_service, new.host, new.service, deployment.report),

@@ -25,12 +25,16 @@ def configured_id(text: str) -> int:
     return node if isinstance(node, int) else 0
 
 
+def member_ids(text: str) -> set[int]:
+    """Return the node IDs in the setting `members`."""
+    return {int(each) for each in re.findall(r"(?:^|,)\s*(\d+)\s*=", str(_parsed(text).get("members")))}
+
+
 def with_members(text: str, node: Node, nodes: Sequence[Node]) -> str | None:
     """Return a node's settings with these members and nothing else changed, or None if that is impossible."""
     before, own = _parsed(text), configured_id(text) or node.id
-    members = members_setting(
-        {own if each.address == node.address else each.id: each.address for each in nodes}
-    )
+    newest = {each.address: each.id for each in nodes}  # A host has two members during a rebuild.
+    members = members_setting({own if at == node.address else each: at for at, each in newest.items()})
     edited = _MEMBERS.sub(lambda _: f"members = {toml_string(members)}", text, count=1)
     return edited if _parsed(edited) == before | {"members": members} else None
 

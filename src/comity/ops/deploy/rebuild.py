@@ -35,7 +35,7 @@ def plan_rebuild(
     facts = checks.check_host(deployment, old, may_be_blank=True)
     lineage = [each.id for each in survey.on(old.address)]
     if lineage[0] not in all_hosts(deployment.pki):
-        refuse(f"{deployment.path} has no record of {old}; pass its newest copy as --secrets")
+        refuse(f"{deployment.path} has no record of {old}; {checks.OUTDATED_ADVICE}")
     earlier = lineage_of(deployment.pki, lineage[0])
     place, is_healthy = (
         node_settings.configured_id(facts.node.settings) or earlier[0],

@@ -20,6 +20,7 @@ def plan_renew(deployment: Deployment, within_days: int) -> Plan:
     this needs no working cluster. A host that is down does not hold up the others.
     """
     nodes = deployment.expected_nodes()
+    checks.check_directory(deployment, nodes)
     reachable = [each for each in nodes if deployment.can_reach(each)]
     running = [each for each in reachable if checks.check_host(deployment, each).node.is_active]
     due = deployment.pki.due(within_days)

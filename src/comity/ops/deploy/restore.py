@@ -54,6 +54,8 @@ from comity.system.files import replace_file
 RECORD_FILE = "restore.json"
 BUILT, SWAPPED, FINISHED = "built", "swapped", "finished"
 AGAIN_ADVICE = "to restore once more, pass --again"
+REPEAT_WITHIN_S = 3600
+"""After this long, the same command may be meant for a new disaster rather than for the recorded one."""
 
 # A reboot must not start a node on an empty directory. The installer enables the service again.
 _STOP = '[ ! -e "$2" ] || systemctl disable --quiet --now "$1"'
@@ -83,6 +85,7 @@ class Record(msgspec.Struct, kw_only=True):
     retired: list[tuple[int, str]]
     """The ID and the address of each old node whose host is not part of the new cluster."""
     stage: str = ""
+    saved_s: float = 0
     restored: Restored | None = None
 
     @property
@@ -121,7 +124,7 @@ class _Restore:
         return found if is_shared else found | {self.backup_host: self.backup_host}
 
     def save(self, stage: str) -> None:
-        self.record.stage = stage
+        self.record.stage, self.record.saved_s = stage, time.time()
         self.deployment.save_logins()
         text = msgspec.json.format(msgspec.json.encode(self.record))
         replace_file(self.deployment.path / RECORD_FILE, text + b"\n")
@@ -307,9 +310,11 @@ class _Restore:
         if missing:
             raise CommandError(f"the cluster lacks the restored keyspaces {', '.join(missing)}", 1)
         addresses = ",".join(each.redis for each in self.nodes)
+        is_nested = record.target.startswith(f"{record.source.rstrip('/')}/")
         self.plan.result = (
             f"the cluster at {addresses} is restored to {format_time(restored.at_ms)} UTC\n"
-            f"the backup now goes to {record.target}; the old recovery points stay in {record.source}\n"
+            f"the backup now goes to {record.target}; the old recovery points stay in {record.source}"
+            f"{', which holds the new backup too, so do not delete it' * is_nested}\n"
             f"store a new copy of {self.deployment.path}; once you have checked the data, delete the "
             f"directories named *{record.name} on the hosts"
         )
@@ -334,8 +339,11 @@ def plan_restore(
         )
     last, release = read_record(deployment.path), Release.at(package) if package else None
     options = backup_options.read_text() if backup_options else ""
-    if last and last.stage == BUILT and leader_among(deployment.cluster.statuses(), DEFAULT):
-        last = None  # The old cluster has been running since, so the backup may have a later point.
+    is_old = last is not None and time.time() - last.saved_s > REPEAT_WITHIN_S
+    if last and last.stage == BUILT and ((is_old and not request.at) or _has_leader(deployment)):
+        last = None  # The old cluster may have been running since, so the backup may have a later point.
+    if last and last.stage == SWAPPED and not again:
+        _change_target(last, request)
     if last and last.stage == SWAPPED and last.request != request and not again:
         refuse(
             "an unfinished restore had other options, and its cluster may have accepted writes; repeat that "
@@ -349,6 +357,8 @@ def plan_restore(
         f"the restore to {format_time(last.restored.at_ms)} UTC",
     )
     if last.stage == FINISHED:
+        if is_old:
+            refuse(f"{began} had the same options; {AGAIN_ADVICE}")
         try:
             deployment.cluster.state()
         except CommandError as error:
@@ -369,6 +379,28 @@ def plan_restore(
         refuse(f"{first} no longer has the data of {began}; {AGAIN_ADVICE}")
     task.plan_start()
     return task.plan
+
+
+def require_finished(deployment: Deployment) -> None:
+    """Refuse in the middle of a restore, when a node that is started may have no data."""
+    last = read_record(deployment.path)
+    if last and (last.stage == SWAPPED or (last.stage == BUILT and not _has_leader(deployment))):
+        refuse(
+            "a restore is unfinished; repeat comity deploy restore with the same options, or if you have "
+            f"finished it by hand, delete {deployment.path / RECORD_FILE}"
+        )
+
+
+def _has_leader(deployment: Deployment) -> bool:
+    return leader_among(deployment.cluster.statuses(), DEFAULT) is not None
+
+
+def _change_target(last: Record, request: Request) -> None:
+    """Accept a repeated command that corrects only --backup, which may be what has stopped the restore."""
+    corrected = msgspec.structs.replace(last.request, target=request.target)
+    if request.target and request == corrected != last.request:
+        _check_target(request.target, last.source)
+        last.request, last.target = request, request.target
 
 
 def read_record(directory: Path) -> Record | None:
@@ -393,12 +425,21 @@ def _plan_new(
     target = request.target or next_target(deployment.backup_target(), stamp)
     try:
         at_ms = parse_time_ms(request.at) if request.at else None
-        backup.archive_directory(target)
         local_path_of(url)
     except (BackupError, ValueError) as error:
         refuse(str(error), 2)
-    chosen, old = _choose_nodes(deployment, hosts), deployment.nodes()
+    _check_target(target, url, deployment.backup_target())
+    checks.check_directory(deployment, old := deployment.nodes())
+    chosen = _choose_nodes(deployment, hosts)
     source = _find_backup(deployment, url, options, list(chosen), old)
+    if source.archive.own_target:
+        refuse(f"{BACKUP_OPTIONS_FILE} sets BACKUP_URL; remove that line, and pass its URL as --from")
+    is_default = not request.source and url == deployment.backup_target()
+    if is_default and (installed := source.archive.installed_target) not in ("", url):
+        refuse(
+            f"the backup on {source.host} goes to {installed}, but {deployment.path} names {url}; "
+            f"{checks.OUTDATED_ADVICE}, or choose the backup with --from"
+        )
     if (spans_ms := source.archive.spans_ms) is not None and not (request.partial and at_ms):
         at_ms = choose_time_ms(url, spans_ms, at_ms)
     # The node on the backup's host needs no copy of it.
@@ -413,7 +454,6 @@ def _plan_new(
         retired=[(each.id, each.address) for each in old if each.address not in addresses],
     )
     task = _Restore(deployment, record, options)
-    _check_target(deployment, source, target)
     _check_hosts(task, source)
     task.plan_programs(release)
     task.plan_build(source, release, at_ms)
@@ -477,10 +517,12 @@ def _find_backup(
     return source
 
 
-def _check_target(deployment: Deployment, source: Source, target: str) -> None:
-    if source.archive.own_target:
-        refuse(f"{BACKUP_OPTIONS_FILE} sets BACKUP_URL; remove that line, and pass its URL as --from")
-    if target.rstrip("/") in (source.url.rstrip("/"), deployment.backup_target().rstrip("/")):
+def _check_target(target: str, *used: str) -> None:
+    try:
+        backup.archive_directory(target)
+    except (BackupError, ValueError) as error:
+        refuse(str(error), 2)
+    if target.rstrip("/") in (each.rstrip("/") for each in used):
         refuse("a restored cluster needs a new target for its backup; correct --backup", 2)
 
 

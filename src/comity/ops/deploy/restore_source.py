@@ -36,6 +36,8 @@ class Archive(msgspec.Struct, frozen=True, kw_only=True):
     is_readable_by_root: bool = True
     own_target: str = ""
     """A BACKUP_URL in the operator's settings, which overrides that of the installer."""
+    installed_target: str = ""
+    """The BACKUP_URL of the installer."""
 
 
 class Restored(msgspec.Struct, frozen=True):

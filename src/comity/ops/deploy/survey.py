@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.ops.deploy.checks import check_host
+from comity.ops.deploy.checks import check_directory, check_host
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.plan import refuse
 from comity.ops.hosts.nodes import all_hosts
@@ -24,9 +24,8 @@ class Survey:
         """Query the cluster, and check the host of each healthy node. Raises `CommandError`."""
         state = deployment.cluster.state()
         survey = cls(deployment, state, deployment.members(state))
+        check_directory(deployment, survey.healthy)
         for node in survey.healthy:
-            if node.id not in all_hosts(deployment.pki):
-                refuse(f"{deployment.path} has no record of {node}; pass its newest copy as --secrets")
             check_host(deployment, node)
         return survey
 

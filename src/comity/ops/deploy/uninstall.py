@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from comity.ops.backup_control import RECOVERY_POINT_TIMEOUT_S
-from comity.ops.deploy import admin_profile, services
+from comity.ops.deploy import admin_profile, checks, services
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host, ServiceFacts
 from comity.ops.deploy.plan import Plan
@@ -19,6 +19,7 @@ def plan_uninstall(deployment: Deployment) -> Plan:
     and the PKI directory.
     """
     nodes = deployment.nodes()
+    checks.check_directory(deployment, nodes)
     places: list[Node | Host] = [*nodes]
     backup_host = deployment.backup_host(nodes)
     if backup_host and all(str(each.host) != str(backup_host) for each in nodes):

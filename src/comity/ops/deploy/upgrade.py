@@ -58,7 +58,12 @@ class _Survey:
 def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: bool) -> Plan:
     """Install a release everywhere, finalize the upgrade, or both."""
     plan = Plan("")
-    found = _survey(deployment, plan, deployment.cluster.state(), release)
+    # The installed release may be what keeps all nodes down, as after a rollback that came too late.
+    is_down = not finalize and not any(each.status for each in deployment.cluster.statuses())
+    found = _survey(deployment, plan, None if is_down else deployment.cluster.state(), release)
+    for node in found.nodes:
+        if any(each.address == node.address and each != node for each in found.nodes):
+            refuse(f"node {node.id} is being rebuilt; first repeat comity deploy rebuild {node.id}")
     if release is not None:
         _add_preparation(plan, found, release)
         _add_restarts(plan, found, dict.fromkeys(found.programs, release.program), release.version)
@@ -121,6 +126,9 @@ def _survey(
     for node in deployment.members() if state else deployment.nodes():
         try:
             facts = check_host(deployment, node)
+            if node.id not in statuses and not facts.node.data_entries:  # It could form an empty cluster.
+                task = f"rebuild {node.id}" if state else "restore"
+                refuse(f"{node} has no data; if that is lost, run comity deploy {task}")
         except CommandError as error:
             if node.id not in learners:
                 raise
@@ -165,7 +173,8 @@ def _add_preparation(plan: Plan, found: _Survey, release: Release) -> None:
 
         def remember() -> None:
             for host in recorded:
-                newest = found.programs[host].contents.format or min(found.reported("newest_format").values())
+                reported = min(found.reported("newest_format").values(), default=0)
+                newest = found.programs[host].contents.format or reported
                 programs.remember(host, versions[host] or "unknown", newest)
 
         plan.add("record the present programs for a rollback", remember)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import shutil
 import tomllib
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -188,6 +189,20 @@ def test_install_starts_a_node_without_data_only_while_it_is_unfinished(world: W
     assert world.steps(plan_install, []).count("install and start node") == 1
 
 
+def test_unfinished_install_does_not_start_a_node_that_has_lost_its_data(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(Host, "install", lambda *_, **__: "")
+    monkeypatch.setattr(Deployment, "lock", lambda _: None)
+    world.hosts |= dict.fromkeys((1, 2, 3), BLANK)
+    for step in world.plan(plan_install, []).steps[:3]:
+        step.action()
+    world.run(1)
+    assert "comity deploy rebuild 2" in world.refusal(plan_install, [])
+    world.run(2)
+    world.plan(plan_install, []).steps[0].action()
+    world.hosts[2] = BLANK
+    assert "comity deploy rebuild 2" in world.refusal(plan_install, [])
+
+
 def test_install_asks_before_it_starts_an_earlier_cluster_empty(world: World) -> None:
     world.hosts |= dict.fromkeys((1, 2, 3), BLANK)
     assert not world.plan(plan_install, []).losses
@@ -266,6 +281,27 @@ def test_renew_delivers_only_what_a_host_lacks(world: World) -> None:
     assert world.steps(plan_renew, 30).count("deliver") == 3
 
 
+@pytest.mark.parametrize("evidence", ["responds", "settings", "revocation"])
+def test_outdated_copy_of_the_directory_is_refused(world: World, monkeypatch, evidence: str) -> None:
+    old = shutil.copytree(world.path, world.path.with_name("old"))
+    world.run(4)
+    if evidence == "responds":
+        monkeypatch.setattr(Cluster, "statuses", lambda _: [NodeStatus(n, "", {"ready": 1}) for n in (1, 4)])
+    elif evidence == "settings":
+        world.change(1, settings='members = "1=10.0.0.1:6479,4=10.0.0.4:6479/10.0.0.4:6379"')
+    else:
+        world.pki.revoke("node 4")
+        world.change(1, revocations=(world.path / "revoked.crl").read_text())
+    for task in ((plan_renew, 30), (plan_uninstall,), (plan_add, NewHost.parse("10.0.0.5"))):
+        assert "newest copy" in world.refusal(*task, path=old)
+        world.plan(*task)
+
+
+def test_removed_node_keeps_running_while_a_shard_needs_it(world: World) -> None:
+    world.members["voters"], world.shards = [1, 2], {"orders": {"protocol": "raft", "nodes": [3]}}
+    assert "the cluster needs node 3" in world.refusal(plan_add, NewHost.parse("10.0.0.3"))
+
+
 def test_uninstall_asks_and_leaves_another_cluster_alone(world: World) -> None:
     world.change(2, authority="theirs")
     plan = world.plan(plan_uninstall)
@@ -307,7 +343,7 @@ def test_second_task_is_refused_while_the_first_runs(world: World) -> None:
 
 @pytest.mark.parametrize("members", ['"old"', "'old'", '"""\\\n1=a,\\\n2=b"""'])
 def test_members_are_edited_and_nothing_else(world: World, members: str) -> None:
-    nodes = [Deployment(world.path, print, 1).node_at(node, f"h{node % 1000}") for node in (1002, 1003)]
+    nodes = [Deployment(world.path, print, 1).node_at(node, f"h{node % 1000}") for node in (1002, 3, 1003)]
     text = f'node = 2\n# members = "x"\nmembers = {members} # why\nlabels = "zone=a"\n'
     edited = node_settings.with_members(text, nodes[0], nodes)
     assert edited == text.replace(members, '"2=h2:6479/h2:6379,1003=h3:6479/h3:6379"')

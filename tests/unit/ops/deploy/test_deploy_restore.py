@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import itertools
 import shutil
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from typer.testing import CliRunner
 
+from comity.cli.deploy_releases import app
 from comity.ops.deploy import (
     admin_profile,
     agent,
@@ -54,6 +57,7 @@ class World:
         }
         self.voters: set[int] = set()
         self.responding: list[NodeStatus] = []
+        self.installed_target = ""
         self.is_restorable, self.is_staged, self.changes_left, self.backed_up_to = True, False, -1, ""
         monkeypatch.setattr(Deployment, "cluster", self)
         monkeypatch.setattr(Deployment, "install", lambda _, node, start=True: self.install(node, start))
@@ -113,7 +117,7 @@ class World:
     def call(self, host, result, function, *arguments, **secrets):
         machine = self.machines[str(host)]
         if function == "inspect":
-            return Archive(spans_ms=[(1000, 2000)])
+            return Archive(spans_ms=[(1000, 2000)], installed_target=self.installed_target)
         if function == "has_staged":
             return self.is_staged
         self.change()
@@ -231,6 +235,49 @@ def test_started_restore_continues_only_with_its_options_and_its_data(world):
     with pytest.raises(CommandError, match="no longer has the data"):
         world.plan()
     assert world.plan(again=True).losses
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stage", ["issue", "let node"])
+def test_no_task_starts_nodes_in_the_middle_of_a_restore(world, stage):
+    run_until(world.plan(), stage)
+    for task in ("install", "add host4", "rebuild 3", "replace 3 host4", "upgrade --finalize", "rollback"):
+        result = CliRunner().invoke(app, [*task.split(), "--secrets", str(world.directory), "--yes"])
+        assert "restore is unfinished" in result.output, task
+
+
+def test_unfinished_restore_takes_another_target_for_its_backup(world):
+    run_until(world.plan(target="file:///srv/taken"), "start a backup")
+    with pytest.raises(CommandError, match="needs a new target"):
+        world.plan(target=TARGET)
+    plan = world.plan(target="file:///srv/new")
+    plan.run(print, pytest.fail)
+    assert world.backed_up_to == "file:///srv/new"
+    assert not world.plan(target="file:///srv/new").losses
+
+
+def test_old_record_is_not_taken_for_a_new_restore(world, monkeypatch):
+    def wait_a_day() -> None:
+        later_s = time.time() + 86_400
+        monkeypatch.setattr(time, "time", lambda: later_s)
+
+    run_until(world.plan(), "stop")
+    wait_a_day()
+    assert world.plan().steps[0].text.startswith("restore it")
+    world.restore()
+    wait_a_day()
+    with pytest.raises(CommandError, match="--again"):
+        world.plan()
+
+
+def test_outdated_copy_of_the_directory_stops_nothing(world):
+    world.installed_target = f"{TARGET}/restored-20260101T000000Z"
+    with pytest.raises(CommandError, match="newest copy"):
+        world.plan()
+    assert world.plan(source=TARGET).losses
+    world.responding = [NodeStatus(4, "host4:6379", {"groups": {}, "format": 1, "newest_format": 1})]
+    with pytest.raises(CommandError, match="no record of node 4"):
+        world.plan(source=TARGET)
 
 
 def test_rebuilt_node_returns_to_its_first_id_and_lost_hosts_must_be_left_out(world):

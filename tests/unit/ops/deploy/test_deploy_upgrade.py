@@ -47,7 +47,7 @@ class World:
         self.cluster, self.format, self.restarts = self, 11, []
         self.crashing: Release | None = None
         self.blockers: list[str] = []
-        self.changes_left = -1
+        self.changes_left, self.data = -1, ("wal",)
         for name in ("survey", "put", "remember", "switch"):
             monkeypatch.setattr(programs, name, getattr(self, name))
         monkeypatch.setattr(programs, "check_runnable", lambda *_: None)
@@ -96,11 +96,11 @@ class World:
 
     def restart(self, host, service) -> None:
         self.change()
-        machine = self.machines[host]
+        machine, before = self.machines[host], len(self.responding())
         self.restarts.append(f"{service} on {host}")
         role = "node" if service == "comity" else "backup"
         setattr(machine, role, None if machine.selected == self.crashing else machine.selected)
-        assert len(self.responding()) >= 2
+        assert len(self.responding()) >= min(2, before)
 
     # -- the deployment
 
@@ -109,8 +109,10 @@ class World:
     def members(self):
         return NODES
 
+    nodes = members
+
     def facts(self, where) -> HostFacts:
-        return HostFacts(node=ServiceFacts(free_bytes=1 << 40))
+        return HostFacts(node=ServiceFacts(free_bytes=1 << 40, data_entries=self.data))
 
     def is_ours(self, authority) -> bool:
         return True
@@ -134,6 +136,8 @@ class World:
         return {each.node: each for each in self.statuses() if each.status}
 
     def state(self):
+        if len(self.responding()) < 2:
+            raise CommandError("no majority", 1)
         leader = SimpleNamespace(node=LEADER, keyspaces={"default": {"members": {"learners": []}}})
         return SimpleNamespace(
             leader=leader, responding=self.responding(), removal_blockers=lambda _: iter(self.blockers)
@@ -239,6 +243,25 @@ def test_upgrade_asks_before_a_downgrade_or_an_unavailable_keyspace(world):
     assert "is older" in plan_upgrade(world, B, finalize=False).losses[0]
     world.blockers = ["keyspace 'small' has one replica"]
     assert "'small'" in plan_rollback(world).losses[0]
+
+
+def test_upgrade_revives_a_cluster_that_is_down_but_starts_no_node_without_data(world):
+    world.upgrade(B)
+    for machine in world.machines.values():
+        machine.node = None
+    assert plan_upgrade(world, C, finalize=False).losses
+    world.data = ()
+    with pytest.raises(CommandError, match="has no data"):
+        plan_rollback(world)
+    world.data = ("wal",)
+    world.upgrade(C)
+    assert world.running() == {C}
+
+
+def test_upgrade_is_refused_in_the_middle_of_a_rebuild(world):
+    world.members = lambda: [*NODES, Node(1003, "host3", Host("host3"))]
+    with pytest.raises(CommandError, match="comity deploy rebuild 3"):
+        plan_upgrade(world, B, finalize=False)
 
 
 def test_stopped_backup_stays_stopped(world):
