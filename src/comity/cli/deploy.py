@@ -40,7 +40,7 @@ SshUser = Annotated[
 ]
 BackupHost = Annotated[
     str,
-    typer.Option(metavar="[USER@]HOST", help="The backup's host. Default: as before, or that of a node."),
+    typer.Option(metavar="[USER@]HOST", help="The backup's host. Default: its present one, or a node's."),
 ]
 HOST_HELP = "An SSH login. The node listens on HOST. Add further names for its certificate as HOST,NAME."
 NodeHost = Annotated[str, typer.Argument(metavar="[USER@]HOST", help=HOST_HELP)]
@@ -49,7 +49,7 @@ Package = Annotated[
     Path | None,
     typer.Option(
         metavar="WHEEL",
-        help="Put this wheel of comity on the new hosts. It may be a folder that also has the dependencies.",
+        help="The wheel of comity for new hosts, or a folder with it and the wheels of its dependencies.",
     ),
 ]
 
@@ -114,7 +114,7 @@ def install(
 ) -> None:
     """Install a cluster with TLS, users and encryption at rest, and save a profile for it.
 
-    Without hosts, complete an existing cluster: save its profile, and add or change its backup.
+    For an existing cluster, omit the hosts to save its profile, or to add or change its backup.
 
     \b
     Example:

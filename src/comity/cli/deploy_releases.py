@@ -35,7 +35,7 @@ def upgrade(
         Path | None, typer.Argument(help="A wheel of comity, or a folder that also has its dependencies.")
     ] = None,
     finalize: Annotated[
-        bool, typer.Option("--finalize", help="Then enable the new features. This cannot be rolled back.")
+        bool, typer.Option("--finalize", help="Enable the new features. This cannot be rolled back.")
     ] = False,
     secrets: Secrets = DEFAULT_SECRETS_DIR,
     ssh_user: SshUser = "",
@@ -182,7 +182,7 @@ def restore(
         bool, typer.Option("--engines", help="Take over the keyspaces that are stored in external backends.")
     ] = False,
     again: Annotated[
-        bool, typer.Option("--again", help="Begin a new restore, although the last had the same options.")
+        bool, typer.Option("--again", help="Begin a new restore instead of continuing the last one.")
     ] = False,
     secrets: Secrets = DEFAULT_SECRETS_DIR,
     ssh_user: SshUser = "",
