@@ -189,8 +189,8 @@ with context.wrap_socket(socket.create_connection((host or "localhost", int(port
 # The backup reports its process to the cluster once it has opened its target.
 backup_has_started() {
     [ "$waited" -ge 2 ] || return
-    process=$(set -a && . "$secrets/backup.env" && "$program" cli COMITY.BACKUP 2>/dev/null |
-        sed -n 's/.*process[^0-9a-z]*\([0-9][0-9]*\) on .*/\1/p')
+    process=$(set -a && . "$secrets/backup.env" && "$program" backup status --json 2>/dev/null |
+        sed -n 's/.*"process": *"\([0-9][0-9]*\) on .*/\1/p')
     [ -n "$process" ] && [ "$(stat -c %U "/proc/$process" 2>/dev/null)" = "$service" ]
 }
 
