@@ -111,6 +111,8 @@ class Deployment:
         """`ssh_user` and `backup_host` override what the directory records, and `save_logins` keeps them."""
         self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s
         self._ssh_user, self.chosen_backup_host = ssh_user, backup_host
+        self.former_backup_host = ""
+        """The backup's host as recorded before this task. Reading `logins` sets it."""
         self._lock: int | None = None
         self._facts: dict[tuple[Host, str], HostFacts | HostUnreachableError] = {}
 
@@ -170,7 +172,7 @@ class Deployment:
             refuse(f"{file} is damaged: {error}; correct it, or delete it to log in as root", 2)
         if self._ssh_user:
             found = Logins({}, found.backup and f"{self._ssh_user}@{Host(found.backup)}", self._ssh_user)
-        found.backup = self.chosen_backup_host or found.backup
+        self.former_backup_host, found.backup = found.backup, self.chosen_backup_host or found.backup
         return found
 
     def save_logins(self) -> None:

@@ -111,13 +111,20 @@ def backup_facts(deployment: Deployment, host: Host, nodes: Sequence[Node]) -> H
 
 
 def remove_other_backups(plan: Plan, deployment: Deployment, host: Host, nodes: Sequence[Node]) -> None:
-    """Plan to remove the backup from the hosts of `nodes` other than `host`. Two cannot both run."""
-    for node in nodes:
-        found = deployment.facts(node).backup
-        if str(node.host) != str(host) and found.installed_id and deployment.is_ours(found.authority):
+    """Plan to remove the backup from its former host and those of `nodes`, except for `host`. Two cannot
+    both run.
+    """
+    places: dict[Host, Node | Host] = {each.host: each for each in nodes}
+    if deployment.former_backup_host:
+        former = Host(deployment.former_backup_host)
+        if str(former) not in map(str, (host, *places)) and deployment.can_reach(former):
+            places[former] = former
+    for other, place in places.items():
+        found = deployment.facts(place).backup
+        if str(other) != str(host) and found.installed_id and deployment.is_ours(found.authority):
             plan.add(
-                f"remove the backup's service from {node.address}, and leave what it has stored",
-                partial(_remove_backup, deployment, node.host),
+                f"remove the backup's service from {other}, and leave what it has stored",
+                partial(_remove_backup, deployment, other),
             )
 
 

@@ -291,6 +291,11 @@ def _finalize(deployment: Deployment) -> None:
     cluster = deployment.cluster
     if behind := _not_finalized(cluster.statuses(), "newest_format"):
         refuse(f"{behind}; upgrade and start every member, gateways included")
+    if (progress := backup_progress(cluster.url)) and progress.is_outdated:
+        refuse(
+            f"the backup process {progress.process} runs an older release; upgrade it yourself, or run "
+            "comity deploy upgrade WHEEL --backup-host HOST"
+        )
     if _not_finalized(cluster.statuses(), "format"):
         cluster.execute("COMITY.FINALIZE")
     cluster.wait(lambda: _not_finalized(cluster.statuses(), "format"))

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from comity.ops.deploy import node_settings, probe
+from comity.ops.deploy import node_settings, probe, services
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
@@ -295,6 +295,16 @@ def test_outdated_copy_of_the_directory_is_refused(world: World, monkeypatch, ev
     for task in ((plan_renew, 30), (plan_uninstall,), (plan_add, NewHost.parse("10.0.0.5"))):
         assert "newest copy" in world.refusal(*task, path=old)
         world.plan(*task)
+
+
+def test_backup_is_removed_from_a_host_of_its_own_when_it_moves(world: World) -> None:
+    found = ServiceFacts(installed_id="backup", authority=(world.path / "ca.crt").read_text())
+    world.hosts[5] = replace(BLANK, backup=found)
+    (world.path / "ssh.json").write_text('{"backup": "root@10.0.0.5"}')
+    for chosen, removals in (("admin@10.0.0.5", 0), ("root@10.0.0.1", 1)):
+        deployment, plan = Deployment(world.path, print, 1, backup_host=chosen), Plan("")
+        services.remove_other_backups(plan, deployment, Host(chosen), deployment.nodes())
+        assert sum("10.0.0.5" in step.text for step in plan.steps) == removals
 
 
 def test_removed_node_keeps_running_while_a_shard_needs_it(world: World) -> None:

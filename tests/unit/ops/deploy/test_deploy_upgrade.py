@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from comity.formats.versions import SUPPORTED
+from comity.node.runtime.backup_messages import Progress
 from comity.ops.deploy import programs, upgrade
 from comity.ops.deploy.deployment import Node
 from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
@@ -226,6 +227,14 @@ def test_finalizing_is_refused_while_the_backup_runs_the_old_release(world):
     world.machines[NODES[1].host].backup = A
     with pytest.raises(CommandError, match="backup on host2"):
         plan_upgrade(world, None, finalize=True)
+
+
+def test_finalizing_is_refused_while_an_old_backup_runs_on_an_unknown_host(world, monkeypatch):
+    world.backup_host, world.backup_target = lambda _: None, lambda: "s3://bucket"
+    monkeypatch.setattr(upgrade, "backup_progress", lambda _: Progress(process="7 on far", is_outdated=True))
+    with pytest.raises(CommandError, match="7 on far"):
+        world.upgrade(B, finalize=True)
+    assert world.format == 11
 
 
 def test_rollback_is_refused_without_a_common_previous_release(world):
