@@ -127,6 +127,7 @@ class Hosts:
         (self.directory / "home").mkdir()
         enter = ["nsenter", "--target", str(self._first), "--net", "--mount", "--pid", "env", "-i"]
         enter += [f"--chdir={self.directory}", f"HOME={self.directory}/home", "LANG=C.UTF-8"]
+        enter += ["SSL_CERT_FILE=/dev/null"]  # redis-py would parse all public CAs for each connection.
         enter += [f"PATH={self.directory}/bin:{os.environ['PATH']}", "PYTHONUNBUFFERED=1", "sh", "-ec"]
         write(self.directory / "shell", f'#!/bin/sh\numask 022\nexec {shlex.join(enter)} "$*"\n', 0o755)
 

@@ -50,7 +50,6 @@ class Load:
     def __exit__(self, *_: object) -> None:
         self._stopping.set()
         self._writing.result()
-        self.ended_s = time.time()
 
     def _connect(self) -> comity.Client:
         return comity.Client.from_url(self._url, ssl_ca_certs=self._ca)
@@ -88,5 +87,10 @@ class Load:
             with self._connect() as client:
                 return client.mget(keys)
 
-        values = self._threads.submit(read).result()
+        values = until(
+            "a read",
+            lambda: self._threads.submit(read).result(),
+            COMMAND_TIMEOUT_S,
+            retry_on=redis.RedisError,
+        )
         return [key for key, value in zip(keys, values, strict=True) if value != key.encode()]
