@@ -156,9 +156,9 @@ class _Restore:
                 self.deployment.report(f"  note: {note}")
             self.save(BUILT)
 
-        copy = f"copy the backup from {source.host}, and " * source.must_be_copied_to(first)
+        copy = f"fetch a copy from {source.host}, and " * source.must_be_copied_to(first)
         self.plan.add(
-            f"{copy}restore it beside the data of {first}; if that fails, nothing is stopped", build
+            f"{copy}restore the backup beside the data of {first}; if that fails, nothing is stopped", build
         )
 
     def plan_swap(self, release: Release | None, at_ms: int | None) -> None:

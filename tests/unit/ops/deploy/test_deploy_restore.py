@@ -224,7 +224,7 @@ def test_restore_that_left_the_old_cluster_running_begins_anew(world):
     assert world.plan().steps[0].text.startswith("stop")
     status = {"groups": {"default": {"leader": 1}}, "format": 1, "newest_format": 1}
     world.responding = [NodeStatus(1, "host1:6379", status)]
-    assert world.plan().steps[0].text.startswith("restore it")
+    assert world.plan().steps[0].text.startswith("restore the backup")
 
 
 def test_started_restore_continues_only_with_its_options_and_its_data(world):
@@ -263,7 +263,7 @@ def test_old_record_is_not_taken_for_a_new_restore(world, monkeypatch):
 
     run_until(world.plan(), "stop")
     wait_a_day()
-    assert world.plan().steps[0].text.startswith("restore it")
+    assert world.plan().steps[0].text.startswith("restore the backup")
     world.restore()
     wait_a_day()
     with pytest.raises(CommandError, match="--again"):
