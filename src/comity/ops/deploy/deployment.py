@@ -45,6 +45,8 @@ class Logins(msgspec.Struct):
     """The SSH destination of the backup's host."""
     user: str = "root"
     """The user for any other host."""
+    former_backups: list[str] = []
+    """The SSH destinations of earlier hosts of the backup, which may still have its service."""
 
 
 @dataclass(frozen=True)
@@ -111,8 +113,6 @@ class Deployment:
         """`ssh_user` and `backup_host` override what the directory records, and `save_logins` keeps them."""
         self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s
         self._ssh_user, self.chosen_backup_host = ssh_user, backup_host
-        self.former_backup_host = ""
-        """The backup's host as recorded before this task. Reading `logins` sets it."""
         self._lock: int | None = None
         self._facts: dict[tuple[Host, str], HostFacts | HostUnreachableError] = {}
 
@@ -170,17 +170,20 @@ class Deployment:
             found = msgspec.json.decode(file.read_bytes(), type=Logins) if file.exists() else Logins()
         except ValueError as error:
             refuse(f"{file} is damaged: {error}; correct it, or delete it to log in as root", 2)
-        if self._ssh_user:
-            found = Logins({}, found.backup and f"{self._ssh_user}@{Host(found.backup)}", self._ssh_user)
-        self.former_backup_host, found.backup = found.backup, self.chosen_backup_host or found.backup
+        if user := self._ssh_user:
+            former = [f"{user}@{Host(each)}" for each in found.former_backups]
+            found = Logins({}, found.backup and f"{user}@{Host(found.backup)}", user, former)
+        if found.backup:  # This task may move the backup.
+            found.former_backups.append(found.backup)
+        found.backup = self.chosen_backup_host or found.backup
         return found
 
     def save_logins(self) -> None:
         """Record `logins` for later tasks, unless the directory is yet to be created."""
         if self.path.is_dir():
-            replace_file(
-                self.path / LOGINS_FILE, msgspec.json.format(msgspec.json.encode(self.logins)) + b"\n"
-            )
+            former = [each.destination for each in self.former_backup_hosts()]
+            text = msgspec.json.encode(msgspec.structs.replace(self.logins, former_backups=former))
+            replace_file(self.path / LOGINS_FILE, msgspec.json.format(text) + b"\n")
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -272,6 +275,11 @@ class Deployment:
                     found.append((not facts.is_active, node.host.destination))
             self.logins.backup = min(found, default=(False, ""))[1]
         return Host(self.logins.backup) if self.logins.backup else None
+
+    def former_backup_hosts(self) -> list[Host]:
+        """Return the hosts from which the backup is moving, or from which a move was interrupted."""
+        hosts = {str(each): each for each in map(Host, self.logins.former_backups)}
+        return [host for name, host in hosts.items() if name != self.logins.backup.rpartition("@")[2]]
 
     def install_backup(
         self, host: Host, target: str = "", *, start: bool = True, options: bytes | None = None

@@ -9,9 +9,9 @@ from pathlib import Path
 from comity.backup.errors import BackupError
 from comity.node.runtime.config import check_cluster_name
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import admin_profile, checks, services
+from comity.ops.deploy import admin_profile, checks, programs, services
 from comity.ops.deploy.deployment import LOGINS_FILE, Deployment, NewHost, Node, failure_among
-from comity.ops.deploy.host import Host
+from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.hosts import backup
 from comity.ops.hosts.creation import create_directory, tolerance_warning
@@ -77,6 +77,11 @@ def plan_install(
         ),
     )
     versions = {found.version for node, found in facts.items() if node.host not in lacking}
+    if package and not lacking:
+        complete = {node.host: found for node, found in facts.items()}
+        if backup_host and is_apart:
+            complete[backup_host] = deployment.facts(backup_host)
+        _check_installed(package, complete)
     services.provide_programs(plan, deployment, lacking, package, versions)
     if stopped:
         checks.check_network(deployment, nodes)
@@ -147,6 +152,22 @@ def _check_blank_nodes(plan: Plan, deployment: Deployment, nodes: list[Node], bl
         plan.losses.append(
             "the cluster has run before, and will start empty; comity deploy restore brings its data back"
         )
+
+
+def _check_installed(package: Path, hosts: Mapping[Host, HostFacts]) -> None:
+    """Refuse a wheel that no host needs, unless the command is a repeat. The first may have skipped the hosts
+    on which the same version was installed by hand.
+    """
+    release = programs.Release.at(package)
+    found = {host: programs.survey(host, release) for host in hosts}
+    others = [host for host, each in found.items() if not each.selects(release.program)]
+    for host in others:
+        is_skipped = found[host].is_by_hand and hosts[host].version == release.version
+        if not is_skipped or len(others) == len(hosts):
+            refuse(
+                f"{host} already has comity {hosts[host].version}, which was not installed from this wheel; "
+                f"omit --package, or run comity deploy upgrade {package}"
+            )
 
 
 def _choose_backup_host(

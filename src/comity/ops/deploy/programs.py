@@ -118,6 +118,11 @@ class Programs:
     has_release: bool = False
     free_bytes: int = 0
 
+    @property
+    def is_by_hand(self) -> bool:
+        """Whether `selected` is not one of the releases that `put` has installed."""
+        return not _release_of(self.selected)
+
     def is_running(self, service: Service) -> bool:
         """Return whether a service has a process."""
         return service.name in dict(self.interpreters)

@@ -306,9 +306,13 @@ class _Restore:
         lines, missing = compare_counts(restored.keys, keyspace_statuses(cluster.url), databases)
         for line in lines:
             self.deployment.report(f"  {line}")
-        self.save(FINISHED)
         if missing:
-            raise CommandError(f"the cluster lacks the restored keyspaces {', '.join(missing)}", 1)
+            raise CommandError(
+                f"the cluster lacks the restored keyspaces {', '.join(missing)}; {AGAIN_ADVICE}; to do "
+                f"without them, delete {self.deployment.path / RECORD_FILE}",
+                1,
+            )
+        self.save(FINISHED)
         addresses = ",".join(each.redis for each in self.nodes)
         is_nested = record.target.startswith(f"{record.source.rstrip('/')}/")
         self.plan.result = (

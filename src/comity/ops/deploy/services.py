@@ -115,13 +115,21 @@ def remove_other_backups(plan: Plan, deployment: Deployment, host: Host, nodes: 
     both run.
     """
     places: dict[Host, Node | Host] = {each.host: each for each in nodes}
-    if deployment.former_backup_host:
-        former = Host(deployment.former_backup_host)
-        if str(former) not in map(str, (host, *places)) and deployment.can_reach(former):
+    for former in deployment.former_backup_hosts():
+        if str(former) in map(str, (host, *places)):
+            continue
+        if deployment.can_reach(former):
             places[former] = former
+        else:
+            plan.warnings.append(
+                f"the backup's former host {former} cannot be reached; if it comes back, run systemctl "
+                f"disable --now {BACKUP_SERVICE.name} there"
+            )
+    deployment.logins.former_backups = []
     for other, place in places.items():
         found = deployment.facts(place).backup
         if str(other) != str(host) and found.installed_id and deployment.is_ours(found.authority):
+            deployment.logins.former_backups.append(other.destination)
             plan.add(
                 f"remove the backup's service from {other}, and leave what it has stored",
                 partial(_remove_backup, deployment, other),
@@ -131,3 +139,5 @@ def remove_other_backups(plan: Plan, deployment: Deployment, host: Host, nodes: 
 def _remove_backup(deployment: Deployment, host: Host) -> None:
     deployment.fetch_backup_options(host)
     remove_service(host, BACKUP_SERVICE, deployment.report)
+    deployment.logins.former_backups.remove(host.destination)
+    deployment.save_logins()

@@ -1,16 +1,20 @@
 """`comity deploy undo`: run `comity restore --before` on the backup's host, which has the target and the key.
 
 One run of that command makes the preview and waits for the answer, so it replaces only the later writes that
-the operator has seen.
+the operator has seen. The cluster cannot tell a finished undo from one that has not begun, so each finished
+one leaves a file in `FINISHED_FOLDER`.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import IO
 
 from comity.keyspaces.catalogue import DestructiveEvent
+from comity.ops.backup_control import cluster_id
 from comity.ops.deploy import agent
 from comity.ops.deploy.deployment import Deployment
 from comity.ops.deploy.host import Host, HostError, HostUnreachableError
@@ -19,8 +23,12 @@ from comity.ops.errors import CommandError
 from comity.ops.login import Login
 from comity.ops.restore.events import recorded_events
 from comity.server.pki_dir import ADMIN
+from comity.system.files import make_directory, replace_file
 
 QUESTION_END = b"[y/N]:"
+INCOMPLETE = "the restore is incomplete"
+"""How `comity restore --partial` fails once it has restored all that it can."""
+FINISHED_FOLDER = "undone"
 TOKEN_LIFETIME_S = 86_400
 
 
@@ -28,6 +36,12 @@ def plan_undo(deployment: Deployment, number: int | None, options: Sequence[str]
     """Plan to undo an event, by default the latest. `options` are passed on to `comity restore`."""
     cluster, cleanup, nodes = deployment.cluster, deployment.cleanup, deployment.members()
     event = choose_event(recorded_events(cluster.url), number)
+    record = _record_of(deployment, event, options)
+    if record.exists():
+        advice = f"to undo it once more, which replaces all writes since, delete {record}"
+        if INCOMPLETE in record.read_text():
+            refuse(f"event {event.number} has been undone already, but only in part; {advice}")
+        return Plan(f"event {event.number} has been undone already, so nothing was changed; {advice}")
     host = _backup_host(deployment)
     down = {each.node for each in cluster.statuses() if not each.status}
     # The backup's own user cannot write.
@@ -49,7 +63,10 @@ def plan_undo(deployment: Deployment, number: int | None, options: Sequence[str]
     def apply() -> None:
         keyboard.write(b"y\n")
         output = screen.read().decode(errors="replace").strip()
+        if "--partial" in options and INCOMPLETE in output:
+            _save(record, INCOMPLETE)
         _finish(running, output)
+        _save(record, "finished")
         deployment.report("\n".join(f"  {line}" for line in output.splitlines()))
 
     plan = Plan(f"event {event.number} is undone")
@@ -70,6 +87,19 @@ def choose_event(events: Sequence[DestructiveEvent], number: int | None) -> Dest
         if number in (None, each.number):
             return each
     raise CommandError(f"there is no event {number}; comity backup events lists them", 2)
+
+
+def _record_of(deployment: Deployment, event: DestructiveEvent, options: Sequence[str]) -> Path:
+    """Return the file for this selection of an event. A restored cluster has the event, but another ID."""
+    selection = [each for each in options if each != "--partial"]
+    identity = "\n".join([cluster_id(deployment.cluster.execute), event.token, *selection])
+    digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
+    return deployment.path / FINISHED_FOLDER / f"event-{event.number}-{digest}"
+
+
+def _save(record: Path, outcome: str) -> None:
+    make_directory(record.parent, 0o700)
+    replace_file(record, f"{outcome}\n".encode())
 
 
 def _backup_host(deployment: Deployment) -> Host:

@@ -22,8 +22,8 @@ def plan_uninstall(deployment: Deployment) -> Plan:
     checks.check_directory(deployment, nodes)
     places: list[Node | Host] = [*nodes]
     backup_host = deployment.backup_host(nodes)
-    if backup_host and all(str(each.host) != str(backup_host) for each in nodes):
-        places.append(backup_host)
+    backup_hosts = (backup_host, *filter(deployment.can_reach, deployment.former_backup_hosts()))
+    places += [at for at in backup_hosts if at and all(str(each.host) != str(at) for each in nodes)]
     reachable = [each for each in places if deployment.can_reach(each)]
     missed = [
         f"{each} was left out: {deployment.login_error(each)}" for each in places if each not in reachable

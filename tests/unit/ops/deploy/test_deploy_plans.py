@@ -6,6 +6,7 @@ import json
 import shlex
 import shutil
 import tomllib
+import zipfile
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -13,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from comity.ops.deploy import node_settings, probe, services
+from comity.ops.deploy import node_settings, probe, programs, services
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
@@ -305,6 +306,46 @@ def test_backup_is_removed_from_a_host_of_its_own_when_it_moves(world: World) ->
         deployment, plan = Deployment(world.path, print, 1, backup_host=chosen), Plan("")
         services.remove_other_backups(plan, deployment, Host(chosen), deployment.nodes())
         assert sum("10.0.0.5" in step.text for step in plan.steps) == removals
+
+
+def test_interrupted_move_of_the_backup_remembers_its_former_host(world: World, monkeypatch) -> None:
+    def begin(chosen: str = "", ssh_user: str = "") -> Plan:
+        deployment, plan = Deployment(world.path, print, 1, ssh_user, chosen), Plan("")
+        services.remove_other_backups(plan, deployment, Host(deployment.logins.backup), deployment.nodes())
+        deployment.save_logins()
+        return plan
+
+    found = ServiceFacts(installed_id="backup", authority=(world.path / "ca.crt").read_text())
+    world.hosts[5] = replace(BLANK, backup=found)
+    (world.path / "ssh.json").write_text('{"backup": "root@10.0.0.5"}')
+    for chosen in ("root@10.0.0.1", "root@10.0.0.1", "", "root@10.0.0.6"):
+        assert ["10.0.0.5" in step.text for step in begin(chosen).steps] == [True]
+    assert "backup on 10.0.0.5" in world.steps(plan_uninstall)
+    removed = []
+    monkeypatch.setattr(Host, "run", lambda host, *_: removed.append(host.destination) or "")
+    begin(ssh_user="operator").steps[0].action()
+    assert set(removed) == {"operator@10.0.0.5"}
+    assert "10.0.0.5" not in (world.path / "ssh.json").read_text()
+    world.hosts[6] = None
+    assert "10.0.0.6" in begin("root@10.0.0.1").warnings[0]
+
+
+def test_install_takes_only_the_wheel_that_a_complete_cluster_has(world: World, monkeypatch) -> None:
+    wheel = world.path.with_name("comity-1.0-py3-none-any.whl")
+    zipfile.ZipFile(wheel, "w").close()
+    same, by_hand = programs.Release.at(wheel).program, "/opt/comity/bin/comity"
+    other = f"{programs.RELEASES_DIRECTORY}/1.0-another/bin/comity"
+    selected: list[str] = []
+    monkeypatch.setattr(
+        programs, "survey", lambda host, *_: programs.Programs(selected=selected[int(str(host)[-1]) - 1])
+    )
+    for selected[:] in ([other] * 3, [by_hand] * 3, [same, same, other]):
+        assert "comity deploy upgrade" in world.refusal(plan_install, [], package=wheel)
+    for selected[:] in ([same] * 3, [by_hand, by_hand, same]):
+        assert "put comity" not in world.steps(plan_install, [], package=wheel)
+    world.hosts[1] = replace(world.hosts[1], version="0.9")
+    assert "comity deploy upgrade" in world.refusal(plan_install, [], package=wheel)
+    assert "does not exist" in world.refusal(plan_install, [], package=wheel.with_name("missing"))
 
 
 def test_removed_node_keeps_running_while_a_shard_needs_it(world: World) -> None:

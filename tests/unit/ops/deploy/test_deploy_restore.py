@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import itertools
 import shutil
 import time
@@ -22,9 +23,10 @@ from comity.ops.deploy import (
     membership,
     node_settings,
     restore,
+    undo,
 )
 from comity.ops.deploy.deployment import Deployment, NewHost
-from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
+from comity.ops.deploy.host import Host, HostError, HostFacts, HostUnreachableError, ServiceFacts
 from comity.ops.deploy.restore import Request, compare_counts, plan_restore
 from comity.ops.deploy.restore_source import Archive, Restored, choose_time_ms, next_target
 from comity.ops.deploy.undo import choose_event
@@ -58,6 +60,7 @@ class World:
         self.voters: set[int] = set()
         self.responding: list[NodeStatus] = []
         self.installed_target = ""
+        self.restored_keys: dict[str, int] = {}
         self.is_restorable, self.is_staged, self.changes_left, self.backed_up_to = True, False, -1, ""
         monkeypatch.setattr(Deployment, "cluster", self)
         monkeypatch.setattr(Deployment, "install", lambda _, node, start=True: self.install(node, start))
@@ -125,7 +128,7 @@ class World:
             if not self.is_restorable:
                 raise CommandError("a segment is missing", 1)
             self.is_staged = True
-            return Restored(2000, {}, [])
+            return Restored(2000, self.restored_keys, [])
         if function == "move_aside" and machine.data != "restored":
             assert not any(each.is_running for each in self.machines.values())
             machine.aside += filter(None, [machine.data])
@@ -163,7 +166,7 @@ class World:
 
     def wait(self, *_) -> None: ...
 
-    def verify(self, **_) -> None: ...
+    def verify(self, *_, **__) -> None: ...
 
 
 @pytest.fixture(scope="module")
@@ -212,6 +215,18 @@ def test_second_restore_needs_other_options_or_again_and_asks(world):
     assert not world.plan().losses
     assert world.plan(again=True).losses
     assert world.plan(at="10m ago").losses
+
+
+def test_restore_fails_as_long_as_a_keyspace_is_missing(world, monkeypatch):
+    world.restored_keys = {"orders": 1}
+    for _ in range(2):
+        with pytest.raises(CommandError, match="lacks the restored keyspaces orders"):
+            world.restore()
+    found = [SimpleNamespace(name="orders", shards=[{"keys": 1}])]
+    monkeypatch.setattr(restore, "keyspace_statuses", lambda _: found)
+    world.restore()
+    assert "has finished already" in world.plan().result
+    assert world.machines["host1"].aside == ["old"]
 
 
 def run_until(plan, text: str) -> None:
@@ -360,3 +375,48 @@ def test_undo_takes_the_latest_event_unless_a_repeat_would_undo_the_undo():
     for events, number in (([flush, swap], None), ([flush], 2), ([], None)):
         with pytest.raises(CommandError):
             choose_event(events, number)
+
+
+def test_undo_is_repeated_only_until_it_has_finished(world, monkeypatch):
+    events, cluster = [SimpleNamespace(number=1, command="FLUSHALL", token="a")], ["first"]
+
+    ending = [b""]
+
+    @contextlib.contextmanager
+    def session(*_, **__):
+        keyboard, output = io.BytesIO(), [ending[0], b"preview\ncontinue? [y/N]:"]
+        yield keyboard, SimpleNamespace(read=lambda *_: output.pop())
+        if keyboard.getvalue() and not world.is_restorable:
+            raise HostError("it is partly restored")
+
+    def replaces_data(*options: str, agrees: bool = True) -> bool:
+        deployment = Deployment(world.directory, print, 1)
+        with deployment.locked():
+            plan = undo.plan_undo(deployment, None, options)
+            plan.run(print, lambda: agrees)
+        assert plan.losses or (not plan.steps and "nothing was changed" in plan.result)
+        return bool(plan.losses)
+
+    monkeypatch.setattr(agent, "session", session)
+    monkeypatch.setattr(undo, "recorded_events", lambda _: events)
+    monkeypatch.setattr(undo, "cluster_id", lambda _: cluster[0])
+    world.execute = lambda *_: ("token", 1)
+    with pytest.raises(CommandError, match="cancelled"):
+        replaces_data(agrees=False)
+    world.is_restorable = False
+    with pytest.raises(CommandError, match="partly restored"):
+        replaces_data()
+    world.is_restorable = True
+    assert [replaces_data("--database=1"), replaces_data("--database=1")] == [True, False]
+    assert [replaces_data(), replaces_data(), replaces_data("--partial")] == [True, False, False]
+    events.append(SimpleNamespace(number=2, command="FLUSHALL", token="b"))
+    assert [replaces_data(), replaces_data()] == [True, False]
+    cluster[0] = "restored to before the undo"
+    world.is_restorable, ending[0] = False, b"comity restore: the restore is incomplete"
+    for options, reason in (
+        ([], "incomplete"),
+        (["--partial"], "incomplete"),
+        (["--partial"], "only in part"),
+    ):
+        with pytest.raises(CommandError, match=reason):
+            replaces_data(*options)
