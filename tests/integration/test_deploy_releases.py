@@ -130,7 +130,8 @@ def wait_for_the_backup(hosts: Hosts) -> float:
     """Return the Unix time of a recovery point that has all writes so far."""
 
     def newest_s() -> float:
-        return json.loads(hosts.run("comity backup status --json"))["newest_ms"] / 1000
+        output = hosts.run("comity backup status --json")  # A note about the profile may come first.
+        return json.loads(output[output.index("{") :])["newest_ms"] / 1000
 
     written_s = time.time() + 1.5
     until("the backup has the writes", lambda: newest_s() > written_s, pause_s=1)
@@ -222,6 +223,13 @@ def recover_by_the_page(hosts: Hosts) -> None:
     hosts.run("comity backup status")
 
 
+def repeat_finished_tasks(hosts: Hosts) -> None:
+    assert "put comity" not in hosts.run(f"comity deploy install --package {hosts.wheel()} --dry-run")
+    hosts.run("comity cli FLUSHALL && comity deploy undo --yes && comity cli SET b value-later")
+    assert "nothing was changed" in hosts.run("comity deploy undo --yes")
+    assert values(hosts, "a b") == ["1", "later"]
+
+
 def test_released_cluster_is_upgraded_rolled_back_and_finalized_under_load(hosts: Hosts) -> None:
     install_by_the_released_page(hosts)
     with load_on(hosts) as load, load.measuring() as pause:
@@ -247,3 +255,4 @@ def test_manual_procedures_work_on_an_installed_cluster(hosts: Hosts) -> None:
     hosts.run("comity cli SET a value-1")
     restore_by_hand(hosts)
     recover_by_the_page(hosts)
+    repeat_finished_tasks(hosts)
