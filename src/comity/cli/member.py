@@ -308,7 +308,7 @@ def remove(
 
 
 def _confirm_losses(node: int, leader: NodeStatus, url: str, yes: bool) -> NodeStatus:
-    """Warn of what the removal loses, and at a terminal, ask whether to go on. Return the current leader."""
+    """Warn if the removal loses keyspaces, and ask for confirmation at a terminal. Return the leader."""
     import redis
 
     from comity.ops.member_checks import removal_losses

@@ -585,9 +585,9 @@ async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     clock = loop.time
     extension = driver.host.context.timeout_extension
     reclaimer = MemoryReclaimer(clock(), lambda elements: driver.deliver(extension.on_progress, elements))
-    governor = CacheGovernor(budget_bytes, driver.host.cache_pool)
+    caches = CacheGovernor(budget_bytes, driver.host.cache_pool)
     # Not in the middle of a turn.
-    extension.request_listeners.append(lambda count, size: loop.call_soon(governor.make_room, count, size))
+    extension.request_listeners.append(lambda count, size: loop.call_soon(caches.make_room, count, size))
     while True:
-        await asyncio.sleep(min(governor.poll(), RECLAIM_INTERVAL_S / 4))
-        reclaimer.poll(clock(), governor.is_tight, driver.host.context.memory.has_large_requests)
+        await asyncio.sleep(min(caches.poll(), RECLAIM_INTERVAL_S / 4))
+        reclaimer.poll(clock(), caches.is_tight, driver.host.context.memory.has_large_requests)

@@ -16,6 +16,7 @@ from typing import IO
 from comity.keyspaces.catalogue import DestructiveEvent
 from comity.ops.backup_control import cluster_id
 from comity.ops.deploy import agent
+from comity.ops.deploy.cluster import TOKEN_LIFETIME_S
 from comity.ops.deploy.deployment import Deployment
 from comity.ops.deploy.host import Host, HostError, HostUnreachableError
 from comity.ops.deploy.plan import Plan, refuse
@@ -29,7 +30,6 @@ QUESTION_END = b"[y/N]:"
 INCOMPLETE = "the restore is incomplete"
 """How `comity restore --partial` fails once it has restored all that it can."""
 FINISHED_FOLDER = "undone"
-TOKEN_LIFETIME_S = 86_400
 
 
 def plan_undo(deployment: Deployment, number: int | None, options: Sequence[str]) -> Plan:

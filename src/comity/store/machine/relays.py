@@ -16,8 +16,8 @@ from comity.store.state.index_definition import Definition
 class Relays:
     """Keeps an indexer in the chain while `context` has search indexes, and a recorder while its feed is on.
 
-    `local` is the node's end of the chain. `on_changed` is told whether entries need `end_entry`, and whether
-    the feed lets them reclaim expired data, at first and whenever that may have changed.
+    `local` is the node's end of the chain. `on_changed` is called at first and after each change, with two
+    flags: whether entries need `end_entry`, and whether the feed lets them reclaim expired data.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A large batch shares memory with its log entry, wherever it arrives and whoever leads in the end."""
+"""A large batch shares memory with its log entry, at any node and across a change of leader."""
 
 import pytest
 from tests.support.memory_cluster import Cluster, encode
