@@ -10,7 +10,7 @@ from tests.support.state_machines import SMALL, Log, Replica, words
 from comity.formats.versions import WITH_LARGE_COLLECTIONS
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
-from comity.store.execution import INTERNAL_ERROR
+from comity.store.execution import INTERNAL_ERROR, execute
 from comity.store.limits import StoreLimits
 from comity.store.types import large_sort, set_algebra
 from comity.store.types.streams import pel
@@ -188,6 +188,24 @@ def test_rewriting_a_long_list_keeps_no_object_for_each_element(monkeypatch, com
     finally:
         tracemalloc.stop()
     assert held_bytes < count * sys.getsizeof(b"other") * 0.7
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "before_member"),
+    [(b"SADD", []), (b"RPUSH", []), (b"LPUSH", []), (b"ZADD", [b"0"]), (b"ZADD", [b"1.5"])],
+)
+def test_adding_many_elements_needs_less_than_a_reference_for_each_argument(name, before_member):
+    count, context = 5000, Replica(Log()).machine.context
+    args = [name, b"k", *(word for number in range(count) for word in (*before_member, b"m%d" % number))]
+    tracemalloc.start()
+    try:
+        reply = execute(context, args)
+        stored_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert reply == b":%d\r\n" % count
+    assert peak_bytes - stored_bytes < 6 * len(args)
 
 
 def stored_rows(replica: Replica) -> list[tuple[bytes, bytes]]:

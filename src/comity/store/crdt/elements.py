@@ -105,9 +105,9 @@ def hincrby(changes: Changes, args: list[bytes]) -> bytes:
 
 def zadd(changes: Changes, args: list[bytes]) -> bytes:
     """Each score is a last-writer-wins register, ordered by timestamp and then node ID."""
-    options, pairs = parse_zadd_options(args)
-    scores = [sortable_score(parse_score(None, text)) for text in pairs[::2]]
-    before = zip(_put(changes, SORTED_SET, pairs[1::2], scores), scores, strict=True)
+    options, first = parse_zadd_options(args)
+    scores = [sortable_score(parse_score(None, text)) for text in args[first::2]]
+    before = zip(_put(changes, SORTED_SET, args[first + 1 :: 2], scores), scores, strict=True)
     return number(sum([old != score if options else old is None for old, score in before]))
 
 

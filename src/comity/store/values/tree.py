@@ -354,13 +354,14 @@ class Tree:
             self.root = split(self.nodes, *self._writable_leaf_at(0 if left else length - 1))
         return length
 
-    def extend(self, values: Sequence[bytes], *, left: bool = False) -> None:
-        """Push each value in turn, filling a whole leaf at a time."""
-        rows, sizes, start = self.nodes.rows, list(map(len, values)), 0
+    def extend(self, values: Sequence[bytes], *, left: bool = False, start: int = 0) -> None:
+        """Push each value from index `start` on in turn, filling a whole leaf at a time."""
+        rows = self.nodes.rows
         while start < len(values):
             path, leaf = self._writable_edge(left)
             room = (rows.leaf_entries if path else rows.max_inline_entries) - len(leaf.values)
-            totals = [] if room <= 0 or rows.journals else list(accumulate(sizes[start : start + room]))
+            fitting = () if room <= 0 or rows.journals else values[start : start + room]
+            totals = list(accumulate(map(len, fitting)))
             if count := bisect_right(totals, MAX_LEAF_BYTES - leaf.size):
                 if left:
                     leaf.values[:0] = values[start : start + count][::-1]
@@ -372,7 +373,7 @@ class Tree:
             if start == len(values):
                 return
             if path and not rows.journals and len(leaf.values) <= rows.leaf_entries:
-                self._count_added(path, 1, sizes[start])
+                self._count_added(path, 1, len(values[start]))
                 self.root = split_off(self.nodes, path, leaf, values[start], left)
             else:
                 self._finish_insert(path, leaf, 0 if left else len(leaf.values), 0, values[start])

@@ -83,7 +83,7 @@ def _push_command(left: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(args) == 3:
         return b":%d\r\n" % _push(ctx, args[1], args[2], left)
     value = ctx.for_update(args[1], LIST)
-    value.trees[0].extend(args[2:], left=left)
+    value.trees[0].extend(args, left=left, start=2)
     ctx.save(args[1], value)
     ctx.signal_ready(args[1])
     return number(len(value.trees[0]))

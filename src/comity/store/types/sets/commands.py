@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import filterfalse
+from itertools import filterfalse, islice
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -30,7 +30,6 @@ from comity.store.types.elements import (
     charge_returned_elements,
     check_removal,
     member_key,
-    member_keys,
     members_of,
     random_positions,
     scan_elements,
@@ -82,12 +81,14 @@ def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.save(args[1], value)
         return ONE
     value = ctx.for_update(args[1], SET)
-    added = list(filterfalse(value.trees[0].put, member_keys(args[2:])))
-    if not added:
+    added = filterfalse(value.trees[0].put, map(member_key, islice(args, 2, None)))
+    first = list(islice(added, SMALL_COLLECTION_ELEMENTS + 1))  # A larger set keeps no order of insertion.
+    if not first:
         return ZERO
-    note_inserted(ctx, value, added)
+    count = len(first) + sum(map(bool, added))
+    note_inserted(ctx, value, first)
     ctx.save(args[1], value)
-    return b":%d\r\n" % len(added)
+    return b":%d\r\n" % count
 
 
 def srem(ctx: CommandContext, args: list[bytes]) -> bytes:

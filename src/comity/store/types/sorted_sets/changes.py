@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import islice
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -49,23 +50,23 @@ _OPTIONS = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 NOT_A_NUMBER = b"ERR resulting score is not a number (NaN)"
 
 
-def parse_zadd_options(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
-    """Split the arguments of ZADD into its validated options and its alternating scores and members."""
+def parse_zadd_options(args: list[bytes]) -> tuple[frozenset[bytes], int]:
+    """Return the validated options of ZADD, and the index of its first score."""
     at = 2
     while at < len(args) and args[at].upper() in _OPTIONS:
         at += 1
     if at == 2 and not len(args) % 2:
-        return _NO_OPTIONS, args[2:]
-    options, pairs = frozenset(word.upper() for word in args[2:at]), args[at:]
-    if len(pairs) % 2 or not pairs:
+        return _NO_OPTIONS, at
+    options, rest = frozenset(word.upper() for word in args[2:at]), len(args) - at
+    if rest % 2 or not rest:
         raise syntax_error()
     if {b"NX", b"XX"} <= options:
         raise CommandError(b"ERR XX and NX options at the same time are not compatible")
     if len(options & {b"NX", b"GT", b"LT"}) > 1:
         raise CommandError(b"ERR GT, LT, and/or NX options at the same time are not compatible")
-    if b"INCR" in options and len(pairs) > 2:
+    if b"INCR" in options and rest > 2:
         raise CommandError(b"ERR INCR option supports a single increment-element pair")
-    return options, pairs
+    return options, at
 
 
 def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -81,17 +82,18 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
         elif not score:
             restore_zero(value, args[3], old)
         return ONE if old is None else ZERO
-    options, pairs = parse_zadd_options(args)
-    scores = [parse_score(ctx, text) for text in pairs[::2]]
+    options, first = parse_zadd_options(args)
+    scores = [parse_score(ctx, text) for text in islice(args, first, None, 2)]
+    pairs = zip(islice(args, first + 1, None, 2), scores, strict=True)
     value = ctx.for_update(args[1], SORTED_SET)
     added = changed = 0
     if not options:
         zeros: dict[bytes, float | None] = {}
-        for member, score in zip(pairs[1::2], scores, strict=True):
+        for member, score in pairs:
             old = put(value, member, score)
             added += old is None
             changed += old != score
-            if not score:
+            if not (score or changed):
                 zeros.setdefault(member, old)
         if changed:
             ctx.save(args[1], value)
@@ -101,7 +103,7 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
                 restore_zero(value, member, old)
         return number(added)
     reply = ctx.null
-    for member, given in zip(pairs[1::2], scores, strict=True):
+    for member, given in pairs:
         score = given
         old = value.trees[0].get(member_key(member))
         if (old is None and b"XX" in options) or (old is not None and b"NX" in options):
