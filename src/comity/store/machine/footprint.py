@@ -58,7 +58,7 @@ class Footprint:
             elif (command := TABLE.get(name) or INTERNAL.get(name)) and arity_fits(command, len(args)):
                 keys = keys_of(command, args)
                 if keys and name not in INTERNAL and "connection" not in command.flags:
-                    self.commands.append((args, keys))
+                    self.commands.append((args.copy(), keys))  # A request's own list can change.
             self.keys += keys or ()
             if nested and depth < MAX_NESTING:
                 self.add_commands(context, nested, depth + 1)

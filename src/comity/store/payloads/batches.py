@@ -162,15 +162,15 @@ def decode_batch(data: bytes | memoryview) -> Batch:
 
 
 def decode_batch_sharing(data: bytes | memoryview, commands: list[list[bytes]]) -> Batch:
-    """Return the `decode_batch` of a well-formed batch. If it consists of `commands`, it uses their arguments
-    instead of a new object for each.
+    """Return the `decode_batch` of a well-formed batch. If it consists of `commands`, it uses that list
+    instead of a new object for each argument. The state machine neither changes nor keeps it.
     """
     fields = _decode_fields(data)
     encoded, fields[_COMMANDS_FIELD] = fields[_COMMANDS_FIELD], msgspec.Raw(_encode(()))
     batch = _decode_batch(_encode(fields))
     is_plain = not batch.normalized and set(map(type, chain.from_iterable(commands))) == {bytes}
     if is_plain and encoded == msgspec.Raw(_encode(commands)):
-        return msgspec.structs.replace(batch, commands=[args.copy() for args in commands])
+        return msgspec.structs.replace(batch, commands=commands)
     return decode_batch(data)
 
 

@@ -1,11 +1,16 @@
 """A large batch shares memory with its log entry, at any node and across a change of leader."""
 
+import gc
+
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
+from tests.support.slow_disk import SlowDiskCluster
 
 from comity.node.groups.log import batching, proposer, writes
+from comity.store.machine.footprint import Footprint
 from comity.store.payloads.batches import decode_batch, decode_batch_sharing, encode_batch
+from comity.store.values.tree import Tree
 
 GATEWAY, REPLICAS = 1, (2, 3, 4)
 LONG = bytes(range(256)) * 600
@@ -80,6 +85,30 @@ def test_origin_stores_the_arguments_that_it_has_parsed(cluster):
             if (node, client) not in cluster.replies:
                 cluster.run(1)
         assert replica.machine.context.cell(key)[0].trees[0].at(0)[1] is pending.builder.commands[0][2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("min_shared", "copies"), [(100, 1), (writes.MIN_SHARED_ARGUMENTS, 2)])
+def test_reading_ahead_adds_no_copy_of_the_arguments(monkeypatch, min_shared, copies):
+    """Without sharing, the node has the client's request, and decodes the entry as a follower does."""
+    monkeypatch.setattr(writes, "MIN_SHARED_ARGUMENTS", min_shared)
+    cluster, counts = SlowDiskCluster(1), []
+
+    def counting(method):
+        def call(*args, **options):
+            lists = [each for each in gc.get_objects() if type(each) is list]
+            commands = [each for each in lists if len(each) == 2 + len(ELEMENTS) and each[1] == b"counted"]
+            counts.append(len({id(each[2]) for each in commands}))
+            return method(*args, **options)
+
+        return call
+
+    gc.collect()
+    monkeypatch.setattr(Footprint, "add_commands", counting(Footprint.add_commands))
+    monkeypatch.setattr(Tree, "extend", counting(Tree.extend))
+    cluster.pause_loop_reads()
+    assert cluster.complete(("RPUSH", "counted", *ELEMENTS)) == b":%d\r\n" % len(ELEMENTS)
+    assert counts == [copies, copies]
 
 
 @pytest.mark.parametrize(

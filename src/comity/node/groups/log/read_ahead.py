@@ -120,6 +120,8 @@ class ReadAhead:
         if preparation.is_early:
             preparation.revise(self._footprint_of(first))
         if preparation.advance():
+            if not self._replica.machine.indexes_lag:  # The entry is decoded again and applied at once.
+                preparation.footprint = Footprint()
             return True
         keys = 0
         for entry in islice(entries, 1, MAX_ENTRIES):
