@@ -44,7 +44,7 @@ GOVERNOR_STEPS = 8
 GOVERNOR_INTERVAL_S = 0.5
 MAX_GROWTH_BYTES_PER_S = 256 << 20
 """A process is measured less often while it could not reach `HIGH_WATER` at this rate."""
-REQUEST_COPIES, ARGUMENT_OVERHEAD_BYTES = 3, 128
+REQUEST_COPIES, ARGUMENT_OVERHEAD_BYTES = 3, 192
 """A request needs this many times its size, and this much more for each argument."""
 _NEVER = (1 << 31) - 1
 
@@ -75,30 +75,50 @@ class CacheGovernor:
         self._budget_bytes, self._pool = budget_bytes, pool
         self._full_bytes = pool.limit_bytes
         self._steps = GOVERNOR_STEPS
+        self._trimmed_bytes = 0
+        """The size of the process after the last trim, or 0 if there was none since `poll`."""
 
     def poll(self) -> float:
         """Measure the process and resize the caches. Return the seconds until the next call is due."""
+        self._trimmed_bytes = 0
         high_bytes, steps = HIGH_WATER * self._budget_bytes, self._steps
         if (used_bytes := anonymous_bytes()) > high_bytes:
             steps = max(1, steps // 2)
         elif used_bytes < LOW_WATER * self._budget_bytes:
             steps = min(GOVERNOR_STEPS, steps + 1)
-        self._resize(steps)
+        if steps != self._steps:
+            self._resize(steps)
         return max(GOVERNOR_INTERVAL_S, (high_bytes - used_bytes) / MAX_GROWTH_BYTES_PER_S)
 
-    def make_room(self, arguments: int, size: int) -> None:
+    def make_room(self, arguments: int, size: int) -> bool:
         """Shrink the caches and trim the heap if a request with this many arguments and bytes would take the
         process above `HIGH_WATER`. It grows too quickly for `poll`.
+
+        Return True if the request is so large that other memory should be freed too, at most once per `poll`.
         """
         needed_bytes = REQUEST_COPIES * size + ARGUMENT_OVERHEAD_BYTES * arguments
-        if anonymous_bytes() + needed_bytes > HIGH_WATER * self._budget_bytes:
-            self._resize(1)
+        if anonymous_bytes() + needed_bytes <= HIGH_WATER * self._budget_bytes:
+            return False
+        is_first = not self._trimmed_bytes
+        self._resize(1)  # Even if they are small already, a flush may have refilled them.
+        self._trim_if_grown()
+        return is_first and needed_bytes > (1 - HIGH_WATER) * self._budget_bytes
+
+    def on_long_turn(self) -> None:
+        """Trim the heap while a turn takes the process above `HIGH_WATER`. Python's small objects cannot use
+        the memory that malloc keeps, such as that of a request's buffers.
+        """
+        if self.is_tight:
+            self._trim_if_grown()
+
+    def _trim_if_grown(self) -> None:
+        if anonymous_bytes() > self._trimmed_bytes + self._budget_bytes // TRIM_DIVISOR:
             trim_heap()
+            self._trimmed_bytes = anonymous_bytes()
 
     def _resize(self, steps: int) -> None:
-        if steps != self._steps:
-            self._steps = steps
-            self._pool.resize(self._full_bytes * steps // GOVERNOR_STEPS)
+        self._steps = steps
+        self._pool.resize(self._full_bytes * steps // GOVERNOR_STEPS)
 
     @property
     def is_tight(self) -> bool:

@@ -586,8 +586,14 @@ async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     extension = driver.host.context.timeout_extension
     reclaimer = MemoryReclaimer(clock(), lambda elements: driver.deliver(extension.on_progress, elements))
     caches = CacheGovernor(budget_bytes, driver.host.cache_pool)
+
+    def make_room(arguments: int, size: int) -> None:
+        if caches.make_room(arguments, size):
+            driver.deliver(driver.host.jobs.sync_soon)  # This frees the memtable and applied log entries.
+
     # Not in the middle of a turn.
-    extension.request_listeners.append(lambda count, size: loop.call_soon(caches.make_room, count, size))
+    extension.request_listeners.append(lambda count, size: loop.call_soon(make_room, count, size))
+    extension.long_turn_listeners.append(caches.on_long_turn)
     while True:
         await asyncio.sleep(min(caches.poll(), RECLAIM_INTERVAL_S / 4))
         reclaimer.poll(clock(), caches.is_tight, driver.host.context.memory.has_large_requests)

@@ -74,6 +74,17 @@ def test_notice_that_waits_for_the_end_of_a_long_turn_is_not_enough(cluster):
     assert len(notices) == 1
 
 
+def test_listeners_hear_of_work_that_an_earlier_notice_covers(cluster):
+    slow_down(cluster, 1, 500)
+    extension, heard = cluster.hosts[1].context.timeout_extension, []
+    assert extension.expect_request(1_000_000, 0)
+    extension.request_listeners.append(lambda arguments, size: heard.append(arguments))
+    extension.long_turn_listeners.append(lambda: heard.append("turn"))
+    assert not any(extension.expect_request(arguments, 0) for arguments in (100, 500_000))
+    extension.on_progress(0)
+    assert heard == [500_000, "turn"]
+
+
 def test_short_turn_sends_no_notice(cluster):
     notices = slow_down(cluster, leader_of(cluster), 20)
     assert cluster.call(leader_of(cluster), STORE) == b":1000\r\n"

@@ -82,6 +82,27 @@ def test_room_is_made_only_for_a_request_that_needs_it(
     assert (pool.limit_bytes, trim.call_count) == (100 if trims else 800, trims)
 
 
+def test_heap_is_trimmed_again_only_after_growth(monkeypatch: pytest.MonkeyPatch) -> None:
+    governor, trim = memory.CacheGovernor(1000, CachePool(800, list)), Mock()
+    monkeypatch.setattr(memory, "trim_heap", trim)
+    for used, trims in ((790, 0), (810, 1), (820, 1), (850, 2)):
+        monkeypatch.setattr(memory, "anonymous_bytes", Mock(return_value=used))
+        governor.on_long_turn()
+        assert trim.call_count == trims
+
+
+@pytest.mark.parametrize(("size", "is_huge"), [(50, False), (100, True)])
+def test_only_a_huge_request_asks_for_other_memory_and_once_per_poll(
+    monkeypatch: pytest.MonkeyPatch, size: int, is_huge: bool
+) -> None:
+    governor = memory.CacheGovernor(1000, CachePool(800, list))
+    monkeypatch.setattr(memory, "anonymous_bytes", lambda: 750)
+    monkeypatch.setattr(memory, "trim_heap", Mock())
+    for _ in range(2):
+        assert [governor.make_room(0, size), governor.make_room(0, size)] == [is_huge, False]
+        governor.poll()
+
+
 @pytest.mark.parametrize(
     ("flags", "sizes"),
     [

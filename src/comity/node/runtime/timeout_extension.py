@@ -71,7 +71,9 @@ class TimeoutExtension:
         self.tick_listeners: list[Callable[[], None]] = []
         """Called every `STALL_CHECK_NS` during an extension."""
         self.request_listeners: list[Callable[[int, int], object]] = []
-        """Called with the arguments and bytes of a request whenever `expect_request` announces it."""
+        """Called with the arguments and bytes of a request whenever `expect_request` finds it large."""
+        self.long_turn_listeners: list[Callable[[], None]] = []
+        """Called in the middle of a long turn, at each report of progress."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:
@@ -80,11 +82,12 @@ class TimeoutExtension:
 
         The node notifies its peers at the end of this turn, if the cluster format has that message.
         """
-        if self._expect(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE):
-            for listener in self.request_listeners:
-                listener(arguments, size)
-            return True
-        return False
+        duration_ns = arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE
+        if duration_ns < MIN_EXTENSION_NS:
+            return False
+        for listener in self.request_listeners:
+            listener(arguments, size)
+        return self._expect(duration_ns)
 
     def begin_wait(self, task: object, began_ns: int = NEVER) -> None:
         """Keep the timeouts of all nodes ahead of the duration of a task, until `end_wait`. It may continue
@@ -116,6 +119,9 @@ class TimeoutExtension:
         elapsed_ns = clock_ns - self._now_ns()
         turn_ns = elapsed_ns + upcoming_elements * NS_PER_ELEMENT
         needed_ns = min(LONG_TURN_MARGIN_NS + STALL_FACTOR * turn_ns, MAX_EXTENSION_NS)
+        if elapsed_ns >= LONG_TURN_NS:
+            for listener in self.long_turn_listeners:
+                listener()
         is_unsent = self._queued_ns == self._now_ns()
         if turn_ns >= LONG_TURN_NS and (is_unsent or not self._is_announced(needed_ns, clock_ns)):
             self._queued_ns = -1
