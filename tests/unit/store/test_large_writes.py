@@ -8,13 +8,16 @@ import pytest
 from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.formats.versions import WITH_LARGE_COLLECTIONS
+from comity.store.commands import migration
+from comity.store.commands.excerpts import encode_fetch
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
 from comity.store.execution import INTERNAL_ERROR, execute
 from comity.store.limits import StoreLimits
-from comity.store.types import large_sort, set_algebra
+from comity.store.scripts.fetched_keys import FetchedKeys
+from comity.store.types import element_transfer, large_sort, set_algebra
 from comity.store.types.streams import pel
-from comity.store.values import rows, tree, value
+from comity.store.values import packing, rows, tree, value
 
 SIZE = 120
 TEMPLATES = """
@@ -97,6 +100,7 @@ def use_small_steps(monkeypatch) -> None:
     monkeypatch.setattr(value, "REBUILD_RATIO", 1)
     monkeypatch.setattr(large_sort, "RUN_ITEMS", 8)
     monkeypatch.setattr(large_sort, "SAMPLES_PER_RUN", 2)
+    monkeypatch.setattr(packing, "CHUNK_ITEMS", 7)
     monkeypatch.setattr(set_algebra, "STEP_MEMBERS", 7)
     monkeypatch.setattr(pel, "STEP_IDS", 7)
 
@@ -208,6 +212,68 @@ def test_adding_many_elements_needs_less_than_a_reference_for_each_argument(name
     assert peak_bytes - stored_bytes < 6 * len(args)
 
 
+def peak_bytes_of(action) -> int:
+    tracemalloc.start()
+    try:
+        action()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+LONG = 12_000
+ELEMENT_OBJECT_BYTES = sys.getsizeof(b"1234") + 8
+"""What an element costs as an object in a list."""
+
+
+@pytest.fixture
+def long_list(monkeypatch) -> Replica:
+    """A replica with the list `l` on disk, which is long compared with the steps in which it is handled."""
+    encode_every_leaf(monkeypatch)
+    monkeypatch.setattr(packing, "CHUNK_ITEMS", 100)
+    monkeypatch.setattr(large_sort, "RUN_ITEMS", 512)
+    monkeypatch.setattr(large_sort, "SAMPLES_PER_RUN", 16)
+    monkeypatch.setattr(migration, "PART_BYTES", 20_000)
+    monkeypatch.setattr(element_transfer, "CHUNK_ELEMENTS", 100)
+    replica = Replica(Log(), limits=StoreLimits(cache_bytes=10_000))
+    replica.run(
+        [b"RPUSH", b"l", *[b"%d" % (number * 7919 % 9973 if number % 2 else 1) for number in range(LONG)]]
+    )
+    replica.flush()
+    return replica
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "DESC", "ALPHA", "BY w* GET # LIMIT 1 -1", "BY none DESC"])
+def test_storing_a_sorted_list_never_holds_an_object_for_each_element(long_list, options):
+    long_list.log.commands(words(f"SORT l {options} STORE out"))
+    assert peak_bytes_of(long_list.catch_up) < LONG * ELEMENT_OBJECT_BYTES
+    assert int(long_list.run(words("LLEN out"))[0][1:]) >= LONG - 1
+
+
+@pytest.mark.slow
+def test_restoring_a_list_never_holds_an_object_for_each_element(long_list):
+    payload = long_list.run(words("DUMP l"))[0].partition(b"\r\n")[2][:-2]
+    long_list.log.commands([b"RESTORE", b"out", b"0", payload])
+    assert peak_bytes_of(long_list.catch_up) < LONG * ELEMENT_OBJECT_BYTES
+    assert long_list.run(words("LRANGE out 0 -1")) == long_list.run(words("LRANGE l 0 -1"))
+
+
+@pytest.mark.slow
+def test_copying_a_fetched_list_never_holds_an_object_for_each_element(long_list):
+    reply = long_list.run(encode_fetch(1 << 30, 0, {b"l": None}))[0].partition(b"\r\n")[2][:-2]
+    fetched, copy = FetchedKeys(0, 0), Replica(Log())
+
+    def fetch_and_copy() -> None:
+        fetched.add([b"l"], reply)
+        for args in copy_commands(b"out", fetched.cell(b"l")):
+            copy.run(args)
+
+    # The fetched list, the commands, the log and the copy.
+    assert peak_bytes_of(fetch_and_copy) < 1.5 * LONG * ELEMENT_OBJECT_BYTES
+    assert copy.run(words("LRANGE out 0 -1")) == long_list.run(words("LRANGE l 0 -1"))
+
+
 def stored_rows(replica: Replica) -> list[tuple[bytes, bytes]]:
     replica.flush()
     family = replica.machine.context.rows.family
@@ -265,9 +331,24 @@ def test_large_sort_equals_sorted(monkeypatch, distinct):
     assert large_sort.large_sorted(items) == sorted(items)
 
 
+@pytest.mark.parametrize("packer", [None, packing.STRINGS])
+@pytest.mark.parametrize("run_items", [8, 1000])
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("count", [0, 3, 150, 400])
-def test_first_sorted_equals_the_start_of_sorted(count, reverse):
-    items = random.Random(0).choices(range(50), k=300)
-    found = large_sort.first_sorted(iter(items), count, 300, reverse)
+def test_first_sorted_equals_the_start_of_sorted(monkeypatch, count, reverse, run_items, packer):
+    use_small_steps(monkeypatch)
+    monkeypatch.setattr(large_sort, "RUN_ITEMS", run_items)
+    items = random.Random(0).choices(
+        [b"%d" % number * (1 + number % 7 // 6 * 200) for number in range(50)], k=300
+    )
+    found = large_sort.first_sorted(iter(items), count, 300, reverse, packer)
     assert list(found) == sorted(items, reverse=reverse)[:count]
+
+
+@pytest.mark.parametrize("count", [0, 6, 7, 8, 30])
+def test_packed_list_returns_its_items_in_both_directions(monkeypatch, count):
+    use_small_steps(monkeypatch)
+    items = [b"%d" % number * (1000 if number == 10 else 1) for number in range(count)]
+    packed = packing.PackedList(iter(items), packing.STRINGS)
+    assert (list(packed), list(reversed(packed))) == (items, items[::-1])
+    assert (len(packed), packed.size_bytes) == (count, len(b"".join(items)))

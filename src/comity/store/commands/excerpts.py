@@ -24,7 +24,7 @@ from comity.store.types.elements import check_count
 from comity.store.values.balance import MAX_LEAF_BYTES
 from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.paged_string import PagedString, as_string
-from comity.store.values.rows import LAST_ROW, Packed, Rows, pack_node
+from comity.store.values.rows import LAST_ROW, Packed, Rows, encode_node, pack_node
 from comity.store.values.value import Value
 
 FETCH = b"COMITY.FETCH"
@@ -49,7 +49,8 @@ class Excerpt(msgspec.Struct, array_like=True, omit_defaults=True):
     last_row: int
     """The highest row (tree node) number allocated in the collection."""
     roots: list[Packed]
-    rows: dict[int, Packed]
+    rows: dict[int, msgspec.Raw]
+    """Each is a `Packed` node. They stay encoded, because they may have millions of entries in all."""
     order: bytes = b""
     """See `Value.order`."""
 
@@ -122,7 +123,7 @@ def _excerpt(
     for tree in value.trees:
         count = 0
         for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=True, right=True):
-            excerpt.rows[row] = pack_node(node)
+            excerpt.rows[row] = msgspec.Raw(encode_node(node))
             weight = min(weight + node.size + entry_bytes * node.own_entry_count, total)
             if weight > room:
                 return excerpt, weight

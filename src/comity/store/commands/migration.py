@@ -177,6 +177,7 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     value = new_value(kind, ctx.rows) if part.first else ctx.for_update(args[1], kind)
     if any(number >= len(value.trees) for number, _, _ in part.trees):
         value.add_optional_trees()
+    known_rows = len(ctx.rows.dirty)
     for number, keys, values in _joined_runs(part) if ctx.rows.allows_batches else part.trees:
         tree = value.trees[number]
         if not len(tree):
@@ -188,6 +189,8 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             for held in values:
                 tree.insert(len(tree), held)
+    if ctx.rows.is_worth_encoding(value.element_count):
+        ctx.rows.encode_leaves_after(known_rows)
     if not kind.has_field_ttls:  # `CommandContext.save` maintains the metadata of a hash.
         value.metadata = part.facts
     if part.first:

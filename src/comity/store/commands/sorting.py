@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import pairwise
+from collections.abc import Iterable, Sequence
+from itertools import islice, pairwise
+
+import msgspec
 
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
@@ -19,14 +21,25 @@ from comity.store.types.elements import (
     stepwise,
 )
 from comity.store.types.hashes.transfer import field_of
-from comity.store.types.large_sort import first_sorted, large_sorted
+from comity.store.types.large_sort import first_sorted
 from comity.store.types.lists.transfer import new_list
 from comity.store.types.registry import type_of
 from comity.store.types.sorted_sets.order import SCORE_BYTES, sortable_score
 from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.packing import STRINGS, PackedList, Packer
 from comity.store.values.paged_string import PagedString, as_string
 
 NOT_A_NUMBER = b"ERR One or more scores can't be converted into double"
+
+_WEIGHTED: Packer[tuple[bool, bytes, bytes]] = Packer(
+    msgspec.msgpack.Decoder(list[tuple[bool, bytes, bytes]]).decode,
+    lambda items: sum([len(weight) + len(element) for _, weight, element in items]),
+)
+"""Packs what ALPHA compares: whether an element has a weight, the weight, and the element."""
+_LOOKED_UP: Packer[bytes | None] = Packer(
+    msgspec.msgpack.Decoder(list[bytes | None]).decode, lambda items: sum(map(len, filter(None, items)))
+)
+"""Packs the results of GET patterns."""
 
 
 class _Options:
@@ -68,16 +81,17 @@ def key_patterns(args: Sequence[bytes]) -> list[bytes]:
     return [pattern for option, pattern in pairs if option.upper() in (b"BY", b"GET") and b"*" in pattern]
 
 
-def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]:
+def _elements(ctx: CommandContext, key: bytes) -> tuple[PackedList[bytes], bool, bool]:
     """Return (elements, whether the collection is ordered, whether it is ordered by score)."""
     cell = ctx.cell(key)
     if cell is None:
-        return [], True, False
+        return PackedList((), STRINGS), True, False
     value = cell[0]
     if (sortable := type_of(value).sortable) is None:
         raise CommandError(WRONG_TYPE)
     ctx.charge_visits(check_count(ctx, len(value.trees[0])))
-    return sortable(ctx, value)
+    elements, ordered, ranked = sortable(ctx, value)
+    return PackedList(elements, STRINGS), ordered, ranked
 
 
 def _resolve_pattern(
@@ -108,7 +122,7 @@ def _resolve_pattern(
     return joined[key]
 
 
-def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[bytes]:
+def _sorted(ctx: CommandContext, options: _Options, found: PackedList[bytes]) -> Iterable[bytes]:
     """Sort the elements, and return them at least up to the end of LIMIT."""
     joined: dict[bytes, bytes] = {}
     count = max(0, options.start) + options.count if options.count >= 0 else len(found)
@@ -117,46 +131,55 @@ def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[
     )
     if options.alphabetic:
         order = ((weight is not None, weight or b"", element) for weight, element in weighted)
-        return [element for _, _, element in first_sorted(order, count, len(found), options.reverse)]
+        return (each for _, _, each in first_sorted(order, count, len(found), options.reverse, _WEIGHTED))
     places = (
         sortable_score(0.0 if weight is None else parse_score(ctx, weight, NOT_A_NUMBER)) + element
         for weight, element in weighted
     )
     # Even with a count of 0, a weight that is no number is an error.
-    return [place[SCORE_BYTES:] for place in first_sorted(places, count or 1, len(found), options.reverse)]
+    first = first_sorted(places, count or 1, len(found), options.reverse, STRINGS)
+    return (place[SCORE_BYTES:] for place in first)
+
+
+def _selected(ctx: CommandContext, options: _Options, key: bytes) -> PackedList[bytes]:
+    """Return the elements within LIMIT, in their final order."""
+    found, ordered, ranked = _elements(ctx, key)
+    is_corrected = ctx.format >= WITH_CORRECTED_REPLIES
+    arranged: Iterable[bytes] = found
+    if not options.keeps_order or (
+        not is_corrected and (options.by_pattern == b"#" or b"*" in options.by_pattern)
+    ):
+        arranged = _sorted(ctx, options, found)
+    elif not ordered:
+        arranged = first_sorted(found, len(found), len(found), packer=STRINGS)
+    elif options.reverse and (ranked or is_corrected):
+        arranged = reversed(found)
+    start = min(max(0, options.start), len(found))
+    stop = min(start + options.count, len(found)) if options.count >= 0 else None
+    return PackedList(islice(arranged, start, stop), STRINGS)
 
 
 def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SORT and SORT_RO: sort a list, a set or a sorted set."""
     options = _Options(args[2:], stores=args[0].upper() == b"SORT")
-    found, ordered, ranked = _elements(ctx, args[1])
-    is_corrected = ctx.format >= WITH_CORRECTED_REPLIES
-    if not options.keeps_order or (
-        not is_corrected and (options.by_pattern == b"#" or b"*" in options.by_pattern)
-    ):
-        found = _sorted(ctx, options, found)
-    elif not ordered:
-        found = large_sorted(found)
-    elif options.reverse and (ranked or is_corrected):
-        found.reverse()
-    start = max(0, options.start)
-    found = found[start : start + options.count] if options.count >= 0 else found[start:]
+    found = _selected(ctx, options, args[1])
     ctx.charge_visits(check_count(ctx, len(found) * max(1, len(options.get_patterns))))
     joined: dict[bytes, bytes] = {}
-    shown: Sequence[bytes | None] = found
+    shown: PackedList[bytes] | PackedList[bytes | None] = found
     if options.get_patterns:
-        shown = [
+        results = (
             _resolve_pattern(ctx, pattern, element, joined)
             for element in stepwise(ctx, found)
             for pattern in options.get_patterns
-        ]
-    size = sum([len(each or b"") for each in shown])
-    ctx.charge_bytes(size, ENTRY_BYTES * len(shown))
+        )
+        shown = PackedList(results, _LOOKED_UP)
+    ctx.charge_bytes(shown.size_bytes, ENTRY_BYTES * len(shown))
     if options.store_key is None:
         return array_reply(ctx, len(shown), (ctx.null if each is None else bulk(each) for each in shown))
     ctx.delete(options.store_key)
     if shown:
-        ctx.put(options.store_key, new_list(ctx, [each or b"" for each in shown]))
+        stored = found if shown is found else PackedList((each or b"" for each in shown), STRINGS)
+        ctx.put(options.store_key, new_list(ctx, stored))
     return number(len(shown))
 
 

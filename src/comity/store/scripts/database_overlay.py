@@ -298,6 +298,15 @@ class DatabaseOverlay(Overlay):
         self._recorders[transfer.target_database].record_transfer(transfer.target_key, event)
         return replies.ONE
 
+    def release_rows(self) -> None:
+        """Free the fetched and the written rows before the `outcomes` are committed, which copies those
+        several times. Nothing can run on this overlay or its fetched keys afterwards.
+        """
+        for fetched in self._fetched.values():
+            fetched.partial_rows.dirty = {}
+        for recorder in self._recorders.values():
+            recorder.overlay.rows.dirty = {}
+
     def outcomes(self) -> dict[int, Outcome]:
         """Return the reads and writes of each database. They are valid only if no keys remain to be fetched
         afterwards.

@@ -306,6 +306,7 @@ class OutcomeRecorder:
     def outcome(self) -> Outcome:
         """Return what the commands have read and written. It is valid only if no keys are missing."""
         overlay, senders = self.overlay, self.overlay.senders
+        overlay.effects = []  # The outcome replaces them, and may be as large.
         outcome: Outcome = []
         for key, read in overlay.reads.items():
             cell = overlay.dirty.get(key)

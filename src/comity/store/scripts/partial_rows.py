@@ -6,7 +6,17 @@ from comity.store.commands.excerpts import Excerpt
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError
 from comity.store.values.node import ENTRY_BYTES, Node
-from comity.store.values.rows import LAST_ROW, ROW_BITS, SHARED_EPOCH, Rows, ValueRows, pack_node, unpack_node
+from comity.store.values.rows import (
+    LAST_ROW,
+    ROW_BITS,
+    SHARED_EPOCH,
+    Rows,
+    ValueRows,
+    compact,
+    decode,
+    pack_node,
+    unpack_node,
+)
 from comity.store.values.tree import Tree
 from comity.store.values.value import KINDS, Value
 
@@ -71,8 +81,10 @@ class PartialRows(Rows):
         same one.
         """
         number, kind = self.allocate_value_id(), KINDS[excerpt.kind]
-        for row, node in excerpt.rows.items():
-            self.add(number << ROW_BITS | row, unpack_node(node, number))
+        is_large = self.is_worth_encoding(len(excerpt.rows) * self.leaf_entries)
+        for row, record in excerpt.rows.items():
+            node = unpack_node(decode(record), number)
+            self.add(number << ROW_BITS | row, compact(node) if is_large else node)
         rows = ValueRows(self, number, excerpt.last_row)
         roots = [unpack_node(root, number) for root in excerpt.roots]
         trees = tuple([Tree(rows, root, kind.valued[at], at) for at, root in enumerate(roots)])

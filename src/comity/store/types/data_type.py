@@ -239,7 +239,7 @@ class DataType:
     preview: Preview
     event_value: Callable[[Value, int], bytes | None] | None
     """Returns what the change feed records of a `Value`, or None if that is longer than the given bytes."""
-    sortable: Callable[[CommandContext, Value], tuple[list[bytes], bool, bool]] | None
+    sortable: Callable[[CommandContext, Value], tuple[Iterable[bytes], bool, bool]] | None
     """Returns what SORT needs: the elements, whether they have an order, and whether that is by score."""
     gossip_command: Callable[[bytes, list[bytes], list[Any]], list[bytes]] | None
     """Turns keys and values of the first tree into one command that adds them in a gossip keyspace."""

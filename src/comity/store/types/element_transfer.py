@@ -24,6 +24,7 @@ from comity.store.types.data_type import (
 from comity.store.types.elements import check_count, check_decoded, members_of
 from comity.store.types.small_order import inserted
 from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.packing import STRINGS, PackedList
 from comity.store.values.value import Value
 
 CHUNK_ELEMENTS = 2000
@@ -40,7 +41,7 @@ class Elements(NamedTuple):
     """Converts keys and values of the first tree."""
     command: Callable[[bytes, list[bytes]], list[bytes]]
     """Returns the command that adds elements to a key."""
-    build: Callable[[CommandContext, list[bytes]], Value]
+    build: Callable[[CommandContext, PackedList[bytes]], Value]
     """Returns a new value with the elements, or raises `FormatError`."""
 
     def commands(self, key: bytes, elements: Iterable[bytes]) -> Iterator[Words]:
@@ -101,28 +102,31 @@ class _Codec(NamedTuple):
 
 def read_payload(
     reader: Reader, decode: Decoder, width: int, ctx: CommandContext | None = None
-) -> list[bytes]:
+) -> PackedList[bytes]:
     """Return all elements of a payload, or raise `FormatError`. With `ctx`, stop at a command's limits."""
-    found: list[bytes] = []
-    size = 0
-    for chunk in chunks(chain.from_iterable(decode(reader)), width):
-        found += chunk
-        if ctx is not None:
-            size += sum(map(len, chunk))
-            check_decoded(ctx, len(found) // width, size)
+
+    def checked_chunks() -> Iterator[list[bytes]]:
+        count = size = 0
+        for chunk in chunks(chain.from_iterable(decode(reader)), width):
+            if ctx is not None:
+                count, size = count + len(chunk), size + sum(map(len, chunk))
+                check_decoded(ctx, count // width, size)
+            yield chunk
+
+    found = PackedList(chain.from_iterable(checked_chunks()), STRINGS)
     reader.expect_end()
     if not found:
         raise FormatError("the value is empty")
     return found
 
 
-def charge_elements(ctx: CommandContext, found: list[bytes], width: int) -> None:
+def charge_elements(ctx: CommandContext, found: PackedList[bytes], width: int) -> None:
     """Count the work of restoring items that have `width` elements each."""
     items = len(found) // width
     ctx.charge_visits(
         check_count(ctx, items if ctx.format >= WITH_LARGE_COLLECTIONS else items * min(width, 2))
     )
-    ctx.charge_bytes(sum(map(len, found)), ENTRY_BYTES * len(found))
+    ctx.charge_bytes(found.size_bytes, ENTRY_BYTES * len(found))
 
 
 def distinct(names: list[bytes]) -> list[bytes]:

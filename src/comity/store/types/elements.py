@@ -23,6 +23,7 @@ from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
 
 T = TypeVar("T")
+Places = TypeVar("Places", bound=Iterable[bytes])
 
 Span = tuple[list[bytes], list[Any]]
 """Tree keys and their values, of which a set has none."""
@@ -95,12 +96,12 @@ def check_decoded(ctx: CommandContext, count: int, size: int) -> None:
             raise LimitError(COMMAND_OUTPUT_EXCEEDED % ctx.limits.written_bytes)
 
 
-def stepwise(ctx: CommandContext, elements: Sequence[T]) -> Iterator[T]:
+def stepwise(ctx: CommandContext, elements: Iterable[T]) -> Iterator[T]:
     """Iterate over elements that are in memory, and report progress as if their leaves were loaded."""
-    size = ctx.rows.leaf_entries
-    for at in range(0, len(elements), size):
+    rest = iter(elements)
+    while some := list(islice(rest, ctx.rows.leaf_entries)):
         ctx.rows.step()
-        yield from elements[at : at + size]
+        yield from some
 
 
 def check_removal(ctx: CommandContext, count: int) -> int:
@@ -130,7 +131,7 @@ def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
     )
 
 
-def check_bytes(ctx: CommandContext, places: list[bytes]) -> list[bytes]:
+def check_bytes(ctx: CommandContext, places: Places) -> Places:
     """Return the tree keys `places`, or raise `CommandError` if one command may not hold their bytes."""
     limit = ctx.limits.written_bytes if ctx.format >= WITH_LARGE_COLLECTIONS else FORMAT_9_ELEMENT_BYTES
     if sum(map(len, places)) > limit:

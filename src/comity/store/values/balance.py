@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from itertools import islice
 from typing import Any
 
 from comity.store.values.node import Node
-from comity.store.values.rows import Rows, ValueRows
+from comity.store.values.packing import PackedList
+from comity.store.values.rows import Rows, ValueRows, compact
 
 MAX_LEAF_BYTES = 8 << 10
 """The size limit of a leaf that has more than one entry. It does not apply if splitting is disabled."""
@@ -133,21 +134,25 @@ def _merge_or_remove_child(rows: Rows, parent: Node, place: int) -> bool:
     return True
 
 
-def build(nodes: ValueRows, keys: list[bytes], values: list[Any]) -> Node:
+def build(nodes: ValueRows, keys: list[bytes], values: list[Any] | PackedList[bytes]) -> Node:
     """Return the root of a new tree of sorted entries, whose nodes are about three quarters full."""
-    rows = nodes.rows
-    root = Node(keys, values, None, rows.epoch)
-    nodes.content_bytes += root.size
-    if _fits(root, rows.max_inline_entries):
-        return root
-    step = rows.leaf_entries - rows.leaf_entries // 4
-    parts = [
-        Node(keys[at : at + step], values[at : at + step], None, rows.epoch)
-        for at in range(0, root.own_entry_count, step)
-    ]
-    level = [leaf for part in parts for leaf in _split_by_size(part)]
-    separators = [b""]
-    separators += [separator_key(left.keys[-1], right.keys[0]) for left, right in pairwise(level) if keys]
+    rows, count = nodes.rows, len(keys) or len(values)
+    if not 0 < rows.max_inline_entries < count:
+        root = Node(keys, list(values), None, rows.epoch)
+        if _fits(root, rows.max_inline_entries):
+            nodes.content_bytes += root.size
+            return root
+    level: list[Node] = []
+    separators, last_key, encodes = [b""], b"", rows.is_worth_encoding(count)
+    step, rest = rows.leaf_entries - rows.leaf_entries // 4, iter(values)
+    for at in range(0, count, step):
+        for leaf in _split_by_size(Node(keys[at : at + step], list(islice(rest, step)), None, rows.epoch)):
+            if keys:
+                if level:
+                    separators.append(separator_key(last_key, leaf.keys[0]))
+                last_key = leaf.keys[-1]
+            nodes.content_bytes += leaf.size
+            level.append(compact(leaf) if encodes else leaf)
     step = rows.inner_entries - rows.inner_entries // 4
     while len(level) > 1:
         starts = range(0, len(level), step)

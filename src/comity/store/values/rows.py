@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -58,10 +59,11 @@ class EncodedLeaf(Node):
     threads may do so at once, because a node that they share is not modified.
     """
 
-    __slots__ = ("record",)
+    __slots__ = ("_count", "record")
 
     def __init__(self, leaf: Node) -> None:
         self.counts, self.subtree_entry_count, self.epoch, self.size = None, 0, leaf.epoch, leaf.size
+        self._count = leaf.own_entry_count
         self.record: bytes | None = encode_node(leaf)
         """The stored form, or None once it is decoded."""
 
@@ -70,6 +72,32 @@ class EncodedLeaf(Node):
             self.keys, self.values, _ = decode(record)
             self.record = None
         return object.__getattribute__(self, name)
+
+    @property
+    def own_entry_count(self) -> int:
+        return super().own_entry_count if self.record is None else self._count
+
+    @property
+    def entry_count(self) -> int:
+        return self.own_entry_count
+
+    @property
+    def weight(self) -> int:
+        return self.size + ENTRY_BYTES * self.own_entry_count
+
+    def peek(self) -> Node:
+        """Return an equal leaf for one read, so that this one stays encoded."""
+        if (record := self.record) is None:
+            return self
+        keys, values, _ = decode(record)
+        return Node(keys, values, None, SHARED_EPOCH, self.size)
+
+
+def compact(node: Node) -> Node:
+    """Return an `EncodedLeaf` in place of a leaf with small entries, and any other node as it is."""
+    if node.counts is not None or _kept_record(node) or node.size > ENTRY_BYTES * node.own_entry_count:
+        return node
+    return EncodedLeaf(node)
 
 
 class Rows:
@@ -272,11 +300,12 @@ class Rows:
         caller must not modify the nodes that it has loaded from those rows before.
         """
         for number in numbers:
-            node = self.dirty.get(number)
-            if node is None or node.counts is not None or _kept_record(node):
-                continue
-            if node.size <= ENTRY_BYTES * node.own_entry_count:
-                self.dirty[number] = EncodedLeaf(node)
+            if (node := self.dirty.get(number)) is not None:
+                self.dirty[number] = compact(node)
+
+    def encode_leaves_after(self, known: int) -> None:
+        """Call `encode_leaves` for the rows that have become dirty since `known` rows were."""
+        self.encode_leaves(list(islice(reversed(self.dirty), max(0, len(self.dirty) - known))))
 
     def allocate_value_id(self) -> int:
         """Allocate the ID of a collection that is getting its first row."""

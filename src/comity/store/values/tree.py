@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, chain, compress, islice, zip_longest
+from itertools import accumulate, chain, compress, zip_longest
 from operator import add
 from typing import Any, TypeVar
 
@@ -34,7 +34,8 @@ from comity.store.values.balance import (
 )
 from comity.store.values.journal import Action
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
-from comity.store.values.rows import ValueRows
+from comity.store.values.packing import PackedList
+from comity.store.values.rows import EncodedLeaf, ValueRows
 
 Context = TypeVar("Context")
 Filter = Callable[[int, list[bytes], list[Any]], Sequence[int]]
@@ -486,6 +487,8 @@ class Tree:
 
     def _spans(self, node: Node, start: int, stop: int) -> Iterator[tuple[list[bytes], list[Any]]]:
         if node.counts is None:
+            if isinstance(node, EncodedLeaf):
+                node = node.peek()
             yield node.keys[start:stop], node.values[start:stop]
             return
         place, below = node.child_at(start)
@@ -520,6 +523,14 @@ class Tree:
         if self.root.counts is None:
             return self.root.values[start:stop]
         return list(chain.from_iterable([values for _, values in self.spans(start, stop)]))
+
+    def all_keys(self) -> Iterator[bytes]:
+        """Iterate over the keys. Do not modify the tree meanwhile."""
+        return chain.from_iterable(keys for keys, _ in self.spans())
+
+    def all_values(self) -> Iterator[Any]:
+        """Iterate over the values. Do not modify the tree meanwhile."""
+        return chain.from_iterable(values for _, values in self.spans())
 
     # -- many entries at once
 
@@ -645,7 +656,7 @@ class Tree:
             for position in reversed(positions[start : start + CUTS_PER_ENCODING]):
                 self.cut(position, position + 1)
             if rows.is_worth_encoding(len(positions) * rows.leaf_entries):
-                rows.encode_leaves(list(islice(reversed(rows.dirty), len(rows.dirty) - known)))
+                rows.encode_leaves_after(known)
 
     def filter(self, keep: Filter, start: int, stop: int) -> None:
         """Remove what `keep` rejects from the leaves that overlap the positions [start, stop)."""
@@ -691,7 +702,7 @@ class Tree:
 
     # -- bulk loading
 
-    def fill(self, keys: list[bytes], values: list[Any]) -> None:
+    def fill(self, keys: list[bytes], values: list[Any] | PackedList[bytes]) -> None:
         """Bulk-load sorted entries into an empty tree, which is much faster than inserting each."""
         if journal := self.nodes.rows.journals.get(self.nodes.collection_id):
             journal.invalidate()

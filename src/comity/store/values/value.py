@@ -10,6 +10,7 @@ import msgspec
 
 from comity.formats.versions import WITH_BLOOM_FILTERS, WITH_COLLECTIONS, WITH_JSON, WITH_PAGED_STRINGS
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
+from comity.store.values.packing import PackedList
 from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, encode, pack_node, unpack_node
 from comity.store.values.tree import Tree
 
@@ -175,7 +176,7 @@ class Value:
         )
         return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch, self.order)
 
-    def fill(self, *contents: tuple[list[bytes], list[Any]]) -> Value:
+    def fill(self, *contents: tuple[list[bytes], list[Any] | PackedList[bytes]]) -> Value:
         """Bulk-load an empty value from one sorted (keys, values) pair per tree, and return it."""
         for tree, (keys, values) in zip(self.trees, contents, strict=False):
             tree.fill(keys, values)

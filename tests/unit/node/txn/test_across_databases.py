@@ -162,6 +162,20 @@ def test_move_transfers_a_large_collection_and_wakes_a_blocked_client(cluster, c
     assert client("EXISTS list") == 0
 
 
+@pytest.mark.parametrize("database", [1, 3], ids=["one group", "no local replica"])
+def test_large_fetch_of_encoded_rows_runs_in_a_later_turn_and_in_order(
+    cluster, client, database, monkeypatch
+):
+    monkeypatch.setattr("comity.node.txn.execute.fetched.LARGE_FETCH_BYTES", 0)
+    monkeypatch.setattr("comity.node.txn.execute.fetched.MAX_BORROWED_BYTES", 1)
+    monkeypatch.setattr("comity.store.values.rows.MIN_ENTRIES_TO_ENCODE", 0)
+    elements = [b"%d" % number for number in range(500)]
+    assert client("RPUSH list " + b" ".join(elements).decode()) == 500
+    assert client.pipeline(f"MOVE list {database}", "EXISTS list") == [1, 0]
+    assert Client(cluster, 1, database).pipeline("LPOP list", "MOVE list 0") == [b"0", 1]
+    assert client("LRANGE list 0 -1") == elements[1:]
+
+
 def test_move_of_a_missing_key_creates_no_database(cluster, client):
     assert client("MOVE k 9") == 0
     assert 9 not in cluster.hosts[2].router.tables

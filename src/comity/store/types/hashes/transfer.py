@@ -48,6 +48,7 @@ from comity.store.values.field_ttl import (
     set_deadline,
     unexpired_fields,
 )
+from comity.store.values.packing import PackedList
 from comity.store.values.value import HASH, Value, new_value
 
 MAX_TIME_MS = (1 << 63) - 1
@@ -117,8 +118,8 @@ class _ExpiringCodec(NamedTuple):
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value | None:
         found = read_payload(reader, self.decode, 3, ctx)
-        fields = _unexpired(found, ctx.now_ms)
-        distinct(found[::3])
+        fields = _unexpired(list(found), ctx.now_ms)
+        distinct(list(islice(found, 0, None, 3)))
         charge_elements(ctx, found, 3)
         if not (kept := sorted((member_key(name), held, at_ms) for name, held, at_ms in fields)):
             return None
@@ -169,9 +170,9 @@ def field_of(data: Any, field: bytes, now_ms: int) -> bytes | None:
     return unexpired_fields(data, now_ms).get(member_key(field)) if is_hash else None
 
 
-def _build(ctx: CommandContext, found: list[bytes]) -> Value:
-    places = member_keys(distinct(found[::2]))
-    fields = sorted(zip(places, found[1::2], strict=True))
+def _build(ctx: CommandContext, found: PackedList[bytes]) -> Value:
+    places = member_keys(distinct(list(islice(found, 0, None, 2))))
+    fields = sorted(zip(places, islice(found, 1, None, 2), strict=True))
     value = new_value(HASH, ctx.rows).fill(([place for place, _ in fields], [held for _, held in fields]))
     return with_order(ctx, value, places)
 

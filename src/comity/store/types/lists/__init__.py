@@ -21,7 +21,7 @@ DATA_TYPE = DataType(
     copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=None,
-    sortable=lambda _, value: (value.trees[0].span_values(), True, False),
+    sortable=lambda _, value: (value.trees[0].all_values(), True, False),
     gossip_command=None,
     gossip_rejection=("concurrent pushes to a list have no defined order", "ZADD with timestamps as scores"),
 )

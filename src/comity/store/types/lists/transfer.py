@@ -24,6 +24,7 @@ from comity.store.types.data_type import (
 from comity.store.types.digests import elements_in, sum_of
 from comity.store.types.element_transfer import Elements
 from comity.store.types.previews import indexed_page, position, shown
+from comity.store.values.packing import PackedList
 from comity.store.values.value import LIST, Value, new_value
 
 LISTPACK_BYTES_BY_SETTING = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
@@ -71,7 +72,7 @@ def _quicklist(unpack: Callable[[Reader], Iterable[bytes]], count_at: slice, *, 
     return decode
 
 
-def new_list(ctx: CommandContext, found: list[bytes]) -> Value:
+def new_list(ctx: CommandContext, found: PackedList[bytes]) -> Value:
     """Return a list of the elements."""
     return new_value(LIST, ctx.rows).fill(([], found))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from comity.store.compat.arguments import is_integer
+from comity.store.engines.layout import HASH_BYTES
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import decode_intset
 from comity.store.rdb.reading import counted, one_listpack, packed
@@ -16,6 +17,7 @@ from comity.store.types.element_transfer import Elements, distinct, listpack_or
 from comity.store.types.elements import check_bytes, member_keys, members_of
 from comity.store.types.previews import scan_page, shown
 from comity.store.types.small_order import inserted, with_order
+from comity.store.values.packing import STRINGS, PackedList
 from comity.store.values.value import SET, Value, new_value
 
 
@@ -34,13 +36,14 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
         yield strings(members_of(places))
 
 
-def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool]:
+def sortable(ctx: CommandContext, value: Value) -> tuple[Iterable[bytes], bool, bool]:
     """See `DataType.sortable`."""
-    return members_of(check_bytes(ctx, value.trees[0].span_keys())), False, False
+    places = check_bytes(ctx, PackedList(value.trees[0].all_keys(), STRINGS))
+    return (place[HASH_BYTES:] for place in places), False, False
 
 
-def _build(ctx: CommandContext, found: list[bytes]) -> Value:
-    places = member_keys(distinct(found))
+def _build(ctx: CommandContext, found: PackedList[bytes]) -> Value:
+    places = member_keys(distinct(list(found)))
     return with_order(ctx, new_value(SET, ctx.rows).fill((sorted(places), [])), places)
 
 

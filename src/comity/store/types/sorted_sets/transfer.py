@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from struct import Struct
 
 from comity.store.rdb.flavors import Flavor
@@ -18,6 +18,7 @@ from comity.store.types.element_transfer import Elements, distinct
 from comity.store.types.elements import HASH_BYTES, check_bytes, parse_double
 from comity.store.types.previews import indexed_page, pairs, position, shown
 from comity.store.types.sorted_sets.order import SCORE_BYTES, tree_contents
+from comity.store.values.packing import STRINGS, PackedList
 from comity.store.values.value import SORTED_SET, Value, new_value
 
 _double = Struct("<d")
@@ -30,9 +31,10 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
         yield strings([place[HASH_BYTES:] for place in places], suffixes=map(_double.pack, scores))
 
 
-def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool]:
+def sortable(ctx: CommandContext, value: Value) -> tuple[Iterable[bytes], bool, bool]:
     """See `DataType.sortable`."""
-    return [place[SCORE_BYTES:] for place in check_bytes(ctx, value.trees[1].span_keys())], True, True
+    places = check_bytes(ctx, PackedList(value.trees[1].all_keys(), STRINGS))
+    return (place[SCORE_BYTES:] for place in places), True, True
 
 
 def _read_member_and_text_score(reader: Reader) -> list[bytes]:
@@ -53,8 +55,9 @@ def _zadd(key: bytes, found: list[bytes]) -> list[bytes]:
     return [b"ZADD", key, *chain.from_iterable(zip(found[1::2], found[::2], strict=True))]
 
 
-def _build(ctx: CommandContext, found: list[bytes]) -> Value:
-    members, scores = distinct(found[::2]), [parse_double(text, BAD_FORMAT) for text in found[1::2]]
+def _build(ctx: CommandContext, found: PackedList[bytes]) -> Value:
+    members = distinct(list(islice(found, 0, None, 2)))
+    scores = [parse_double(text, BAD_FORMAT) for text in islice(found, 1, None, 2)]
     return new_value(SORTED_SET, ctx.rows).fill(*tree_contents(list(zip(members, scores, strict=True))))
 
 
