@@ -7,6 +7,7 @@ filter exists only in memory, and so only for a group that was empty when this p
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 from operator import itemgetter
 from struct import Struct
 
@@ -16,6 +17,8 @@ BYTES_PER_KEY_AT_ALLOCATION = 128
 """The filter is allocated once the number of created keys times this reaches its size."""
 MAX_KEYS_PER_BYTE = 4
 """With this many keys, the filter rules out little more than half of the missing ones."""
+KEYS_PER_JOIN = 1024
+"""Joining takes about 140 bytes for each part, so the hashes of a large flush are joined in steps."""
 
 _HASH_START, _HASH_STOP = 3, 8
 """The bytes of a key's hash that are used. The keys of a shard may share the first ones."""
@@ -48,9 +51,10 @@ class KeyFilter:
 
     def add_all(self, hashed_keys: Iterable[bytes], cache_bytes: int) -> None:
         """Add keys, each of which starts with its hash. `cache_bytes` is the size of the group's cache."""
-        added = b"".join(map(_used_bytes, hashed_keys))
-        self._count += len(added) // _POSITION.size
-        self._waiting += added
+        parts = map(_used_bytes, hashed_keys)
+        while added := b"".join(islice(parts, KEYS_PER_JOIN)):
+            self._count += len(added) // _POSITION.size
+            self._waiting += added
         if not self._bits:
             size = max(cache_bytes // CACHE_DIVISOR, 1)
             if self._count * BYTES_PER_KEY_AT_ALLOCATION < size:
