@@ -97,7 +97,7 @@ class CacheGovernor:
         Return True if the request is so large that other memory should be freed too, at most once per `poll`.
         """
         needed_bytes = REQUEST_COPIES * size + ARGUMENT_OVERHEAD_BYTES * arguments
-        if anonymous_bytes() + needed_bytes <= HIGH_WATER * self._budget_bytes:
+        if self._has_room(needed_bytes):
             return False
         is_first = not self._trimmed_bytes
         self._resize(1)  # Even if they are small already, a flush may have refilled them.
@@ -111,10 +111,23 @@ class CacheGovernor:
         if self.is_tight:
             self._trim_if_grown()
 
+    def on_freed(self, size: int) -> None:
+        """Trim the heap if the further copies of a request need the room. They are too large to use the many
+        small blocks that it has freed.
+        """
+        if not self._has_room(REQUEST_COPIES * size):
+            self._trim()
+
+    def _has_room(self, needed_bytes: int) -> bool:
+        return anonymous_bytes() + needed_bytes <= HIGH_WATER * self._budget_bytes
+
     def _trim_if_grown(self) -> None:
         if anonymous_bytes() > self._trimmed_bytes + self._budget_bytes // TRIM_DIVISOR:
-            trim_heap()
-            self._trimmed_bytes = anonymous_bytes()
+            self._trim()
+
+    def _trim(self) -> None:
+        trim_heap()
+        self._trimmed_bytes = anonymous_bytes()
 
     def _resize(self, steps: int) -> None:
         self._steps = steps
@@ -123,7 +136,7 @@ class CacheGovernor:
     @property
     def is_tight(self) -> bool:
         """Whether the process is above `HIGH_WATER`."""
-        return anonymous_bytes() > HIGH_WATER * self._budget_bytes
+        return not self._has_room(0)
 
 
 class MemoryReclaimer:

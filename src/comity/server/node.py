@@ -594,6 +594,7 @@ async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     # Not in the middle of a turn.
     extension.request_listeners.append(lambda count, size: loop.call_soon(make_room, count, size))
     extension.long_turn_listeners.append(caches.on_long_turn)
+    driver.host.context.memory.free_listeners.append(caches.on_freed)
     while True:
         await asyncio.sleep(min(caches.poll(), RECLAIM_INTERVAL_S / 4))
         reclaimer.poll(clock(), caches.is_tight, driver.host.context.memory.has_large_requests)

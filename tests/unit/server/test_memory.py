@@ -91,6 +91,15 @@ def test_heap_is_trimmed_again_only_after_growth(monkeypatch: pytest.MonkeyPatch
         assert trim.call_count == trims
 
 
+def test_freed_memory_is_trimmed_whenever_the_next_copies_need_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    governor, trim = memory.CacheGovernor(1000, CachePool(800, list)), Mock()
+    monkeypatch.setattr(memory, "trim_heap", trim)
+    monkeypatch.setattr(memory, "anonymous_bytes", lambda: 700)
+    for size, trims in ((30, 0), (40, 1), (40, 2)):
+        governor.on_freed(size)
+        assert trim.call_count == trims
+
+
 @pytest.mark.parametrize(("size", "is_huge"), [(50, False), (100, True)])
 def test_only_a_huge_request_asks_for_other_memory_and_once_per_poll(
     monkeypatch: pytest.MonkeyPatch, size: int, is_huge: bool

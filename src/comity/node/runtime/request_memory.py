@@ -40,6 +40,8 @@ class RequestMemory:
         self.limit_bytes = limit_bytes
         self.has_large_data = False
         """Whether the node has handled more than `SMALL_BYTES` at once. Until then, no reply is forecast."""
+        self.free_listeners: list[Callable[[int], None]] = []
+        """Called by `note_freed` with the size, if it is large. They may run in the middle of a turn."""
         self._counts: list[tuple[Use, Callable[[], int]]] = []
 
     def track(self, use: Use, held_bytes: Callable[[], int]) -> None:
@@ -49,6 +51,12 @@ class RequestMemory:
     def note_size(self, size_bytes: int) -> None:
         """Record the size of a request, batch, message or reply, for `has_large_data`."""
         self.has_large_data |= size_bytes > SMALL_BYTES
+
+    def note_freed(self, size_bytes: int) -> None:
+        """Report that a request has freed one form of its data, and is about to copy another."""
+        if size_bytes > MEDIUM_BYTES:
+            for listener in self.free_listeners:
+                listener(size_bytes)
 
     @property
     def floor_bytes(self) -> int:

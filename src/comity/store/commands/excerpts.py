@@ -139,6 +139,10 @@ def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """
     if integer(args[2]) < ctx.frozen_version:
         return MOVED
+    return bulk(_encode(_collect(ctx, args)))  # The rows are freed before the reply is copied.
+
+
+def _collect(ctx: CommandContext, args: list[bytes]) -> list[Fetched]:
     try:
         wanted = list(zip(args[4:], _decode_wanted(args[3]), strict=True))
     except (msgspec.MsgspecError, ValueError):
@@ -157,7 +161,7 @@ def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise CommandError(TOO_LARGE % (key, integer(args[1])))
         commands = copy_commands(key, cell, keeps_pages=True) if cell is not None and excerpt is None else []
         found.append(Fetched(*ctx.version(key), commands, excerpt))
-    return bulk(_encode(found))
+    return found
 
 
 # fmt: off

@@ -84,11 +84,16 @@ def encode_prepare(
     participants: Sequence[int],
     version: int,
     watches: Sequence[Read],
-    commands: Sequence[Sequence[bytes] | bytes],
+    commands: Sequence[Sequence[bytes] | bytes] | msgspec.Raw,
 ) -> list[bytes]:
     """Return the COMITY.PREPARE command. `version` is the catalogue version that routed the keys."""
     header = _encode((name, participants))
     return [PREPARE, header, b"%d" % version, _encode(watches), _encode(commands)]
+
+
+def encoded_commands(args: list[bytes]) -> msgspec.Raw:
+    """Return the commands of a prepare request without copying them, for `encode_prepare`."""
+    return msgspec.Raw(args[4])
 
 
 def decode_prepare(args: list[bytes]) -> tuple[TxnId, list[int], list[list[bytes]]] | None:

@@ -134,7 +134,7 @@ class FetchedKeys(CommandContext):
             rows.drop_value(number)
         self._borrowed, rows.lenders, rows.borrowable_bytes = [], {}, max_bytes
 
-    def add(self, keys: Sequence[bytes], answer: bytes) -> None:
+    def add(self, keys: Sequence[bytes], answer: bytes | memoryview) -> None:
         """Store the keys and values in a reply to COMITY.SEE or COMITY.FETCH, replacing earlier excerpts of
         them.
 
@@ -250,7 +250,7 @@ class FetchedDatabases(dict[int, FetchedKeys]):
         """Whether the last run is invalid, because it may have missed parts of borrowed values."""
         return bool(self.lender_of) and any(each.partial_rows.borrowable_bytes <= 0 for each in self.values())
 
-    def add(self, database: int, keys: Sequence[bytes], answer: bytes) -> None:
+    def add(self, database: int, keys: Sequence[bytes], answer: bytes | memoryview) -> None:
         """Call a database's `FetchedKeys.add`, and give all databases the resulting time."""
         self[database].add(keys, answer)
         self.now_ms = self[database].now_ms

@@ -126,3 +126,22 @@ def test_sharing_arguments_does_not_change_the_decoded_batch(logged, known, opti
     shared, plain = decode_batch_sharing(memoryview(data), known or logged), decode_batch(data)
     assert shared == plain
     assert [[*map(type, args)] for args in shared.commands] == [[*map(type, args)] for args in plain.commands]
+
+
+@pytest.mark.slow
+def test_large_prepare_is_committed_once_after_a_change_of_leader(cluster):
+    leader = replica_at(cluster, REPLICAS[0]).core.leader
+    assert cluster.call(leader, ("RPUSH", "l", *ELEMENTS), within_ms=4000) == b":1000\r\n"
+    client, cluster.doomed = cluster.connect(leader), leader
+    cluster.send(leader, client, ("RENAME", "l", "o:l"))
+    cluster.run(50)
+    assert any(each.released for each in replica_at(cluster, leader).writes.inflight_batches.values())
+    other = next(node for node in REPLICAS if node != leader)
+    for _ in range(100):
+        if replica_at(cluster, other).core.leader in (0, leader):
+            cluster.run(50)
+    cluster.cut = set()
+    cluster.run(1500)
+    assert cluster.received(leader, client) == b"+OK\r\n"
+    assert cluster.call(other, ("LRANGE", "o:l", 0, -1), within_ms=4000) == encode(tuple(ELEMENTS))
+    assert cluster.call(other, ("EXISTS", "l"), within_ms=4000) == b":0\r\n"

@@ -15,6 +15,7 @@ from comity.node.clients.request import ClientRequest, begin_writes, finish_in_o
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.spans import ActiveSpan
+from comity.store.commands.two_phase import PREPARE
 from comity.units import MILLISECOND_NS
 
 COUNTED_BATCH_BYTES = 128 << 10
@@ -97,15 +98,14 @@ class InflightBatch(msgspec.Struct, eq=False):
     """The command and position of each argument that is a view of a log entry for now."""
 
     def release_arguments(self, entry: bytes) -> None:
-        """Replace the clients' very long arguments by equal views of the batch's log entry. Call
-        `restore_arguments` before the requests are answered, requeued or encoded again.
+        """Replace the very long arguments of clients and of prepare requests by equal views of the batch's
+        log entry. Call `restore_arguments` before the requests are answered, requeued or encoded again.
         """
         self.restore_arguments()
         for run in self.builder.requests:
-            if run.finish is not None or run.sender <= 0:
-                continue  # Another component may still use these commands.
+            is_shared = run.finish is not None or run.sender <= 0  # Another component may still use them.
             for args in run.commands:
-                if max(map(len, args)) > RELEASED_ARGUMENT_BYTES:
+                if (not is_shared or args[0] == PREPARE) and max(map(len, args)) > RELEASED_ARGUMENT_BYTES:
                     self._release_from(cast("list[bytes | memoryview]", args), entry)
 
     def _release_from(self, args: list[bytes | memoryview], entry: bytes) -> None:

@@ -338,11 +338,14 @@ class TxnCoordinator(Stage):
         batch = self._undecided_batches.get(name)
         if step is Step.ASK or batch is None:
             return two_phase.encode_vote_query(name, participants)
-        watches, commands = batch.prepare_payload(request.participant)
         version, outage = batch.plans[0].version, self.clients.outage
         if outage.is_active and any(outage.is_outdated(txn.request) for txn in batch.unanswered):
             version = WITHDRAWN_VERSION
-        return two_phase.encode_prepare(name, participants, version, watches, commands)
+        command = two_phase.encode_prepare(
+            name, participants, version, *batch.prepare_payload(request.participant)
+        )
+        self.context.memory.note_freed(batch.replace_commands(request.participant, command))
+        return command
 
     def _held_clients(self, requests: Iterable[Request]) -> list[Connection]:
         """Return the clients of prepare requests to which `comity-outage wait` applies."""
@@ -445,6 +448,7 @@ class TxnCoordinator(Stage):
             batch.is_forgotten = True
             return
         del self._undecided_batches[decided.name]
+        batch.prepares.clear()
         if batch.trace is not None:
             self.context.tracer.end(batch.trace, "" if decided.committed else "aborted")
         plans = [plan for plan in batch.plans if plan.unanswered]

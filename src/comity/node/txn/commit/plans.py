@@ -14,6 +14,7 @@ from comity.node.runtime.spans import ActiveSpan
 from comity.node.txn.transaction import Transaction
 from comity.replica import NEVER
 from comity.store.commands.once_receipts import encode_receipt
+from comity.store.commands.two_phase import encoded_commands
 from comity.store.machine.lock_checks import key_accesses
 from comity.store.payloads.batches import SET_SPELLINGS
 from comity.store.scripts.effects import Read
@@ -144,6 +145,10 @@ class TxnBatch(msgspec.Struct, eq=False):
     """The transactions that have a part in each group, by group number."""
     locked_keys: dict[int, list[bytes]] = {}
     """The keys that stay locked until a group learns the outcome, by group number."""
+    prepares: dict[int, list[bytes]] = {}
+    """By group number, the latest prepare request, if it has replaced `Part.commands`. Its long arguments may
+    be views of the log entry; see `InflightBatch.release_arguments`.
+    """
     abort_reason: bytes = b""
     """The reply with which a participant voted to abort, or b""."""
     aborted_by: int = 0
@@ -174,12 +179,23 @@ class TxnBatch(msgspec.Struct, eq=False):
         """
         self.overdue_ns = now_ns + max(2 * (now_ns - self.began_ns), MIN_VOTE_PATIENCE_NS)
 
-    def prepare_payload(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:
+    def prepare_payload(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]] | msgspec.Raw]:
         """Return the watched key versions and the commands for a group's prepare request."""
         if len(self.plans) == 1:
             part = self.plans[0].parts[number]
-            return part.watches, part.commands
+            earlier = self.prepares.get(number)
+            return part.watches, part.commands if earlier is None else encoded_commands(earlier)
         return [], [args for plan in self.plans_by_group[number] for args in plan.parts[number].commands]
+
+    def replace_commands(self, number: int, prepare: list[bytes]) -> int:
+        """Keep a group's commands only in its prepare request, unless a retry would need them. Return the
+        number of bytes that this frees.
+        """
+        plan = self.plans[0]
+        if plan.reexecute is None:
+            return 0
+        self.prepares[number], plan.parts[number].commands = prepare, []
+        return len(encoded_commands(prepare))
 
     def record_replies(self, number: int, reply: bytes, session: Connection) -> None:
         """Store the command replies that came with a group's vote to commit, and the vote's position in
