@@ -302,6 +302,20 @@ def test_4_2_1_learner_neither_votes_nor_counts_nor_campaigns() -> None:
     cluster.check()
 
 
+@pytest.mark.parametrize("sides", [([1, 4], [2], [3]), ([1, 2, 3], [4])], ids=["steps down", "is cut off"])
+def test_4_2_1_learner_forgets_a_silent_leader_as_a_voter_does(sides: tuple[list[int], ...]) -> None:
+    cluster = with_learner()
+    cluster.run(5_000 * MS)
+    assert cluster[4].leader == 1
+    cluster.partition(*sides)
+    cluster.run(5_000 * MS)
+    assert (cluster[4].leader, cluster[4].elections.role) == (0, FOLLOWER)
+    cluster.heal()
+    cluster.run(5_000 * MS)
+    assert cluster[4].leader == cluster[1].leader != 0
+    cluster.check()
+
+
 def test_4_2_2_removed_leader_leads_until_the_change_is_committed_then_steps_down() -> None:
     cluster = cluster_with_leader()
     cluster.cut = {(2, 1), (3, 1)}

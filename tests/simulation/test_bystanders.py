@@ -15,8 +15,10 @@ from comity.simulator.shrinking.shrinker import shrink
 
 DEFAULT = Plan(generated="also", crowd="also", bystanders="also", load="also")
 SEEDS = 2 * len(TROUBLES)
-SEEDS_WITH_RARE_CASES = (139, 149)
-"""A gateway reads at a replica that waits for its snapshot; a link drops a write and the read behind it."""
+SEEDS_WITH_RARE_CASES = (22, 139, 149)
+"""A gateway's leader steps down without a successor; a gateway reads at a replica that waits for its
+snapshot; a link drops a write and the read behind it.
+"""
 DEFAULT_SEEDS = 100
 """The number of seeds that `comity simulate` runs."""
 

@@ -206,10 +206,12 @@ class Elections:
             self.deadline_ns = now_ns + self.options.campaign_ns if late else due_ns
             return
         self.grace_given = False
+        if self.leader and self.node in self.configurations.members.learners and not self.incoming.installing:
+            self.leader_lost(now_ns)  # A voter forgets its leader by campaigning, which a learner never does.
         self.campaign(now_ns)
 
     def leader_lost(self, now_ns: int) -> None:
-        """Forget the leader, whose process has exited, and schedule a campaign after a short random delay."""
+        """Forget the leader, which seems to be gone, and schedule a campaign after a short random delay."""
         self.history.remember("leader lost", now_ns, self.leader)
         self.leader, self.changed = 0, True
         self.leader_contact_ns = LONG_AGO_NS
