@@ -96,3 +96,8 @@ def test_generated_seed_passes_on_slow_hardware(protocol: str, seed: int) -> Non
     case = Plan(protocol=protocol).generated_case(seed)
     assert case.settings.hardware is not None
     assert run_case(case).violation is None
+
+
+def test_round_ends_only_after_the_entry_of_a_timed_out_write_is_applied():
+    result = run_case(Plan().generated_case(73))
+    assert result.violation is None, result.violation.detail

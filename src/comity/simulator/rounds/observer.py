@@ -76,6 +76,15 @@ class Observer:
             applied.append(replicas[0].machine.applied)
         return applied
 
+    def unapplied_entries(self) -> str:
+        """Name a group whose log has entries that may yet take effect, although their requests have timed
+        out. Return "" if there is none.
+        """
+        for number, replicas in self._replicas():
+            if any(each and each.core.status().get("last", 0) > each.machine.applied for each in replicas):
+                return f"group {number} has log entries that are not applied"
+        return ""
+
     def data(self) -> Data:
         """Return the data of a cluster at rest. Raise `ViolationFound` if a replica is wrong."""
         router = self.hosts[0].router

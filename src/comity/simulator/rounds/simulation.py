@@ -104,12 +104,17 @@ class RoundsSimulation(Simulation):
     def _rest(self, quiet_ns: int) -> None:
         """Wait until nothing has happened for `quiet_ns`, and read the data."""
         before = None
-        while (now := self._observer.progress()) != before or isinstance(now, str):
+        while True:
+            now = self._observer.progress()
+            if isinstance(now, str):
+                self._wait(now)
+            elif now != before:
+                self._wait("the logs keep growing", quiet_ns)
+            elif reason := self._observer.unapplied_entries():
+                self._wait(reason)
+            else:
+                break
             before = now
-            self._wait(
-                now if isinstance(now, str) else "the logs keep growing",
-                POLL_NS if isinstance(now, str) else quiet_ns,
-            )
         self._data = self._observer.data()
 
     def _administer(self, step: Step) -> None:
