@@ -3,11 +3,14 @@
 Each replication group has a *space* in the backend, which holds its rows and a fencing epoch, the *fence*.
 Every read, scan and write carries an epoch, which the backend compares with the fence in the same atomic
 step. A *place* is the key of a row.
+
+Every driver implements `Engine`, which is enough for commands on one key. Transactions, scripts and commands
+on several keys need a `TransactionalEngine`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from xxhash import xxh3_64_digest
@@ -51,6 +54,14 @@ class Rejected(EngineError):
     """A permanent failure. The call had no effect, and will fail until an operator intervenes."""
 
 
+class TooLarge(Rejected):
+    """A call that had no effect because it, or its response, exceeds a limit. The message names the limit."""
+
+
+class Full(Rejected):
+    """A write that had no effect because the backend is out of space. Deleting rows may still work."""
+
+
 class Fenced(EngineError):
     """A call that had no effect because its epoch is below the fence."""
 
@@ -87,6 +98,28 @@ class Row(NamedTuple):
     expires_ms: int = 0
 
 
+class Range(NamedTuple):
+    """The row keys in [start, end)."""
+
+    start: bytes
+    end: bytes
+
+
+class Commit(NamedTuple):
+    """Writes that take effect together, and only if all that they were computed from is unchanged."""
+
+    versions: Mapping[bytes, int]
+    """The version that each of these rows must have, which is `ABSENT` if it must not exist."""
+    complete: Sequence[Range]
+    """The ranges that must have no other rows than those in `versions`."""
+    cleared: Sequence[Range]
+    """The ranges whose rows are deleted. None of them contains one of `rows`."""
+    rows: Sequence[Row]
+    """The rows to write, or to delete whether or not they exist. Their keys are distinct, and their `version`
+    has no meaning here.
+    """
+
+
 class Abilities(NamedTuple):
     """The features and limits of a backend."""
 
@@ -101,7 +134,19 @@ class Abilities(NamedTuple):
     key_bytes: int
     """The maximum size of a client's key."""
     value_bytes: int
-    """The maximum size of one value, and of all values in one write."""
+    """The maximum size of one value, and of all values in one `write`."""
+    transaction_rows: int = 0
+    """The maximum number of rows and ranges that a `snapshot` names, that a `commit` checks, and that it
+    changes. It is 0 unless the driver is a `TransactionalEngine`.
+    """
+    transaction_bytes: int = 0
+    """The maximum size of all row keys and values in a `commit`. It must exceed `value_bytes` by at least
+    eight times `key_bytes`.
+    """
+    collection_bytes: int = 0
+    """The maximum size of a collection that is divided into rows, or 0 if every value must stay in one row. A
+    `snapshot` must be able to return half as much again.
+    """
 
     def check(self) -> None:
         """Raise `Rejected` if the backend lacks a feature that comity requires."""
@@ -171,6 +216,23 @@ class Engine(Protocol):
 
     def close(self) -> None:
         """Release the driver's connections."""
+
+
+class TransactionalEngine(Engine, Protocol):
+    """A driver that can read and change many rows atomically. Its `abilities` have `transaction_rows`."""
+
+    def snapshot(self, space: Space, places: Sequence[bytes], ranges: Sequence[Range]) -> list[Row]:
+        """Return the existing rows that have one of the keys `places` or lie in one of the `ranges`, as of
+        one moment during the call. They may be in any order, and repeated. Raises `TooLarge`.
+        """
+
+    def commit(self, space: Space, commit: Commit) -> list[bytes]:
+        """Check the conditions and apply the writes in one step, which is atomic with respect to all other
+        calls. Return an empty list if that has succeeded.
+
+        Otherwise write nothing, and return the key of at least one row that has another version, or the start
+        of a range that has another row.
+        """
 
 
 Ask = Callable[[Callable[[Engine], Any], Callable[[Any], None], Callable[[EngineError], None]], None]

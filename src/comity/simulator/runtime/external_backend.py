@@ -12,9 +12,11 @@ from comity.protocols.engine.contract import (
     ABSENT,
     ANY,
     Abilities,
+    Commit,
     Engine,
     EngineError,
     Findings,
+    Range,
     Row,
     Space,
     Unavailable,
@@ -83,6 +85,36 @@ class SimulatedEngine:
                 held[row.place] = Row(row.place, row.value, self.version)
         return written
 
+    def snapshot(self, space: Space, places: Sequence[bytes], ranges: Sequence[Range]) -> list[Row]:
+        """Return the existing rows with the given keys or in the given ranges."""
+        assert len(places) + len(ranges) <= self.abilities.transaction_rows
+        held = self._rows(space)
+        return [held[place] for place in (*places, *_places_in(held, ranges)) if place in held]
+
+    def commit(self, space: Space, commit: Commit) -> list[bytes]:
+        """Apply all writes if all conditions hold. Otherwise return those that do not."""
+        limit = self.abilities.transaction_rows
+        assert len(commit.versions) + len(commit.complete) <= limit
+        assert len({row.place for row in commit.rows}) == len(commit.rows) <= limit - len(commit.cleared)
+        held = self._rows(space)
+        stale = [
+            place
+            for place, version in commit.versions.items()
+            if version != (held[place].version if place in held else ABSENT)
+        ]
+        stale += [each.start for each in commit.complete if {*_places_in(held, [each])} - {*commit.versions}]
+        if stale:
+            return stale
+        self.version += 1
+        for place in _places_in(held, commit.cleared):
+            del held[place]
+        for row in commit.rows:
+            if row.value is None:
+                held.pop(row.place, None)
+            else:
+                held[row.place] = Row(row.place, row.value, self.version)
+        return []
+
     def changes(self, space: Space) -> list[bytes] | None:
         """Return None, because this backend does not support watches."""
         return None
@@ -94,6 +126,10 @@ class SimulatedEngine:
 
     def close(self) -> None:
         """Do nothing, as there is no connection to close."""
+
+
+def _places_in(rows: dict[bytes, Row], ranges: Sequence[Range]) -> list[bytes]:
+    return [place for start, end in ranges for place in rows if start <= place < end]
 
 
 def execute_call(engine: Engine, call: EngineCall) -> tuple[Callable[[Any], None], Any]:
