@@ -10,6 +10,7 @@ on several keys need a `TransactionalEngine`.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -118,6 +119,13 @@ class Commit(NamedTuple):
     """The rows to write, or to delete whether or not they exist. Their keys are distinct, and their `version`
     has no meaning here.
     """
+
+    def rows_in_complete_ranges(self) -> list[int]:
+        """Return how many rows each of the `complete` ranges must have."""
+        if not self.complete:
+            return []
+        places = sorted(place for place, version in self.versions.items() if version != ABSENT)
+        return [max(0, bisect_left(places, end) - bisect_left(places, start)) for start, end in self.complete]
 
 
 class Abilities(NamedTuple):

@@ -1,6 +1,6 @@
 """Drivers for external backends.
 
-Each module is named after a URL scheme, and its `connect(url)` returns a
+Each public module is named after a URL scheme, and its `connect(url)` returns a
 `comity.protocols.engine.contract.Engine`. Other packages can add drivers in the entry point group
 `comity.engines`.
 """
@@ -21,7 +21,8 @@ def connect(url: str) -> Engine:
     """Return the driver for a backend URL, without contacting the backend. Raises `Rejected`."""
     known = {point.name: point for point in entry_points(group=GROUP)}
     for module in pkgutil.iter_modules(__path__):
-        known[module.name] = EntryPoint(module.name, f"{__name__}.{module.name}:connect", GROUP)
+        if not module.name.startswith("_"):
+            known[module.name] = EntryPoint(module.name, f"{__name__}.{module.name}:connect", GROUP)
     scheme = url.partition("://")[0]
     name = ALIASES.get(scheme, scheme)
     if name not in known:

@@ -25,11 +25,15 @@ from comity.protocols.engine.contract import (
     ERASED,
     PATIENCE_S,
     Abilities,
+    Commit,
     EngineError,
     Findings,
+    Full,
+    Range,
     Rejected,
     Row,
     Space,
+    TooLarge,
     Unavailable,
 )
 
@@ -54,25 +58,25 @@ NOT_EXECUTED_ERRORS = (
     "too many requests",
 )
 STALE_TOKEN_ERRORS = ("invalid auth token", "revision of auth store is old")
-REJECTED_ERRORS = (
-    "permission denied",
-    "user name is",
-    "authentication",
-    "request is too",
-    "too many operations",
-)
+REJECTED_ERRORS = ("permission denied", "user name is", "authentication")
 """`NOT_EXECUTED_ERRORS`, `STALE_TOKEN_ERRORS` and this tuple hold the message prefixes of errors that
 guarantee that the request was not executed.
 """
+REQUEST_BYTES = 3 << 19
+"""The default of etcd's --max-request-bytes."""
+REQUEST_LIMIT = f"the limit for a request to etcd is its --max-request-bytes, by default {REQUEST_BYTES}"
+EXCEEDED_LIMITS = {
+    "request is too large": REQUEST_LIMIT,
+    "grpc: received message larger than max": REQUEST_LIMIT,
+    "too many operations": "the limit for a transaction in etcd is its --max-txn-ops, by default 128",
+    "message larger than max": f"the limit for one read from etcd is {ANSWER_BYTES} bytes",
+}
+"""Part of an error message -> the limit that it refers to. The first match counts."""
 FULL_ADVICE = "compact and defragment etcd, or raise --quota-backend-bytes, then run `etcdctl alarm disarm`"
 MIN_BATCH_ROWS, MAX_BATCH_ROWS, MAX_BATCH_SIZES = 3, 256, 10_000
 """The range of rows per read request, and the most batch sizes that are remembered."""
 MAX_CHANGES = 10_000
 """A watch ends when more changed keys than this have not been collected."""
-
-
-class ResponseTooLarge(EngineError):
-    """The response exceeds the gRPC message size limit."""
 
 
 class DatabaseFull(EngineError):
@@ -131,6 +135,8 @@ class Etcd:
         expiry=False,
         key_bytes=4096,
         value_bytes=1 << 20,
+        transaction_rows=126,
+        transaction_bytes=REQUEST_BYTES - (128 << 10),  # The rest is for key prefixes and the encoding.
     )
 
     def __init__(self, url: str) -> None:
@@ -146,6 +152,8 @@ class Etcd:
         self._watches: dict[str, Watch] = {}
         self._deleted_fences: set[str] = set()
         """The erased namespaces whose fence was deleted, because etcd was too full to raise it."""
+        self._was_full = False
+        """Whether etcd has reported a lack of space, and has not accepted a put since."""
 
     def _metadata(self) -> list[tuple[str, str]]:
         return [("hasleader", "true"), *([("token", self._token)] if self._token else [])]
@@ -163,9 +171,11 @@ class Etcd:
         except grpc.RpcError as error:
             details = str(error.details()).removeprefix("etcdserver: ")
         message = f"{member.address}: {details}"[:300]
-        if "message larger than max" in message:
-            raise ResponseTooLarge(message)
+        for words, limit in EXCEEDED_LIMITS.items():
+            if words in details:
+                raise TooLarge(limit)
         if "database space exceeded" in details:
+            self._was_full = True
             raise DatabaseFull(f"{message}; {FULL_ADVICE}")
         if details.startswith(REJECTED_ERRORS):
             raise Rejected(message)
@@ -184,19 +194,67 @@ class Etcd:
     def _fence_key(self, name: str) -> bytes:
         return f"{self.prefix}/{name}".encode()
 
+    def _check_fence(self, space: Space, found: Any) -> None:
+        """Raise an error unless `found`, the response to a read of the fence, admits `space.epoch`."""
+        stored = found.kvs[0].value if found.kvs else None
+        if stored is not None and not (len(stored) == 20 and stored.isdigit()):
+            raise Rejected(f"the key {self._fence_key(space.name).decode()} was modified outside comity")
+        space.check(None if stored is None else int(stored))
+
     def _run_fenced_txn(self, space: Space, request: Any) -> Any:
         """Run an etcd transaction unless the namespace's stored fencing epoch is above `space.epoch`, and
-        return its responses.
+        return its response. A read of the fence is added at the end of the failure branch.
         """
         fence, above = self._fence_key(space.name), b"%020d" % (space.epoch + 1)
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.LESS, value=above)
         request.failure.add().request_range.key = fence
         answer = self._call(lambda member: member.kv_stub.Txn, request)
         if not answer.succeeded:
-            found = answer.responses[0].response_range.kvs
-            space.check(int(found[0].value) if found else None)
-            raise Rejected(f"the key {fence.decode()} was modified outside comity")
-        return answer.responses
+            self._check_fence(space, answer.responses[-1].response_range)
+        return answer
+
+    def _read_together(self, space: Space, reads: Sequence[Any]) -> tuple[int, list[Any]]:
+        """Run range requests at one revision, and return that revision and their responses. This is one
+        read-only transaction, which bypasses etcd's log.
+        """
+        request = rpc.TxnRequest()
+        for read in reads:
+            request.success.add(request_range=read)
+        with suppress(DatabaseFull):
+            answer = self._run_fenced_txn(space, request)
+            return answer.header.revision, [each.response_range for each in answer.responses]
+        # Above its quota, etcd 3.4 refuses even read-only transactions, but still serves single requests.
+        fence = self._call(
+            lambda member: member.kv_stub.Range, rpc.RangeRequest(key=self._fence_key(space.name))
+        )
+        self._check_fence(space, fence)
+        for read in reads:
+            read.revision = fence.header.revision
+        return fence.header.revision, [
+            self._call(lambda member: member.kv_stub.Range, read) for read in reads
+        ]
+
+    def _check_free_space(self, space: Space, rows: Sequence[Row]) -> None:
+        """Raise `Full` if etcd was full and would still refuse to write `rows`.
+
+        etcd's refusal does not tell whether it has applied a write. So this sends a transaction that changes
+        nothing: etcd also counts a put in the branch that is not taken.
+        """
+        if not self._was_full:
+            return
+        request, puts = rpc.TxnRequest(), any(row.value is not None for row in rows)
+        if puts:
+            request.failure.add().request_put.key = self._fence_key(space.name) + b"/quota"
+        try:
+            self._call(lambda member: member.kv_stub.Txn, request)
+        except DatabaseFull as error:
+            raise Full(str(error)) from None
+        except Rejected:
+            raise
+        except EngineError as error:
+            raise Unavailable(str(error)) from None
+        if puts:
+            self._was_full = False
 
     def fence(self, space: Space) -> None:
         """Raise the namespace's fencing epoch. Raises `DatabaseFull` if that needs a put that etcd rejects.
@@ -235,7 +293,7 @@ class Etcd:
         batch_size = self._batch_sizes.get(what, MIN_BATCH_ROWS)
         try:
             rows = ask(batch_size)
-        except ResponseTooLarge:
+        except TooLarge:
             rows = ask(batch_size := MIN_BATCH_ROWS)
         except EngineError:
             self._batch_sizes.pop(what, None)  # The failure may have been a timeout caused by the batch size.
@@ -250,16 +308,12 @@ class Etcd:
         return rows
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """Read the rows with the keys `places`, or only the first ones if they exceed the batch size. This is
-        one read-only transaction, which bypasses etcd's log.
-        """
+        """Read the rows with the keys `places`, or only the first ones if they exceed the batch size."""
         prefix = self._fence_key(space.name) + b"/"
 
         def ask(batch_size: int) -> list[Row]:
-            request = rpc.TxnRequest()
-            for place in places[:batch_size]:
-                request.success.add().request_range.key = prefix + place
-            found = [answer.response_range.kvs for answer in self._run_fenced_txn(space, request)]
+            reads = [rpc.RangeRequest(key=prefix + place) for place in places[:batch_size]]
+            found = [answer.kvs for answer in self._read_together(space, reads)[1]]
             return [
                 Row(place, rows[0].value, rows[0].mod_revision) if rows else Row(place, None, ABSENT)
                 for place, rows in zip(places[:batch_size], found, strict=True)
@@ -272,10 +326,8 @@ class Etcd:
         prefix = self._fence_key(space.name) + b"/"
 
         def ask(fitting: int) -> list[Row]:
-            request = rpc.TxnRequest()
             wanted = rpc.RangeRequest(key=prefix + start, range_end=prefix + end, limit=min(most, fitting))
-            request.success.add(request_range=wanted)
-            found = self._run_fenced_txn(space, request)[0].response_range.kvs
+            found = self._read_together(space, [wanted])[1][0].kvs
             return [Row(row.key[len(prefix) :], row.value, row.mod_revision) for row in found]
 
         return self._fetch_adaptively(f"scan {space.name} {end!r}", ask)
@@ -284,22 +336,58 @@ class Etcd:
         """Write rows in one transaction, and return for each whether it was written. A row that expects a
         certain version gets a nested compare-and-set.
         """
+        self._check_free_space(space, rows)
         prefix, request = self._fence_key(space.name) + b"/", rpc.TxnRequest()
         for row in rows:
             key, operation = prefix + row.place, request.success.add()
             if row.version != ANY:
                 operation.request_txn.compare.add(key=key, target=rpc.Compare.MOD, mod_revision=row.version)
                 operation = operation.request_txn.success.add()
-            if row.value is None:
-                operation.request_delete_range.key = key
-            else:
-                put = operation.request_put
-                put.key, put.value = key, row.value
+            _set_row(operation, key, row.value)
         if any(row.value and row.version != ANY for row in rows):
             # Before 3.5.33 and 3.6.14, etcd's quota check ignores nested puts, so add a top-level one.
             request.success.add().request_put.key = prefix + b"quota"
-        answers = zip(rows, self._run_fenced_txn(space, request), strict=False)
+        answers = zip(rows, self._run_fenced_txn(space, request).responses, strict=False)
         return [row.version == ANY or answer.response_txn.succeeded for row, answer in answers]
+
+    def snapshot(self, space: Space, places: Sequence[bytes], ranges: Sequence[Range]) -> list[Row]:
+        """Read the rows at one revision. The response is limited to `ANSWER_BYTES`."""
+        prefix = self._fence_key(space.name) + b"/"
+        reads = [rpc.RangeRequest(key=prefix + place) for place in places]
+        reads += [rpc.RangeRequest(key=prefix + start, range_end=prefix + end) for start, end in ranges]
+        return [
+            Row(row.key[len(prefix) :], row.value, row.mod_revision)
+            for answer in self._read_together(space, reads)[1]
+            for row in answer.kvs
+        ]
+
+    def commit(self, space: Space, commit: Commit) -> list[bytes]:
+        """Check and write in one flat transaction, whose failure branch reads what was checked."""
+        if commit.rows or commit.cleared:
+            self._check_free_space(space, commit.rows)
+        prefix, revision = self._fence_key(space.name) + b"/", 0
+        reads = [rpc.RangeRequest(key=prefix + place, keys_only=True) for place in commit.versions]
+        reads += [
+            rpc.RangeRequest(key=prefix + start, range_end=prefix + end, count_only=True)
+            for start, end in commit.complete
+        ]
+        # etcd cannot compare a count. So count first, and then require that the range has no newer row.
+        if any(commit.rows_in_complete_ranges()) or not (commit.rows or commit.cleared):
+            revision, found = self._read_together(space, reads)
+            if (stale := _stale_conditions(commit, found)) or not (commit.rows or commit.cleared):
+                return stale
+        request = _transaction_for(commit, prefix, revision)
+        # Long keys may leave no room to name them again.
+        explains = request.ByteSize() + sum([read.ByteSize() + 8 for read in reads]) < REQUEST_BYTES - 4096
+        for read in reads if explains else ():
+            request.failure.add(request_range=read)
+        answer = self._run_fenced_txn(space, request)
+        if answer.succeeded:
+            return []
+        found = [each.response_range for each in answer.responses[:-1]]
+        if stale := _stale_conditions(commit, found if explains else self._read_together(space, reads)[1]):
+            return stale
+        raise Unavailable("another node created and deleted a key during the transaction")
 
     def changes(self, space: Space) -> list[bytes] | None:
         """Return the keys changed since the last call, or None if changes may have been missed."""
@@ -374,6 +462,50 @@ class Etcd:
         """Close the gRPC channels, which ends all calls and watches."""
         for member in self.members:
             member.channel.close()
+
+
+def _set_row(operation: Any, key: bytes, value: bytes | None) -> None:
+    """Make an operation of a transaction put `value`, or delete the key if `value` is None."""
+    if value is None:
+        operation.request_delete_range.key = key
+    else:
+        operation.request_put.key, operation.request_put.value = key, value
+
+
+def _transaction_for(commit: Commit, prefix: bytes, revision: int) -> Any:
+    """Return a transaction that applies `commit` if its versions match, and if no row of a complete range
+    was written after `revision`.
+    """
+    request = rpc.TxnRequest()
+    for place, version in commit.versions.items():
+        request.compare.add(key=prefix + place, target=rpc.Compare.MOD, mod_revision=version)
+    for start, end in commit.complete:
+        request.compare.add(
+            key=prefix + start,
+            range_end=prefix + end,
+            target=rpc.Compare.MOD,
+            result=rpc.Compare.LESS,
+            mod_revision=revision + 1,
+        )
+    for start, end in commit.cleared:
+        request.success.add(
+            request_delete_range=rpc.DeleteRangeRequest(key=prefix + start, range_end=prefix + end)
+        )
+    for row in commit.rows:
+        _set_row(request.success.add(), prefix + row.place, row.value)
+    return request
+
+
+def _stale_conditions(commit: Commit, found: Sequence[Any]) -> list[bytes]:
+    """Return the conditions of `commit` that do not hold, given a read of each of its rows and ranges."""
+    rows, ranges = found[: len(commit.versions)], found[len(commit.versions) :]
+    stale = [
+        place
+        for (place, version), answer in zip(commit.versions.items(), rows, strict=True)
+        if version != (answer.kvs[0].mod_revision if answer.kvs else ABSENT)
+    ]
+    counted = zip(commit.complete, commit.rows_in_complete_ranges(), ranges, strict=True)
+    return stale + [each.start for each, most, answer in counted if answer.count > most]
 
 
 connect = Etcd

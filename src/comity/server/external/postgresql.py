@@ -1,15 +1,14 @@
 """The driver for PostgreSQL 12 and later, using psycopg and a libpq URL. The URL must have no password: libpq
 finds it itself, for example in ~/.pgpass.
 
-Every statement runs in autocommit mode, so that a paused node never holds a lock.
+Every call is one transaction that is sent at once. A write takes its lock only after the server has received
+all of its data, so a node that is paused while it sends holds no lock.
 """
 
 from __future__ import annotations
 
-import os
-import socket
-import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -19,18 +18,24 @@ from psycopg.conninfo import conninfo_to_dict
 from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
+    ANY,
     PATIENCE_S,
     Abilities,
-    EngineError,
+    Commit,
     Findings,
-    Rejected,
+    Range,
     Row,
     Space,
-    Unavailable,
+    TooLarge,
+)
+from comity.server.external._postgresql_connection import (
+    Connection,
+    Parameter,
+    ReadOnly,
+    Unusable,
+    first_line,
 )
 
-SESSION_SETUP_SQL = """SET default_transaction_isolation = 'read committed'; SET statement_timeout = 2500;
-    SET client_min_messages = warning; SET enable_seqscan = off; SET jit = off"""
 CREATE_TABLES_SQL = """DO $$ BEGIN
     IF to_regclass('comity_rows') IS NULL THEN
         PERFORM pg_advisory_xact_lock(hashtext('comity'));
@@ -43,7 +48,7 @@ FENCE = """INSERT INTO comity_spaces VALUES (%(name)s, %(epoch)s)
     ON CONFLICT (space) DO UPDATE SET fence = greatest(comity_spaces.fence, excluded.fence)"""
 READ = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
         SELECT *, sum(size) OVER (ORDER BY at) - size AS before
-        FROM unnest(%(places)b::bytea[]) WITH ORDINALITY AS asked (place, at) LEFT JOIN LATERAL (
+        FROM unnest(%(places)s) WITH ORDINALITY AS asked (place, at) LEFT JOIN LATERAL (
             SELECT value, version FROM comity_rows WHERE space = %(name)s AND place = asked.place LIMIT 1
         ) AS held ON true, coalesce(length(value), 0) AS size
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY at"""
@@ -52,44 +57,100 @@ SCAN = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
         FROM comity_rows WHERE space = %(name)s AND place >= %(start)s AND place < %(end)s
         ORDER BY place LIMIT %(most)s
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY place"""
-# The lock on the fence row is held until commit, so writes to one namespace cannot deadlock.
-WRITE = """WITH gate AS MATERIALIZED (SELECT fence FROM comity_spaces WHERE space = %(name)s FOR UPDATE),
-    asked AS MATERIALIZED (
-        SELECT * FROM unnest(%(places)b::bytea[], %(values)b::bytea[], %(versions)s::bigint[])
-        AS given (place, value, version) WHERE (SELECT fence FROM gate) <= %(epoch)s),
-    overwritten AS (
-        INSERT INTO comity_rows SELECT %(name)s, place, value, txid_current() FROM asked WHERE version < 0
-        ON CONFLICT (space, place) DO UPDATE SET value = excluded.value, version = excluded.version
-        RETURNING place),
-    made AS (
-        INSERT INTO comity_rows SELECT %(name)s, place, value, txid_current() FROM asked WHERE version = 0
-        ON CONFLICT DO NOTHING RETURNING place),
-    changed AS (
-        UPDATE comity_rows AS held SET value = asked.value, version = txid_current() FROM asked
-        WHERE space = %(name)s AND held.place = ANY (%(places)b) AND asked.value IS NOT NULL
-        AND (held.place, held.version) = (asked.place, asked.version) RETURNING held.place),
-    deleted AS (
-        DELETE FROM comity_rows AS held USING asked
-        WHERE space = %(name)s AND held.place = ANY (%(places)b) AND asked.value IS NULL
-        AND (held.place, held.version) = (asked.place, asked.version) RETURNING held.place)
-    SELECT (SELECT fence FROM gate),
-        ARRAY (TABLE overwritten UNION ALL TABLE made UNION ALL TABLE changed UNION ALL TABLE deleted)"""
-ERASE = """DELETE FROM comity_rows WHERE space = %(name)s
-    AND place = ANY (ARRAY (SELECT place FROM comity_rows WHERE space = %(name)s LIMIT 1000)) RETURNING 1"""
+# In a list of ranges, a start without a stop stands for one row. OFFSET 0 makes each range one index scan.
+SNAPSHOT = """WITH found AS MATERIALIZED (
+        SELECT held.*, sum(length(place) + length(value)) OVER (ROWS UNBOUNDED PRECEDING) AS total
+        FROM unnest(%(starts)s, %(stops)s) AS asked (start, stop), LATERAL (
+            SELECT place, value, version FROM comity_rows WHERE space = %(name)s
+            AND place >= start AND place < coalesce(stop, start || decode('00', 'hex')) OFFSET 0
+        ) AS held),
+    fits AS MATERIALIZED (SELECT NOT EXISTS (SELECT FROM found WHERE total > %(bytes)s))
+    SELECT fence, (TABLE fits), place, value, version FROM comity_spaces
+    LEFT JOIN (TABLE found LIMIT CASE WHEN NOT (TABLE fits) THEN 0 END) AS sent ON true
+    WHERE space = %(name)s"""
+# A DO block has neither parameters nor a result, so two cursors carry them. Each statement in it takes a new
+# snapshot, so the checks see all writes that had the lock earlier. The lock on the fence row is held until
+# commit, so writes to one namespace cannot deadlock. The result is small, so sending it cannot block.
+COMMIT = (
+    """DECLARE comity_request CURSOR FOR SELECT %(name)s AS name, %(epoch)s AS epoch,
+        %(checked)s AS checked, %(versions)s AS versions,
+        %(starts)s AS starts, %(stops)s AS stops, %(counts)s AS counts,
+        %(deleted_starts)s AS deleted_starts, %(deleted_stops)s AS deleted_stops,
+        %(places)s AS places, %(contents)s AS contents""",
+    """DO $$ DECLARE
+        request refcursor := 'comity_request'; response refcursor := 'comity_response';
+        given record; deleted record; stored_fence bigint; stale bigint[];
+    BEGIN
+        FETCH request INTO given;
+        IF cardinality(given.places) + cardinality(given.deleted_starts) > 0 THEN
+            PERFORM FROM comity_spaces WHERE space = given.name FOR UPDATE;
+        END IF;
+        SELECT fence, ARRAY (
+            SELECT at - 1
+            FROM unnest(given.checked, given.versions) WITH ORDINALITY AS asked (key, wanted, at)
+            WHERE wanted <> coalesce(
+                (SELECT version FROM comity_rows WHERE space = given.name AND place = key), 0)
+            UNION ALL SELECT at - 1 + cardinality(given.checked)
+            FROM unnest(given.starts, given.stops, given.counts)
+                WITH ORDINALITY AS asked (start, stop, most, at)
+            WHERE EXISTS (SELECT FROM comity_rows
+                WHERE space = given.name AND place >= start AND place < stop OFFSET most)
+            LIMIT 512
+        ) INTO stored_fence, stale FROM comity_spaces WHERE space = given.name;
+        IF stored_fence <= given.epoch AND cardinality(stale) = 0 THEN
+            IF cardinality(given.deleted_starts) > 0 THEN
+                FOR deleted IN
+                    SELECT unnest(given.deleted_starts) AS start, unnest(given.deleted_stops) AS stop
+                LOOP
+                    DELETE FROM comity_rows WHERE space = given.name AND place >= deleted.start
+                    AND place < coalesce(deleted.stop, deleted.start || decode('00', 'hex'));
+                END LOOP;
+            END IF;
+            IF cardinality(given.places) > 0 THEN
+                INSERT INTO comity_rows
+                SELECT given.name, unnest(given.places), unnest(given.contents), txid_current()
+                ON CONFLICT (space, place) DO UPDATE SET value = excluded.value, version = excluded.version;
+            END IF;
+        ELSE
+            SET LOCAL synchronous_commit = off;  -- Nothing was written, so release the lock at once.
+        END IF;
+        OPEN response FOR SELECT stored_fence, stale;
+    END $$""",
+    "FETCH comity_response",
+)
+ERASE = """DELETE FROM comity_rows WHERE space = %(name)s AND place <= (
+        SELECT place FROM (SELECT place FROM comity_rows WHERE space = %(name)s ORDER BY place LIMIT 1000)
+        AS batch ORDER BY place DESC LIMIT 1
+    ) RETURNING 1"""
 INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
         ('server_version', 'fsync', 'full_page_writes', 'synchronous_commit', 'synchronous_standby_names')
+        OR (name, setting) = ('default_transaction_read_only', 'on')
     UNION ALL SELECT 'standbys', coalesce(string_agg(coalesce(sync_state, 'hidden'), ' '), '')
         FROM pg_stat_replication
     UNION ALL SELECT 'unlogged', relname FROM pg_class
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
-IN_DOUBT_SQLSTATES = ("08", "40003")
-"""SQLSTATEs with an unknown outcome: the connection failed, or a proxy reports that it does not know."""
-TRANSIENT_SQLSTATES = ("25", "40", "55", "57")
-"""SQLSTATE classes of transient errors: read-only mode, a conflict, a lock or a timeout."""
 PARAMETERS = {"host", "port", "user", "dbname", "options", "sslmode", "channel_binding", "application_name"}
 """The allowed URL parameters. None names a local file; use libpq's variables for those, such as
 PGSSLROOTCERT.
 """
+DEFAULT_PARAMETERS = {
+    "application_name": "comity",
+    "client_encoding": "UTF8",
+    "connect_timeout": 2,
+    # These notice a dead host within 5 s, also during a call with a long timeout.
+    "keepalives_idle": 2,
+    "keepalives_interval": 1,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 5000,
+}
+SNAPSHOT_BYTES = 256 << 20
+"""The maximum size of the row keys and values in a snapshot."""
+SLOWEST_BYTES_PER_S, SLOWEST_ROWS_PER_S, RANGES_TIMEOUT_S = 2 << 20, 5000, 30.0
+"""A call's timeout grows with the data that it sends, and if it has ranges, whose size is unknown."""
+TRUSTED_IDLE_S = 1.0
+"""A connection that has been idle for longer is tested before it carries a write."""
+REUSE_BELOW_BYTES = 16 << 20
+"""A connection is closed after a larger request, because libpq never shrinks its buffer."""
 
 
 class PostgreSQL:
@@ -106,70 +167,70 @@ class PostgreSQL:
         expiry=False,
         key_bytes=2000,  # An index entry is limited to a third of a page.
         value_bytes=8 << 20,
+        transaction_rows=250_000,
+        transaction_bytes=128 << 20,
+        collection_bytes=128 << 20,
     )
 
     def __init__(self, url: str) -> None:
         try:
             given = conninfo_to_dict(url)
         except psycopg.Error as error:
-            raise ValueError(_first_line(error)) from None
+            raise ValueError(first_line(error)) from None
         if others := sorted(given.keys() - PARAMETERS):
             raise ValueError(
                 f"unsupported URL parameter {others[0]}; supported: {', '.join(sorted(PARAMETERS))}"
             )
-        usual = {"connect_timeout": 2, "application_name": "comity"}
-        self._parameters: dict[str, Any] = {**usual, **given, "target_session_attrs": "read-write"}
-        self._idle_connections: list[psycopg.Connection[Any]] = []
+        self._parameters: dict[str, Any] = {**DEFAULT_PARAMETERS, **given}
+        self._idle_connections: list[Connection] = []
 
-    def _connection(self) -> tuple[psycopg.Connection[Any], bool]:
-        """Return an idle or new connection, and whether it is new."""
+    def _run(
+        self,
+        statements: Sequence[str],
+        given: Mapping[str, Parameter],
+        *,
+        writes: bool,
+        has_ranges: bool = False,
+    ) -> list[Any]:
+        """Run a transaction, and return the rows of its last statement. If an idle connection turns out to be
+        useless before anything took effect, use a new one, which may lead to another host.
+        """
+        arrays = [each for each in given.values() if isinstance(each, list)]
+        size = sum([sum(map(len, each)) for each in arrays])
+        timeout_s = PATIENCE_S + size / SLOWEST_BYTES_PER_S + sum(map(len, arrays)) / SLOWEST_ROWS_PER_S
+        timeout_s += RANGES_TIMEOUT_S if has_ranges else 0
+
+        def run_on(connection: Connection) -> list[Any]:
+            try:
+                if writes and time.monotonic() - connection.answered_s > TRUSTED_IDLE_S:
+                    # A firewall may have dropped the connection silently, or a pooler may have no server.
+                    connection.transact((), {}, PATIENCE_S, writes=False)
+                rows = connection.transact(statements, given, timeout_s, writes=writes)
+            except BaseException:
+                connection.close()
+                self.close()  # The idle connections go to the same server.
+                raise
+            if size < REUSE_BELOW_BYTES:
+                self._idle_connections.append(connection)
+            else:
+                connection.close()
+            return rows
+
+        if idle := self._take_idle_connection():
+            with suppress(Unusable, ReadOnly):
+                return run_on(idle)
+        return run_on(Connection(self._parameters))
+
+    def _take_idle_connection(self) -> Connection | None:
+        """Return the most recently used connection that the other end has not closed, if there is one."""
         with suppress(IndexError):
-            return self._idle_connections.pop(), False
-        try:
-            return psycopg.connect(autocommit=True, **self._parameters), True
-        except psycopg.Error as error:
-            raise Unavailable(_first_line(error)) from None
+            while (connection := self._idle_connections.pop()).has_input():
+                connection.close()
+            return connection
+        return None
 
-    def _run(self, statement: str, **given: Any) -> list[Any]:
-        connection, new = self._connection()
-        warnings: list[str] = []
-
-        def warned(notice: psycopg.errors.Diagnostic) -> None:
-            if (notice.sqlstate or "").startswith(("57", "01000")):
-                warnings.append(notice.message_primary or "")
-
-        # Cancelling a commit that waits for a standby makes it visible, so a timeout disconnects instead.
-        line = socket.socket(fileno=os.dup(connection.fileno()))
-        timer = threading.Timer(PATIENCE_S, _shut_down_socket, [line])
-        timer.start()
-        connection.add_notice_handler(warned)
-        try:
-            if new:
-                connection.execute(SESSION_SETUP_SQL)
-            cursor = connection.execute(statement, given or None, binary=True)
-            rows = cursor.fetchall() if cursor.description else []
-        except psycopg.Error as error:
-            connection.close()
-            self.close()  # The idle connections go to the same server.
-            if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith(
-                IN_DOUBT_SQLSTATES
-            ):
-                raise EngineError(_first_line(error)) from None
-            raise (Unavailable if (error.sqlstate or "").startswith(TRANSIENT_SQLSTATES) else Rejected)(
-                _first_line(error)
-            ) from None
-        finally:
-            timer.cancel()
-            timer.join()
-            line.close()
-        connection.remove_notice_handler(warned)
-        self._idle_connections.append(connection)
-        if warnings and statement in (WRITE, FENCE):  # Another session cancelled the wait for the standby.
-            raise EngineError(warnings[0])
-        return rows
-
-    def _rows(self, statement: str, space: Space, **given: Any) -> list[Row]:
-        found = self._run(statement, name=space.name, bytes=ANSWER_BYTES, **given)
+    def _rows(self, statement: str, space: Space, **given: Parameter) -> list[Row]:
+        found = self._run([statement], {"name": space.name, "bytes": ANSWER_BYTES, **given}, writes=False)
         space.check(found[0][0] if found else None)
         return [
             Row(place, value, version or ABSENT) for _, place, value, version in found if place is not None
@@ -177,8 +238,7 @@ class PostgreSQL:
 
     def fence(self, space: Space) -> None:
         """Raise the namespace's fencing epoch, after writes in progress have finished."""
-        self._run(CREATE_TABLES_SQL)
-        self._run(FENCE, **space._asdict())
+        self._run([CREATE_TABLES_SQL, FENCE], space._asdict(), writes=True)
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
         """Read the rows with the keys `places`, and the fencing epoch, from one snapshot. The result ends
@@ -191,26 +251,63 @@ class PostgreSQL:
         return self._rows(SCAN, space, start=start, end=end, most=most)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
-        """Write rows in one statement, and return for each whether it was written. A conditional row is
-        written only if its stored version is the expected one.
-        """
-        places, values, versions, _ = map(list, zip(*rows, strict=True))
-        ((fence, written),) = self._run(
-            WRITE, **space._asdict(), places=places, values=values, versions=versions
-        )
+        """Commit the rows whose stored version is the expected one, and return for each whether it was."""
+        left = {row.place: row for row in rows}
+        while left:
+            versions = {place: row.version for place, row in left.items() if row.version != ANY}
+            if not (stale := self.commit(space, Commit(versions, (), (), list(left.values())))):
+                break
+            for place in stale:
+                del left[place]
+        return [row.place in left for row in rows]
+
+    def snapshot(self, space: Space, places: Sequence[bytes], ranges: Sequence[Range]) -> list[Row]:
+        """Read the rows and the fencing epoch in one statement, which stops at `SNAPSHOT_BYTES`."""
+        given: dict[str, Parameter] = {
+            "name": space.name,
+            "bytes": SNAPSHOT_BYTES,
+            "starts": [*(each.start for each in ranges), *places],
+            "stops": [each.end for each in ranges],
+        }
+        found = self._run([SNAPSHOT], given, writes=False, has_ranges=bool(ranges))
+        space.check(found[0][0] if found else None)
+        if not found[0][1]:
+            raise TooLarge(f"the limit for one read from PostgreSQL is {SNAPSHOT_BYTES} bytes")
+        return [Row(place, value, version) for _, _, place, value, version in found if place is not None]
+
+    def commit(self, space: Space, commit: Commit) -> list[bytes]:
+        """Lock the namespace, check the conditions and write. Checks alone need no lock."""
+        checked, starts = list(commit.versions), [each.start for each in commit.complete]
+        deleted = [row.place for row in commit.rows if row.value is None]
+        given: dict[str, Parameter] = {
+            "name": space.name,
+            "epoch": space.epoch,
+            "checked": checked,
+            "versions": tuple(commit.versions.values()),
+            "starts": starts,
+            "stops": [each.end for each in commit.complete],
+            "counts": tuple(commit.rows_in_complete_ranges()),
+            "deleted_starts": [*(each.start for each in commit.cleared), *deleted],
+            "deleted_stops": [each.end for each in commit.cleared],
+            "places": [row.place for row in commit.rows if row.value is not None],
+            "contents": [row.value for row in commit.rows if row.value is not None],
+        }
+        writes, has_ranges = bool(commit.rows or commit.cleared), bool(commit.complete or commit.cleared)
+        ((fence, stale),) = self._run(COMMIT, given, writes=writes, has_ranges=has_ranges)
         space.check(fence)
-        return list(map(set(written).__contains__, places))
+        conditions = checked + starts
+        return [conditions[at] for at in stale]
 
     def changes(self, space: Space) -> None:
         """Return None (changes unknown), because tracking them with NOTIFY would serialize all commits."""
 
     def erase(self, name: str) -> bool:
         """Delete up to 1,000 rows of a namespace. Return True if it was already empty."""
-        return not self._run(ERASE, name=name)
+        return not self._run([ERASE], {"name": name}, writes=True)
 
     def inspect(self) -> Findings:
         """Report the durability implied by this user's effective settings and by the standbys."""
-        return durability_findings(dict(self._run(INSPECT)))
+        return durability_findings(dict(self._run([INSPECT], {}, writes=False)))
 
     def close(self) -> None:
         """Close the idle connections."""
@@ -253,20 +350,13 @@ def durability_findings(settings: dict[str, str]) -> Findings:
         remarks.append(
             f"writes block while no standby confirms them{'' if standbys else ', which is the case now'}"
         )
+    if "default_transaction_read_only" in settings:
+        remarks.append("all writes fail now, because default_transaction_read_only is on")
     if "hidden" in standbys:
         remarks.append("this user cannot see which standbys are synchronous; grant it pg_read_all_stats")
     return Findings(
         f"PostgreSQL {version.split()[0]}", settings, bool(lost), "; ".join(lost) or kept, remarks
     )
-
-
-def _shut_down_socket(line: socket.socket) -> None:
-    with suppress(OSError):
-        line.shutdown(socket.SHUT_RDWR)
-
-
-def _first_line(error: psycopg.Error) -> str:
-    return str(error).partition("\n")[0][:300]
 
 
 connect = PostgreSQL

@@ -1,0 +1,206 @@
+"""A PostgreSQL connection that runs each transaction in one round trip, and keeps no state in the session.
+
+A pooler may give each transaction another session, so settings are local to the transaction and no statement
+is prepared. This module calls libpq's pipeline mode directly, because psycopg's cursors have no timeout.
+"""
+
+from __future__ import annotations
+
+import re
+import select
+import struct
+import time
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any
+
+import psycopg
+from psycopg.adapt import Transformer
+from psycopg.pq import ExecStatus, Format
+from psycopg.pq.abc import PGresult
+
+from comity.protocols.engine.contract import EngineError, Full, Rejected, TooLarge, Unavailable
+
+Parameter = str | int | bytes | list[bytes] | tuple[int, ...]
+"""A value of the SQL type text, bigint, bytea, bytea[] or bigint[]."""
+TEXT, BIGINT, BYTEA, BYTEA_ARRAY, BIGINT_ARRAY = 25, 20, 17, 1001, 1016
+"""PostgreSQL's type OIDs."""
+PLACEHOLDER = re.compile(r"%\((\w+)\)s")
+
+BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
+# Statistics are missing or wrong for a new namespace, so the planner is left no choice but the primary key.
+CONFIGURE = """SELECT pg_is_in_recovery(), set_config('statement_timeout', %(timeout_ms)s, true),
+    set_config('client_min_messages', 'warning', true), set_config('jit', 'off', true),
+    set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+    set_config('enable_indexscan', 'on', true), set_config('plan_cache_mode', 'force_generic_plan', true)"""
+SERVER_SHARE = 5 / 6
+"""The part of a timeout after which the server ends a statement, so that the outcome is known."""
+ROWS_AT_ONCE = 1000
+"""The number of rows that are decoded without letting other threads run."""
+
+IN_DOUBT_SQLSTATES = ("08", "40003")
+"""SQLSTATEs with an unknown outcome: the connection failed, or a proxy reports that it does not know."""
+TRANSIENT_SQLSTATES = ("25", "40", "55", "57")
+"""SQLSTATE classes of transient errors: the transaction's state, a conflict, a lock or a timeout."""
+READ_ONLY, DISK_FULL, LIMIT_EXCEEDED, IDLE_TIMEOUT = "25006", "53100", "54000", "57P05"
+
+
+class Unusable(Unavailable):
+    """A call that had no effect because its connection is closed, or leads to a standby."""
+
+
+class ReadOnly(Rejected):
+    """A write that had no effect because the primary is set to be read-only."""
+
+
+class Connection:
+    """A connection to the primary or a pooler. It must be closed after any error."""
+
+    def __init__(self, parameters: Mapping[str, Any]) -> None:
+        self._connection = _connect(parameters)
+        self._libpq = self._connection.pgconn
+        self._libpq.enter_pipeline_mode()
+        self._poll = select.poll()
+        self._warnings = warnings = list[str]()
+        self.answered_s = float("-inf")
+        """When the last transaction ended, on the monotonic clock."""
+
+        def warned(notice: psycopg.errors.Diagnostic) -> None:
+            if (notice.sqlstate or "").startswith(("57", "01000")):
+                warnings.append(notice.message_primary or "")
+
+        self._connection.add_notice_handler(warned)
+
+    def has_input(self) -> bool:
+        """Return True if the socket is readable. Between transactions, the other end has then closed it."""
+        return self._wait(select.POLLIN, 0)
+
+    def transact(
+        self, statements: Sequence[str], given: Mapping[str, Parameter], timeout_s: float, *, writes: bool
+    ) -> list[Any]:
+        """Run the statements in one transaction, and return the rows of the last one.
+
+        A timeout sends no cancel request, because that would make a commit visible that still waits for a
+        standby.
+        """
+        deadline_s = time.monotonic() + timeout_s
+        given = {**given, "timeout_ms": str(int(timeout_s * SERVER_SHARE * 1000))}
+        self._warnings.clear()
+        try:
+            for statement in (BEGIN, CONFIGURE, *statements, "COMMIT"):
+                self._send(statement, given)
+            self._libpq.pipeline_sync()
+            self._receive(deadline_s)
+            if self._receive(deadline_s).get_value(0, 0) != b"\0":
+                raise Unusable("PostgreSQL has no reachable primary, only a standby, whose data may be stale")
+            results = [self._receive(deadline_s) for _ in (*statements, "COMMIT", "Sync")]
+        except TimeoutError:
+            message = f"PostgreSQL did not respond within {timeout_s:.0f} s"
+            raise (EngineError if writes else Unavailable)(message) from None
+        except psycopg.Error as error:
+            raise _meaning(error, writes) from None
+        if writes and self._warnings:  # Another session cancelled the wait for the standby.
+            raise EngineError(self._warnings[0])
+        self.answered_s = time.monotonic()
+        return _decode_rows(results[-3]) if statements else []
+
+    def close(self) -> None:
+        """Disconnect, without waiting for the server."""
+        self._connection.close()
+
+    def _send(self, statement: str, given: Mapping[str, Parameter]) -> None:
+        text, names = _number_placeholders(statement)
+        encoded = [_encode(given[name]) for name in names]
+        types, values = [each[0] for each in encoded], [each[1] for each in encoded]
+        self._libpq.send_query_params(text, values, types, [Format.BINARY] * len(names), Format.BINARY)
+
+    def _receive(self, deadline_s: float) -> PGresult:
+        """Return the next result, and meanwhile send what is still buffered."""
+        libpq = self._libpq
+        for _ in range(2):  # libpq returns None between the results of two statements.
+            while libpq.is_busy():
+                events = select.POLLIN | select.POLLOUT if libpq.flush() else select.POLLIN
+                if not libpq.is_busy():  # Sending can also receive.
+                    break
+                left_s = deadline_s - time.monotonic()
+                if not self._wait(events, max(0, left_s)):
+                    raise TimeoutError
+                libpq.consume_input()
+            if (result := libpq.get_result()) is not None:
+                if result.status == ExecStatus.FATAL_ERROR:
+                    raise psycopg.errors.error_from_result(result)
+                return result
+        raise psycopg.OperationalError("the connection is lost")
+
+    def _wait(self, events: int, timeout_s: float) -> bool:
+        self._poll.register(self._libpq.socket, events)
+        return bool(self._poll.poll(timeout_s * 1000))
+
+
+def _connect(parameters: Mapping[str, Any]) -> psycopg.Connection[Any]:
+    """Connect to a writable primary, or else to a read-only one, or else to what calls itself a standby.
+
+    A pooler may repeat what a server said before it was promoted, so each transaction checks for itself.
+    """
+    for wanted in ("read-write", "primary", "any"):
+        try:
+            return psycopg.connect(autocommit=True, target_session_attrs=wanted, **parameters)
+        except psycopg.Error as error:
+            message = first_line(error)
+            if not re.search("read-only|hot standby", str(error)):  # These errors have no SQLSTATE.
+                break
+    raise Unavailable(message)
+
+
+def _meaning(error: psycopg.Error, writes: bool) -> EngineError:
+    """Translate the error that ended a transaction."""
+    state, message = error.sqlstate or "", first_line(error)
+    if error.diag.severity_nonlocalized != "ERROR" or state.startswith(IN_DOUBT_SQLSTATES):
+        return EngineError(message) if writes and state != IDLE_TIMEOUT else Unusable(message)
+    if state == READ_ONLY:
+        return ReadOnly("PostgreSQL is read-only, because default_transaction_read_only is on")
+    if state == DISK_FULL:
+        return Full(f"PostgreSQL's disk is full: {message}; free space on it, or enlarge it")
+    if state == LIMIT_EXCEEDED:
+        return TooLarge(message)
+    return Unavailable(message) if state.startswith(TRANSIENT_SQLSTATES) else Rejected(message)
+
+
+def first_line(error: psycopg.Error) -> str:
+    """Return an error's message without its details."""
+    return str(error).partition("\n")[0][:300]
+
+
+@cache
+def _number_placeholders(statement: str) -> tuple[bytes, list[str]]:
+    """Replace each %(name)s with $1, $2 and so on. Return the new text, and the names in that order."""
+    names = list(dict.fromkeys(PLACEHOLDER.findall(statement)))
+    return PLACEHOLDER.sub(lambda found: f"${names.index(found[1]) + 1}", statement).encode(), names
+
+
+def _encode(value: Parameter) -> tuple[int, bytes]:
+    """Return a parameter's type and its binary form."""
+    if isinstance(value, str):
+        return TEXT, value.encode()
+    if isinstance(value, int):
+        return BIGINT, value.to_bytes(8, signed=True)
+    if isinstance(value, bytes):
+        return BYTEA, value
+    if isinstance(value, tuple):
+        return BIGINT_ARRAY, _encode_array(BIGINT, [each.to_bytes(8, signed=True) for each in value])
+    return BYTEA_ARRAY, _encode_array(BYTEA, value)
+
+
+def _encode_array(element_type: int, elements: list[bytes]) -> bytes:
+    parts = [struct.pack("!5i", 1, 0, element_type, len(elements), 1)]  # One dimension, no NULL, from 1.
+    for element in elements:
+        parts += len(element).to_bytes(4), element
+    return b"".join(parts)
+
+
+def _decode_rows(result: PGresult) -> list[Any]:
+    decoder, rows = Transformer(), list[Any]()
+    decoder.set_pgresult(result)
+    for start in range(0, result.ntuples, ROWS_AT_ONCE):
+        rows += decoder.load_rows(start, min(start + ROWS_AT_ONCE, result.ntuples), tuple)
+    return rows
