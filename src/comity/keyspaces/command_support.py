@@ -7,10 +7,12 @@ from functools import cache
 
 import msgspec
 
+from comity.keyspaces.options import is_external
 from comity.protocols import load
 from comity.replica import LINEARIZABLE, KeyedProtocol, Protocol
 from comity.store.command import RANGE_SCAN_TIP, Command
 from comity.store.command_table import TABLE, keys_of
+from comity.store.commands.excerpts import FETCH
 from comity.store.commands.sorting import key_patterns
 from comity.store.crdt import commands as crdt_commands
 from comity.store.types.write_options import READING_SET_OPTIONS
@@ -70,7 +72,9 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
             refused.setdefault(reason, []).append(entry.title)
             continue
         is_split = entry.title in _SPLIT_AMONG_SHARDS
-        if entry.title in KEY_BY_KEY and level != LINEARIZABLE:
+        if is_external(protocol) and (level == LINEARIZABLE or entry.title not in KEY_BY_KEY):
+            possible.append(entry.title)
+        elif entry.title in KEY_BY_KEY and level != LINEARIZABLE:
             limited.setdefault(_EACH_KEY if is_split else _EACH_KEY_IN_ONE_SHARD, []).append(entry.title)
         elif entry.last_key != entry.first_key or entry.flags & {"stores", "reads_any_key"}:
             limited.setdefault(_EACH_KEY_IF_SHARDED if is_split else _ONE_KEY, []).append(entry.title)
@@ -81,6 +85,8 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
     for name in (b"MULTI", b"EXEC", b"WATCH"):
         if reason := rejection(protocol, level, TABLE[name], [name]):
             refused.setdefault(reason, []).append(name.decode())
+        else:
+            possible.append(name.decode())
     return CommandSupport(
         possible=tuple(possible),
         limited=tuple((reason, tuple(titles)) for reason, titles in limited.items()),
@@ -103,11 +109,29 @@ def rejection(protocol: KeyedProtocol, level: str, command: Command, args: list[
     return f"{reason}; {instead and instead + ', or '}use a {_either(modes)} keyspace"
 
 
+def needs_transaction(level: str, command: Command, args: list[bytes]) -> bool:
+    """Return whether a call is more than independent operations on single keys."""
+    flags = command.flags
+    if _feature_of_logs(command) or command.name == FETCH:
+        return True
+    if "reads_any_key" in flags and key_patterns(args):
+        return True
+    count = len(keys_of(command, args))
+    return count != 1 and not (count and "per_key" in flags and level != LINEARIZABLE)
+
+
 def _reason(
     protocol: KeyedProtocol, level: str, command: Command, args: list[bytes]
 ) -> tuple[str, str] | None:
     """Return why a call is rejected and what to do instead in the same mode, which may be empty, or None."""
     flags = command.flags
+    if is_external(protocol):
+        if command.tips == (RANGE_SCAN_TIP,):
+            return "storing keys in order needs a log", ""
+        if "names_database" in flags and (command.name != b"COPY" or b"DB" in map(bytes.upper, args[3:])):
+            return "it accesses another database", ""
+        has_no_key = not (command.first_key or _feature_of_logs(command) or "internal" in flags)
+        return ("it has no key argument", "") if has_no_key and not keys_of(command, args) else None
     if feature := _feature_of_logs(command):
         return f"{feature} needs a log", ""
     if protocol.semantics == "lattice":

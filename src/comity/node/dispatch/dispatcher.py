@@ -367,7 +367,7 @@ class Dispatcher:
         is_paced = (
             not pacing.is_light(connection)
             and group.is_paced(info.kind, level)
-            and (group.has_log or level != LINEARIZABLE or not is_serial(connection))
+            and not (group.keys_take_turns and level == LINEARIZABLE and is_serial(connection))
         )
         if is_paced and not (limit := min(limit, pacing.allowance(connection, group.key))):
             return None
@@ -411,7 +411,7 @@ class Dispatcher:
             info.calls += len(commands)
             request.is_uniform = True
         else:
-            if not group.has_log and request.level == LINEARIZABLE:
+            if group.keys_take_turns and request.level == LINEARIZABLE:
                 limit = batch_limit(connection, limit)
             info.calls += 1
             reads = 0

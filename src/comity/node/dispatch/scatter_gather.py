@@ -265,7 +265,7 @@ class ScatterGather(GroupHandle):
             group = table.route_command(info, args)
             if group.closed_reason or group.frozen or (level or group.level) != LINEARIZABLE:
                 return
-            if not group.has_log:
+            if group.keys_take_turns:
                 steps[group] = steps.get(group, 0) + 1
                 if steps[group] > MAX_SERIAL_STEPS and not is_unordered(connection):
                     return

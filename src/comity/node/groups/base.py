@@ -19,7 +19,14 @@ from typing import Any
 import msgspec
 
 from comity.formats.keyspace_names import keyspace_of_group
-from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log_replicated
+from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
+from comity.keyspaces.options import (
+    LEVELS,
+    AnyProtocol,
+    has_managed_membership,
+    is_external,
+    is_log_replicated,
+)
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
@@ -95,6 +102,10 @@ class GroupHandle:
         self.protocol = protocol
         self.has_log = is_log_replicated(protocol)
         """Whether the protocol orders all writes in one log. The replicas may be on other nodes."""
+        self.is_external = is_external(protocol)
+        """Whether an external backend stores the keys."""
+        self.keys_take_turns = not (self.has_log or self.is_external)
+        """Whether a linearizable pipeline takes a round of replication for each key."""
         self.uses_views = has_managed_membership(protocol)
         """Whether the metadata group assigns the replicas, in numbered configurations called views. If false,
         the protocol changes its own membership.
@@ -118,6 +129,11 @@ class GroupHandle:
         """Reject all commands with the error message `reason`. An empty reason reopens the group."""
         self.closed_reason = reason
         self.admission_epoch = STALE_EPOCH
+
+    @property
+    def has_transactions(self) -> bool:
+        """Whether the group supports transactions and scripts that use only its own keys."""
+        return self.has_log or (self.is_external and self.context.format >= WITH_BACKEND_TRANSACTIONS)
 
     # -- routing
 

@@ -65,8 +65,10 @@ class Readiness:
         disk, state = self.reconciler.disk, self.access.gate.state
         reads, writes = self._obstacle(shards, writes=False), self._obstacle(shards, writes=True)
         # Readiness probes ignore the rest.
-        if any(isinstance(group, ExternalGroup) and group.core.last_error for group in shards):
-            reads = writes = "the last call to the external backend failed"
+        for group in shards:
+            if isinstance(group, ExternalGroup) and group.core.trouble:
+                writes = f"the external backend fails: {group.core.trouble}"
+                reads = writes if group.core.read_error else reads
         if disk.write_rejection_reason:
             writes = writes or _DISK_REJECTS
             if disk.rejection(write=False, keyed=any(group.keyed for group in shards)):

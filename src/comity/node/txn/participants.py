@@ -8,7 +8,7 @@ from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.errors import HELD
+from comity.node.runtime.errors import FORMAT_TOO_OLD, HELD
 from comity.node.txn.transaction import QueuedCommands, ResolvedCommands
 from comity.store.commands.databases import names_database
 
@@ -24,6 +24,10 @@ LEADERLESS_UNSUPPORTED = (
     b"-ERR keyspace '%b' (%b) is leaderless, so it takes part in no transaction with other keyspaces or "
     b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
 )
+EXTERNAL_UNSUPPORTED = (
+    b"-CROSSSLOT keyspace '%b' (%b) is in an external backend, so it takes part in no transaction with "
+    b"other keyspaces or shards: nothing was done; keep the keys in one shard of it\r\n"
+)
 NO_TRANSACTIONS = (
     b"-ERR keyspace '%b' is leaderless and does not support transactions: nothing was done; use a "
     b"raft, chain or primary-backup keyspace\r\n"
@@ -36,7 +40,9 @@ NO_SCRIPTS = (
 
 def unsupported_error(router: KeyRouter, group: GroupHandle) -> bytes | None:
     """Return the error if a group's replication mode keeps it out of cross-shard transactions."""
-    if not group.has_log:
+    if group.is_external:
+        error = EXTERNAL_UNSUPPORTED
+    elif not group.has_log:
         error = LEADERLESS_UNSUPPORTED
     elif group in router.byzantine_replicas.values():
         error = BYZANTINE_UNSUPPORTED
@@ -62,11 +68,15 @@ def cross_shard_rejection(
     for group in growing:
         if error := group.oom_rejection():
             return error
+    groups = dict.fromkeys(groups)
     for group in groups:
         error = node.admission.rejection(group, True, removes)
         if error is HELD and ignores_holds:
             error = node.admission.rejection_ignoring_scripts(group, True, removes)
-        if error := error or unsupported_error(node.router, group):
+        is_alone = group.is_external and len(groups) == 1
+        if error := error or (
+            _lack_of(group, NO_TRANSACTIONS) if is_alone else unsupported_error(node.router, group)
+        ):
             return error
     return None
 
@@ -75,9 +85,7 @@ def one_group_rejection(
     node: Commands, group: GroupHandle, write: bool, removes: bool = False
 ) -> bytes | None:
     """Return the error if a group cannot take a WATCH or an EXEC now, or None if it can."""
-    return node.admission.rejection(group, write, removes) or (
-        None if group.has_log else NO_TRANSACTIONS % group.keyspace_name.encode()
-    )
+    return node.admission.rejection(group, write, removes) or _lack_of(group, NO_TRANSACTIONS)
 
 
 def script_rejection(node: Commands, group: GroupHandle) -> bytes | None:
@@ -85,7 +93,14 @@ def script_rejection(node: Commands, group: GroupHandle) -> bytes | None:
     rejection = node.admission.rejection_ignoring_scripts(group, write=True)
     if rejection is None and (errors := node.context.script_rejections.get(group.number)):
         rejection = None if errors[1] is HELD else errors[1]
-    return rejection or (None if group.has_log else NO_SCRIPTS % group.keyspace_name.encode())
+    return rejection or _lack_of(group, NO_SCRIPTS)
+
+
+def _lack_of(group: GroupHandle, error: bytes) -> bytes | None:
+    """Return an error if a group supports no transactions or scripts at all."""
+    if group.has_transactions:
+        return None
+    return FORMAT_TOO_OLD if group.is_external else error % group.keyspace_name.encode()
 
 
 def groups_of_flush(router: KeyRouter, database: int, name: bytes) -> dict[int, GroupHandle]:

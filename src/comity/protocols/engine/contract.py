@@ -29,6 +29,8 @@ PATIENCE_S = 3.0
 
 VALUES, MARKS = b"k", b"m"
 """The row key prefixes of client values, and of the markers for keys changed during a migration."""
+PROBE = b"p"
+"""The key of a row that is written only to find out whether writes work."""
 PLACE_BYTES = 9
 """The length of a row key's prefix and hash, which precede the client's key."""
 

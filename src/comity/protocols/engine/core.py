@@ -1,32 +1,35 @@
-"""Execution of commands on an external backend: read the values, apply the commands, compare-and-set.
+"""Execution of commands on an external backend: read their rows, run them, and commit what has changed.
 
-Waiting keys are batched into one read and one write, and all commands on a key into one change. A key that
-another node changed in between is read again. A write with an unknown outcome is never retried.
+The waiting commands of all clients share these calls. If another node has changed one of the rows in between,
+the commands run again. A write with an unknown outcome is never repeated.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from itertools import islice
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
+from comity.protocols.engine.batches import BatchLimits, Command, CommandQueue
 from comity.protocols.engine.contract import (
-    ANSWER_BYTES,
     ANY,
-    MARKS,
-    PLACE_BYTES,
+    PROBE,
     Abilities,
     Ask,
+    Commit,
+    Engine,
     EngineError,
     Fenced,
+    Full,
     Rejected,
     Row,
     Space,
+    TooLarge,
+    TransactionalEngine,
     Unavailable,
     place_of,
 )
+from comity.protocols.engine.execution import Executor, Run, Snapshot
 from comity.protocols.engine.options import EngineOptions
 from comity.replica import (
     NEVER,
@@ -46,26 +49,39 @@ from comity.replica import (
     Unknown,
     View,
 )
-from comity.replica.keyed import Cells, RegisterSemantics
+from comity.replica.keyed import Cells
 
 RETRY_NS = 100_000_000
 """The pause before further backend calls after a failure that may be temporary."""
+GATHER_NS = 5_000_000
+"""How long commands wait for a batch in flight, before they start one beside it."""
+MAX_BATCH_COMMANDS = 256
+MAX_SHARED_ROUNDS = 4
+"""After this many reads, a batch leaves the commands that still lack rows to the next one."""
 FENCED = Refused("fenced")
 """The outcome of an operation that the backend refused because this node's epoch is out of date."""
-LARGE_VALUE_BYTES, MAX_LARGE_VALUE_KEYS = 16 << 10, 1000
-"""The size above which a value's size is remembered, and the maximum number of keys remembered."""
+NO_TRANSACTIONS = (
+    "its driver cannot change several keys atomically, so it supports no transactions, scripts, CLIENT ONCE "
+    "or commands on several keys: nothing was done; send one command per key"
+)
 
-Outcomes = dict[RequestId, Outcome]
 
-
-class Semantics(RegisterSemantics, Protocol):
-    """Register semantics with the additional queries that an external backend needs."""
-
-    def overwrites(self, payload: Any) -> bool:
-        """Return True if `payload` is a blind write that always leaves a value, so no read is needed."""
+class Semantics(Protocol):
+    """What the core must know about a stored value."""
 
     def expiry(self, value: bytes | None) -> tuple[int, int]:
         """Return the times (ms) at which the first part of `value`, and all of it, expire; 0 means never."""
+
+
+class Batch:
+    """Commands that share backend calls. Those that it does not answer wait for a later batch."""
+
+    def __init__(self, commands: list[Command]) -> None:
+        self.commands = commands
+        self.lanes = list(dict.fromkeys([command.lane for command in commands]))
+        self.snapshot = Snapshot()
+        self.run: Run | None = None
+        """The run whose commit is in flight. Its replies are those of the first `commands`."""
 
 
 class EngineCore(KeyedCore):
@@ -73,6 +89,7 @@ class EngineCore(KeyedCore):
 
     ask: Ask
     """Runs a blocking backend call asynchronously. Set by `attach`."""
+    executor: Executor
     space = Space("", 0)
     """This group's namespace in the backend, with the fencing epoch that its calls carry."""
     marks_changed_keys = False
@@ -87,264 +104,284 @@ class EngineCore(KeyedCore):
         self.context, self.options, self.semantics = context, options, semantics
         self.abilities: Abilities | None = None
         """The backend's features and limits, or None until a call has fetched them."""
-        self.last_error = ""
-        """The error of the last failed backend call, or "" once a call has succeeded. `Fenced` does not count
-        as a failure.
-        """
-        self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
-        """The size of each value that exceeded `LARGE_VALUE_BYTES` when this node last read or wrote it."""
-        self.keys_with_ttl: list[bytes] = []
-        """The keys just read from the backend that have a TTL. The node drains this list."""
+        self.read_error = ""
+        """The error of the last read of the backend, or "" if it has succeeded."""
+        self.write_error = ""
+        """The error of the last failed write, until a write has stored a row."""
+        self.written_places: list[bytes] = []
+        """The rows that this node has changed, or may have. The node drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self._view = context.view
-        self._key_by_request: dict[RequestId, bytes] = {}
-        self._operations_by_key: dict[bytes, OrderedDict[RequestId, KeyOperation]] = {}
-        """All unanswered operations, by key."""
-        self._ready_keys: OrderedDict[bytes, None] = OrderedDict()
-        """The keys that have queued client operations and are not part of a backend call in flight, oldest
-        first.
-        """
-        self._keys_in_flight: dict[bytes, int] = {}
-        """The keys in a backend call in flight, each with the last client request that the call covers. Later
-        requests need a fresh read.
-        """
-        self._sent_requests: set[RequestId] = set()
-        """The requests whose changes are part of a backend write in flight."""
-        self._calls_in_flight = 0
+        self._queue = CommandQueue()
+        self._batches: list[Batch] = []
+        self._max_commands = MAX_BATCH_COMMANDS
+        """Shrinks when the backend refuses a batch of which it may accept a part."""
+        self._started_ns = self._resume_ns = 0
         self._needs_backoff = False
 
-    # -- operations
+    # -- commands
 
-    def attach(self, ask: Ask, space: Space) -> None:
+    def attach(self, ask: Ask, space: Space, executor: Executor) -> None:
         """Connect this core to its backend. The node calls this before `start`.
 
         These are not constructor arguments because all keyed protocols share one `build` signature.
         """
-        self.ask, self.space = ask, space
+        self.ask, self.space, self.executor = ask, space, executor
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
-        """Queue an operation for the next backend call."""
-        key = self._key_by_request[request] = operation.key
-        self._operations_by_key.setdefault(key, OrderedDict())[request] = operation
-        if key not in self._keys_in_flight:
-            self._ready_keys[key] = None
+        """Queue an operation of the node itself, which has no order with others."""
+        self.enqueue(Command(request, operation.payload, [operation.key], request, operation.writes))
+
+    def enqueue(self, command: Command) -> None:
+        """Queue a command for the next batch."""
+        self._queue.add(command)
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
         """Cancel a timed-out request. Its outcome is unknown if it may be part of a write already sent."""
-        sent = request in self._sent_requests or request not in self._key_by_request
-        self._forget_request(request)
-        return Unknown("deadline") if sent else self._rejection(self.last_error or "the request timed out")
+        command = self._queue.remove(request)
+        if command is None or command.is_in_doubt:
+            return Unknown("deadline")
+        return self._rejection(self.trouble or "the request timed out")
 
     def _rejection(self, why: object, reason: str = REASON_BUSY) -> Refused:
         return Refused(reason, f"the engine of '{self.context.group}': {why}")
 
-    def _forget_request(self, request: RequestId) -> None:
-        if (key := self._key_by_request.pop(request, None)) is not None:
-            self._sent_requests.discard(request)
-            del self._operations_by_key[key][request]
-            if not self._operations_by_key[key]:
-                del self._operations_by_key[key]
-                self._ready_keys.pop(key, None)
+    def _answer(self, command: Command, outcome: Outcome) -> None:
+        if self._queue.remove(command.request) is not None:
+            self.effects.reply.append(Reply(command.request, outcome))
 
-    def _finish_key(self, key: bytes, outcomes: Outcomes) -> None:
-        """Finish a key's backend call: reply with `outcomes`, and requeue any remaining operations."""
-        del self._keys_in_flight[key]
-        for request, outcome in outcomes.items():
-            self._forget_request(request)
-            self.effects.reply.append(Reply(request, outcome))
-        if key in self._operations_by_key:
-            self._ready_keys[key] = None
+    def _refuse(self, commands: Iterable[Command], why: object) -> None:
+        for command in commands:
+            self._answer(command, self._rejection(why, REASON_INVALID))
 
-    # -- calls
+    # -- batches
 
     def take(self, now_ns: int) -> Effects:
-        """Start backend calls for the keys with queued operations, up to the `in_flight` option, and return
-        the turn's effects.
-        """
+        """Start batches of queued commands, up to the `in_flight` option, and return the turn's effects."""
         if self._needs_backoff:
-            self._needs_backoff, self.deadline_ns = False, now_ns + RETRY_NS
-        max_keys = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
-        for _ in range(self.options.in_flight - self._calls_in_flight):
-            # While another call is in flight, only a full batch is worth sending.
-            if (
-                len(self._ready_keys) >= (max_keys if self._calls_in_flight else 1)
-                and self.deadline_ns == NEVER
-            ):
-                self._start_batch(list(islice(self._ready_keys, max_keys)))
-        if self._ready_keys and not self._calls_in_flight:
-            self.deadline_ns = now_ns if self.deadline_ns == NEVER else self.deadline_ns
+            self._needs_backoff, self._resume_ns = False, now_ns + RETRY_NS
+        self.deadline_ns = NEVER
+        for _ in range(self.options.in_flight - len(self._batches)):
+            if not self._queue.ready_lanes:
+                break
+            start_ns = max(self._resume_ns, self._started_ns + GATHER_NS if self._batches else 0)
+            if now_ns < start_ns:
+                self.deadline_ns = start_ns
+            elif commands := self._queue.take(self._limits()):
+                self._started_ns = now_ns
+                self._start(Batch(commands))
+        if self._queue.ready_lanes and not self._batches and self.deadline_ns == NEVER:
+            self.deadline_ns = now_ns
         return super().take(now_ns)
 
-    def _start_batch(self, keys: list[bytes]) -> None:
-        """Start a backend call for `keys`: a read, or a write at once if no key needs reading.
+    def _limits(self) -> BatchLimits:
+        if (abilities := self.abilities) is None:
+            return BatchLimits(1, 1, 0, is_atomic=False, only_reads=False)
+        return BatchLimits(
+            self._max_commands,
+            (abilities.transaction_rows or abilities.keys_at_once) // (2 if self.marks_changed_keys else 1),
+            abilities.value_bytes,
+            is_atomic=abilities.transaction_rows > 0,
+            only_reads=bool(self.write_error and self._batches),  # Writes may hang while reads work.
+        )
 
-        Until the backend's features and limits are known, the call asks for those instead.
-        """
-        for key in keys:
-            del self._ready_keys[key]
-            self._keys_in_flight[key] = next(reversed(self._operations_by_key[key]))
+    def _start(self, batch: Batch) -> None:
+        """Start a batch's first call. Until the backend's abilities are known, it only asks for those."""
+        self._batches.append(batch)
+        if (abilities := self.abilities) is None:
+            self._call(batch, lambda engine: engine.abilities, self._on_abilities)
+            return
+        if not abilities.transaction_rows:
+            self._refuse([each for each in batch.commands if each.needs_transaction], NO_TRANSACTIONS)
         # After a failure, read even before a blind write. A failed read leaves no outcome in doubt.
-        unknown = [key for key in keys if self.last_error or not self._has_only_blind_writes(key)]
-        space, places = self.space, list(map(place_of, unknown))
-        if self.abilities is None:
-            self._call_backend(keys, lambda engine: engine.abilities, partial(self._on_abilities, keys))
-        elif unknown:
-            self._call_backend(
-                keys,
-                lambda engine: engine.read(space, places),
-                partial(self._apply_operations, keys, unknown),
-            )
+        batch.snapshot = self.executor.plan(self._unanswered(batch), abilities, not self.trouble)
+        if batch.snapshot.wanted_places:
+            self._read(batch, abilities)
         else:
-            self._apply_operations(keys, [], [])
+            self._run(batch, abilities)
+
+    def _on_abilities(self, batch: Batch, abilities: Abilities) -> None:
+        self.abilities = abilities
+        self._end(batch)
+
+    def _unanswered(self, batch: Batch) -> list[Command]:
+        batch.commands = [each for each in batch.commands if each.request in self._queue.commands]
+        return batch.commands
+
+    def _end(self, batch: Batch) -> None:
+        self._batches.remove(batch)
+        self._queue.release(batch.lanes)
+
+    def _call(self, batch: Batch, call: Callable[[Engine], Any], then: Callable[[Batch, Any], None]) -> None:
+        self.counts["calls"] += 1
+        self.ask(call, partial(then, batch), partial(self._on_call_failed, batch))
+
+    # -- reading and running
+
+    def _read(self, batch: Batch, abilities: Abilities) -> None:
+        """Read all rows that a batch wants, in one call."""
+        snapshot, space, limit = batch.snapshot, self.space, abilities.transaction_rows
+        places, ranges = list(snapshot.wanted_places), list(snapshot.wanted_ranges)
+
+        def on_rows(batch: Batch, rows: list[Row]) -> None:
+            self.report_read("")
+            snapshot.fill(places if limit else (), ranges, rows)
+            self._run(batch, abilities)
+
+        if not limit:
+            self._call(batch, lambda engine: engine.read(space, places), on_rows)
+        elif (room := limit - len(places) - len(ranges)) >= 0:
+            places += snapshot.likely_places[:room]
+            self._call(batch, lambda engine: _transactional(engine).snapshot(space, places, ranges), on_rows)
+        else:
+            self._on_call_failed(batch, TooLarge(too_many_rows(limit)))
+
+    def _run(self, batch: Batch, abilities: Abilities) -> None:
+        """Run a batch on its snapshot. Then read again if it lacks rows, or commit as much of it as works."""
+        while commands := self._unanswered(batch):
+            run = self.executor.run(commands, batch.snapshot, abilities, self.marks_changed_keys)
+            for command, reply in zip(commands, run.replies[: run.settled], strict=False):
+                self._answer(command, Answered(reply))
+            del commands[: run.settled], run.replies[: run.settled]
+            may_read = abilities.transaction_rows and not (
+                run.replies and batch.snapshot.rounds >= MAX_SHARED_ROUNDS
+            )
+            if run.lacks_rows and may_read:
+                self._read(batch, abilities)
+                return
+            if run.commit is not None:
+                self._write(batch, run, run.commit, abilities)
+                return
+            if run.replies:
+                del commands[len(run.replies) :]
+            elif run.error:
+                self._refuse(commands[:1], run.error)
+            else:
+                break
+        self._grow_batches()
+        self._end(batch)
+
+    def _grow_batches(self) -> None:
+        self._max_commands = min(MAX_BATCH_COMMANDS, self._max_commands + 1 + self._max_commands // 4)
+
+    # -- writing
+
+    def _write(self, batch: Batch, run: Run, commit: Commit, abilities: Abilities) -> None:
+        """Send a run's changes to the backend. Without transactions, each key succeeds or fails by itself."""
+        batch.run, space = run, self.space
+        del batch.commands[len(run.replies) or 1 :]
+        for command in run.writers:
+            command.is_in_doubt = True
+
+        def commit_all(engine: Engine) -> bool:
+            return not _transactional(engine).commit(space, commit)
+
+        def on_committed(batch: Batch, is_done: bool) -> None:
+            self._on_written(batch, run, commit.rows if is_done else [], lambda _: is_done)
+
+        def on_compared(batch: Batch, results: list[bool]) -> None:
+            rows = [row for row, is_done in zip(commit.rows, results, strict=False) if is_done]
+            lost = {row.place for row in commit.rows} - {row.place for row in rows}
+            self._on_written(batch, run, rows, lambda command: place_of(command.keys[0]) not in lost)
+
+        if abilities.transaction_rows:
+            self._call(batch, commit_all, on_committed)
+        else:
+            self._call(batch, lambda engine: engine.write(space, commit.rows), on_compared)
+
+    def _on_written(
+        self, batch: Batch, run: Run, rows: Iterable[Row], succeeded: Callable[[Command], bool]
+    ) -> None:
+        """Answer the commands whose rows were written. The others have met a conflict, and run again."""
+        self.written_places += [row.place for row in rows]
+        if any(row.value is not None for row in rows):  # A full backend still deletes.
+            self.report_write("")
+        for command, reply in zip(batch.commands, run.replies, strict=False):
+            command.is_in_doubt = False
+            if succeeded(command):
+                self._answer(command, Answered(reply))
+            else:
+                command.conflicts += 1
+                self.counts["conflicts"] += 1
+        self._grow_batches()
+        self._end(batch)
+
+    # -- failures
+
+    def _on_call_failed(self, batch: Batch, error: EngineError) -> None:
+        """End a batch whose call has failed. The commands that get no answer here run again."""
+        commands, run = self._unanswered(batch), batch.run
+        if not isinstance(error, Fenced | TooLarge):
+            self.counts["failures"] += 1
+            self._needs_backoff |= not isinstance(error, Rejected)
+            (self.report_read if run is None else self.report_write)(str(error))
+        match error:
+            case Fenced():
+                self.counts["fenced"] += 1
+                for lane in batch.lanes:  # Its later commands must follow these to their new group.
+                    for command in list(self._queue.lanes.get(lane, {}).values()):
+                        self._answer(command, FENCED)
+            case TooLarge() | Full() if len(commands) > 1:
+                self._max_commands = len(commands) // 2
+            case Rejected():
+                self._refuse(commands, error)
+            case Unavailable():
+                pass
+            case _ if run is not None and run.commit is not None:
+                self.written_places += [row.place for row in run.commit.rows]
+                self._answer_unknown(commands, error)
+        for command in commands:
+            command.is_in_doubt = False
+        self._end(batch)
+
+    def _answer_unknown(self, commands: list[Command], error: EngineError) -> None:
+        """Answer the writes of a commit whose outcome is unknown. A read before such a write in its lane
+        fails too, because it could see that write if it ran again.
+        """
+        lanes = set()
+        for command in reversed(commands):
+            if command.is_in_doubt:
+                lanes.add(command.lane)
+                self._answer(command, Unknown(str(error)))
+            elif command.lane in lanes:
+                self._answer(command, self._rejection(error))
+
+    @property
+    def trouble(self) -> str:
+        """Why the backend does not serve reads, or else writes, or "" if it does."""
+        return self.read_error or self.write_error
+
+    def report_read(self, error: str) -> None:
+        """Record the error of a read of the backend, or "" for a success."""
+        self._report(error, self.write_error)
+
+    def report_write(self, error: str) -> None:
+        """Record the error of a write, or "" if it has stored a row. That shows that reads work too."""
+        self._report(error and self.read_error, error)
+
+    def _report(self, read_error: str, write_error: str) -> None:
+        had_trouble, self.read_error, self.write_error = self.trouble, read_error, write_error
+        if self.trouble and not had_trouble:
+            self.context.note("engine failed", reason=self.trouble)
+        elif had_trouble and not self.trouble:
+            self.context.note("engine is back")
+
+    def probe_writes(self, done: Callable[[], None]) -> None:
+        """Find out whether the backend accepts writes, without the help of a client."""
+        space = self.space
+
+        def on_result(result: object) -> None:
+            if not isinstance(result, Fenced):
+                self.report_write(str(result) if isinstance(result, EngineError) else "")
+            done()
+
+        self.ask(lambda engine: engine.write(space, [Row(PROBE, b"", ANY)]), on_result, on_result)
+
+    # -- the rest of the contract
 
     def expired(self, row: Row) -> bool:
         """Return True if the whole value of `row` has expired."""
         return 0 < self.semantics.expiry(row.value)[1] <= self.context.wall_ms()
-
-    def _has_only_blind_writes(self, key: bytes) -> bool:
-        """Return True if all operations waiting on `key` overwrite it, so that it need not be read."""
-        return all(self.semantics.overwrites(each.payload) for each in self._operations_by_key[key].values())
-
-    def _call_backend(
-        self, keys: list[bytes], call: Callable[[Any], Any], then: Callable[[Any], None]
-    ) -> None:
-        """Run `call` on the backend for `keys`, and pass its result to `then` if it succeeds."""
-
-        def done(result: Any) -> None:
-            self._calls_in_flight -= 1
-            if self.last_error:
-                self.context.note("engine is back")
-            self.last_error = ""
-            then(result)
-
-        self._calls_in_flight += 1
-        self.counts["calls"] += 1
-        self.ask(call, done, partial(self._on_call_failed, keys))
-
-    def _on_abilities(self, keys: list[bytes], abilities: Abilities) -> None:
-        self.abilities = abilities
-        for key in keys:
-            self._finish_key(key, {})
-
-    def _apply_operations(self, keys: list[bytes], unknown: list[bytes], found: list[Row]) -> None:
-        """Apply the waiting operations to the rows that were read, and write the changed rows in one call.
-
-        Operations that change nothing are answered at once. Keys that do not fit in the call are requeued.
-        """
-        assert self.abilities is not None
-        known, unread = dict(zip(unknown, found, strict=False)), set(unknown[len(found) :])
-        rows: list[Row] = []
-        pending: dict[bytes, Outcomes] = {}
-        room, work = self.abilities.value_bytes, ANSWER_BYTES
-        for key in keys:
-            if key in unread or work <= 0 or key not in self._operations_by_key:
-                self._finish_key(key, {})
-                continue
-            before = known.get(key) or Row(place_of(key), None, ANY)
-            value, outcomes, work = self._evaluate(key, before.value, work)
-            size = 3 * len(before.place) + len(value or b"")
-            if value == before.value:
-                self._finish_key(key, outcomes)
-            elif rows and size > room:
-                self._finish_key(key, {})
-            else:
-                room -= size
-                rows.append(Row(before.place, value, before.version, self.semantics.expiry(value)[1]))
-                pending[key] = outcomes
-                self._sent_requests.update(outcomes)
-        if rows:
-            self._write(rows, pending)
-
-    def _evaluate(self, key: bytes, value: bytes | None, work: int) -> tuple[bytes | None, Outcomes, int]:
-        """Apply a key's queued operations to `value`, and return (new value, outcomes, remaining budget).
-
-        `work` is a budget in bytes, which each reply and resulting value uses up. Operations beyond it stay
-        queued.
-        """
-        assert self.abilities is not None
-        now_ms, last, abilities = self.context.wall_ms(), self._keys_in_flight[key], self.abilities
-        first_ms, last_ms = self.semantics.expiry(value)
-        if first_ms:
-            self.keys_with_ttl.append(key)
-        if 0 < last_ms <= now_ms:
-            # Delete it before replying, or a node with a slower clock would show it again.
-            value = None
-        outcomes: Outcomes = {}
-        for request, operation in self._operations_by_key[key].items():
-            if request > last or work <= 0:
-                break
-            try:
-                after, reply = self.semantics.change(operation.payload, value, now_ms)
-            except ValueError as error:
-                outcomes[request] = self._rejection(
-                    f"the stored row is not in comity's format: {error}", REASON_INVALID
-                )
-                continue
-            work -= len(reply) + len(after or b"")
-            if after is not None and (len(after) > abilities.value_bytes or len(key) > abilities.key_bytes):
-                limits = (
-                    f"the limits are {abilities.key_bytes} bytes per key "
-                    f"and {abilities.value_bytes} bytes per value"
-                )
-                limits += "; split the value, or store it in a raft keyspace"
-                outcomes[request] = self._rejection(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
-            else:
-                value, outcomes[request] = after, Answered(reply)
-        if value is not None and len(value) > LARGE_VALUE_BYTES:
-            self.large_value_sizes[key] = len(value)
-            if len(self.large_value_sizes) > MAX_LARGE_VALUE_KEYS:
-                self.large_value_sizes.popitem(last=False)
-        else:
-            self.large_value_sizes.pop(key, None)
-        return value, outcomes, work
-
-    def _write(self, rows: list[Row], pending: dict[bytes, Outcomes]) -> None:
-        """Send the changed rows to the backend, with their marker rows during a migration. `pending` holds
-        each key's replies, to be sent if its row is written.
-        """
-        space = self.space
-        if self.marks_changed_keys:
-            rows += [Row(place_of(row.place[PLACE_BYTES:], MARKS), b"", ANY) for row in rows]
-        self._call_backend(
-            list(pending), lambda engine: engine.write(space, rows), partial(self._on_write_finished, pending)
-        )
-
-    def _on_write_finished(self, pending: dict[bytes, Outcomes], written: list[bool]) -> None:
-        """Answer the operations whose rows were written, and requeue those that lost the compare-and-set."""
-        for (key, outcomes), done in zip(pending.items(), written, strict=False):
-            if not done:
-                self._sent_requests.difference_update(outcomes)
-                self.counts["conflicts"] += 1
-            self._finish_key(key, outcomes if done else {})
-
-    def _on_call_failed(self, keys: list[bytes], error: EngineError) -> None:
-        """Handle a failed backend call.
-
-        `Fenced` and `Rejected` refuse all operations on `keys`, and `Unavailable` requeues them. After any
-        other error, the operations in the failed write have an unknown outcome, and the rest are requeued.
-        """
-        self._calls_in_flight -= 1
-        fenced = isinstance(error, Fenced)
-        self.counts["fenced" if fenced else "failures"] += 1
-        if not fenced:
-            if not self.last_error:
-                self.context.note("engine failed", reason=str(error))
-            self.last_error, self._needs_backoff = str(error), not isinstance(error, Rejected)
-        for key in keys:
-            waiting = list(self._operations_by_key.get(key, ()))
-            sent = [request for request in waiting if request in self._sent_requests]
-            self._sent_requests.difference_update(sent)
-            match error:
-                case Fenced():
-                    self._finish_key(key, dict.fromkeys(waiting, FENCED))
-                case Rejected():
-                    self._finish_key(key, dict.fromkeys(waiting, self._rejection(error, REASON_INVALID)))
-                case Unavailable():
-                    self._finish_key(key, {})
-                case _:
-                    self._finish_key(key, dict.fromkeys(sent, Unknown(str(error))))
-
-    # -- the rest of the contract
 
     def start(self, now_ns: int) -> None:
         """Do nothing: there is no local state to recover."""
@@ -354,7 +391,7 @@ class EngineCore(KeyedCore):
         self._view = view
 
     def wake(self, now_ns: int) -> None:
-        """End the backoff after a failed backend call."""
+        """Let the next `take` start the batches that have waited."""
         if now_ns >= self.deadline_ns:
             self.deadline_ns = NEVER
 
@@ -379,19 +416,27 @@ class EngineCore(KeyedCore):
         return self._view.epoch
 
     def check(self) -> None:
-        """Raise `InvariantBroken` unless every key with unanswered operations is either in a backend call or
-        queued for the next one.
-        """
-        if self._operations_by_key.keys() - self._keys_in_flight.keys() != self._ready_keys.keys() or (
-            self._keys_in_flight and not self._calls_in_flight
+        """Raise `InvariantBroken` unless every lane is either in one batch or waiting for the next."""
+        queue, taken = self._queue, [lane for batch in self._batches for lane in batch.lanes]
+        if (
+            queue.lanes.keys() - taken != queue.ready_lanes.keys()
+            or queue.taken_lanes.keys() != set(taken)
+            or len(queue.taken_lanes) != len(taken)
         ):
-            raise InvariantBroken(f"keys of {self.context.group} are neither in a call nor queued")
+            raise InvariantBroken(f"commands of {self.context.group} are neither in a batch nor queued")
 
     def status(self) -> Mapping[str, Any]:
-        """Return the space's name, the last error and the call counters."""
-        return {
-            "role": "asks the engine",
-            "space": self.space.name,
-            "trouble": self.last_error,
-            **self.counts,
-        }
+        """Return the space's name, the backend's trouble and the call counters."""
+        return {"role": "asks the engine", "space": self.space.name, "trouble": self.trouble, **self.counts}
+
+
+def too_many_rows(limit: int) -> str:
+    """Return the reason for refusing a command that needs more rows than a backend handles at once."""
+    return (
+        f"the command needs more than the {limit} rows that the backend reads or changes atomically: "
+        "nothing was done; use fewer keys at once"
+    )
+
+
+def _transactional(engine: Engine) -> TransactionalEngine:
+    return cast("TransactionalEngine", engine)

@@ -5,8 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from comity.protocols.engine.contract import ANY, ERASED, MARKS, EngineError, Row, Space, Unavailable
-from comity.protocols.engine.core import EngineCore
+from comity.protocols.engine.contract import (
+    ERASED,
+    MARKS,
+    Commit,
+    EngineError,
+    Range,
+    Row,
+    Space,
+    Unavailable,
+)
+from comity.protocols.engine.core import Batch, EngineCore
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import random_fault
 from comity.simulator.mutants.mutation import Mutant, Replacement
@@ -14,33 +23,37 @@ from comity.simulator.mutants.plans import FaultSeries, world
 from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.simulator.settings import Fault, Settings
 
-_read, _write, _failed = SimulatedEngine.read, SimulatedEngine.write, vars(EngineCore)["_on_call_failed"]
+_snapshot, _commit = SimulatedEngine.snapshot, SimulatedEngine.commit
+_failed = vars(EngineCore)["_on_call_failed"]
 """The original methods, which the mutants wrap."""
 
 
-def write_unfenced(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
+def write_unfenced(self: SimulatedEngine, space: Space, commit: Commit) -> list[bytes]:
     """Write without checking the fencing epoch."""
-    return _write(self, Space(space.name, ERASED - 1), rows)
+    return _commit(self, Space(space.name, ERASED - 1), commit)
 
 
-def read_unfenced(self: SimulatedEngine, space: Space, places: Sequence[bytes]) -> list[Row]:
+def read_unfenced(
+    self: SimulatedEngine, space: Space, places: Sequence[bytes], ranges: Sequence[Range]
+) -> list[Row]:
     """Read without checking the fencing epoch."""
-    return _read(self, Space(space.name, ERASED - 1), places)
+    return _snapshot(self, Space(space.name, ERASED - 1), places, ranges)
 
 
-def write_blindly(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
+def write_blindly(self: SimulatedEngine, space: Space, commit: Commit) -> list[bytes]:
     """Write values without comparing their versions."""
-    return _write(self, space, [row._replace(version=ANY) if row.value else row for row in rows])
+    return _commit(self, space, commit._replace(versions={}))
 
 
-def write_unmarked(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
+def write_unmarked(self: SimulatedEngine, space: Space, commit: Commit) -> list[bytes]:
     """Write values without their dirty markers."""
-    return _write(self, space, [row for row in rows if not row.place.startswith(MARKS)])
+    rows = [row for row in commit.rows if not row.place.startswith(MARKS)]
+    return _commit(self, space, commit._replace(rows=rows))
 
 
-def failed_for_certain(self: EngineCore, keys: list[bytes], error: EngineError) -> None:
+def failed_for_certain(self: EngineCore, batch: Batch, error: EngineError) -> None:
     """Treat a call with an unknown outcome as a definite failure."""
-    _failed(self, keys, Unavailable(str(error)) if type(error) is EngineError else error)
+    _failed(self, batch, Unavailable(str(error)) if type(error) is EngineError else error)
 
 
 def _migrate_while_isolated(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -69,25 +82,25 @@ MUTANTS = (
         "writes-unfenced",
         "a write does not check the fence",
         "a node that missed a migration cannot write",
-        (SimulatedEngine, "write", write_unfenced),
+        (SimulatedEngine, "commit", write_unfenced),
     ),
     _mutant(
         "reads-unfenced",
         "a read does not check the fence",
         "a node that missed a migration cannot read",
-        (SimulatedEngine, "read", read_unfenced),
+        (SimulatedEngine, "snapshot", read_unfenced),
     ),
     _mutant(
         "sets-without-comparing",
         "a write ignores a concurrent change by another node",
         "each command is atomic",
-        (SimulatedEngine, "write", write_blindly),
+        (SimulatedEngine, "commit", write_blindly),
     ),
     _mutant(
         "leaves-no-marks",
         "keys that change during a migration are not marked dirty",
         "changed keys are copied again",
-        (SimulatedEngine, "write", write_unmarked),
+        (SimulatedEngine, "commit", write_unmarked),
     ),
     _mutant(
         "repeats-the-unknown",

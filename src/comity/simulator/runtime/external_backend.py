@@ -36,7 +36,18 @@ class SimulatedEngine:
     exercised.
     """
 
-    abilities = Abilities(True, True, 6, watch=False, expiry=False, key_bytes=200, value_bytes=1 << 16)
+    abilities = Abilities(
+        True,
+        True,
+        6,
+        watch=False,
+        expiry=False,
+        key_bytes=200,
+        value_bytes=1 << 16,
+        transaction_rows=400,
+        transaction_bytes=1 << 20,
+        collection_bytes=1 << 22,
+    )
     answer_rows = 2
     """The most rows that one read or scan returns."""
 

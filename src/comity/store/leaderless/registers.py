@@ -2,7 +2,8 @@
 
 The state machine's command handlers run here on a context with one key. A register is encoded as `kind u8 |
 changed_ms u64 | expires_ms u64 | data`. Storing the time of the last change keeps a key's time from going
-backwards when another node changes it.
+backwards when another node changes it. Only in an external backend can a collection have B-tree nodes outside
+its register, and 128 is then added to its `kind`.
 
 Only values are replicated. A payload stays on the node that received the request, so it is never encoded.
 """
@@ -40,10 +41,12 @@ _HEADER = Struct(">BQQ")
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX", b"MSET"})
 """The commands besides SET that overwrite a key without depending on its old value."""
 _WITH_FIELD_TTLS = frozenset(bytes((number,)) for number, kind in KINDS.items() if kind.has_field_ttls)
+_HAS_ROWS = 128
+_ANY_WITH_FIELD_TTLS = _WITH_FIELD_TTLS | {bytes((kind[0] | _HAS_ROWS,)) for kind in _WITH_FIELD_TTLS}
 _METADATA = 3
 """The position of `Value.metadata` in `Value.record`."""
 _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_decode_deadline: Callable[[msgspec.Raw], int | None] = msgspec.msgpack.Decoder(int | None).decode
+_decode_number: Callable[[msgspec.Raw], int | None] = msgspec.msgpack.Decoder(int | None).decode
 
 MAX_REGISTER_BYTES = 16 << 20
 """The size limit of a register, which is replicated in full on every change."""
@@ -87,7 +90,21 @@ def client_data(value: bytes) -> bytes:
 
 def type_of(value: bytes) -> bytes:
     """Return the type of a register's value, as TYPE reports it."""
-    return KINDS[value[0]].name if value and value[0] in KINDS else b"string"
+    kind = KINDS.get(value[0] & ~_HAS_ROWS) if value else None
+    return b"string" if kind is None else kind.name
+
+
+def has_rows(value: bytes | None) -> bool:
+    """Return whether a register is a collection whose B-tree nodes are stored apart from it."""
+    return bool(value and value[0] & _HAS_ROWS)
+
+
+def collection_id(value: bytes | None) -> int:
+    """Return the ID under which the B-tree nodes of a register are stored, or 0 if it has none."""
+    if value and has_rows(value):
+        with suppress(IndexError, RecursionError, msgspec.MsgspecError):
+            return _decode_number(_decode_parts(memoryview(value)[_HEADER.size :])[0]) or 0
+    return 0
 
 
 def expires_ms(value: bytes | None) -> int:
@@ -101,10 +118,10 @@ def first_deadline(value: bytes) -> int:
     the fields.
     """
     expires = expires_ms(value)
-    if value[:1] not in _WITH_FIELD_TTLS:
+    if value[:1] not in _ANY_WITH_FIELD_TTLS:
         return expires
     try:
-        field_ms = _decode_deadline(_decode_parts(memoryview(value)[_HEADER.size :])[_METADATA])
+        field_ms = _decode_number(_decode_parts(memoryview(value)[_HEADER.size :])[_METADATA])
     except (IndexError, RecursionError, msgspec.MsgspecError):
         return expires
     return min(expires, field_ms) if expires and field_ms else expires or field_ms or 0
@@ -133,20 +150,20 @@ class _NullCreatedKeys(CreatedKeys):
         """Ignore the keys."""
 
 
-class _RegisterContext(CommandContext):
+class RegisterContext(CommandContext):
     """A context whose only key is the one in `dirty`."""
 
-    __slots__ = ("_draws",)
+    __slots__ = ("draws",)
 
-    def __init__(self, encodings: Mapping[str, int]) -> None:
-        limits, engine = ReplicatedLimits(), MemoryEngine()
+    def __init__(self, encodings: Mapping[str, int], limits: ReplicatedLimits) -> None:
+        engine = MemoryEngine()
         super().__init__(engine, b"", 0, SessionTable(limits, ExpiredSessions(engine, b"", limits)))
         self.expiry = self.field_expiry = _NullExpiryIndex()
         self.created_keys = _NullCreatedKeys()
         self.execute, self.encoding_limits = execute_nested, encodings
         self.rows.set_inline_limit(0)
         self.index = 1
-        self._draws = 0
+        self.draws = 0
 
     def load(self, key: bytes) -> Cell:
         """Fail the command, because any other key would wrongly look absent."""
@@ -154,8 +171,8 @@ class _RegisterContext(CommandContext):
 
     def random_word(self) -> int:
         """Return a new 64-bit pseudo-random number. Replicas need not agree: they receive the result."""
-        self._draws += 1
-        return xxh3_64_intdigest(b"%d %d" % (self.now_ms, self._draws))
+        self.draws += 1
+        return xxh3_64_intdigest(b"%d %d" % (self.now_ms, self.draws))
 
 
 class Registers:
@@ -167,7 +184,7 @@ class Registers:
         encodings: Mapping[str, int] = ENCODING_LIMITS,
     ) -> None:
         self._cluster_format = cluster_format
-        self._context = _RegisterContext(encodings)
+        self._context = RegisterContext(encodings, ReplicatedLimits())
         self.made_deadline = False
         """Whether a command has ever left a key or a hash field with a TTL."""
 
@@ -185,7 +202,7 @@ class Registers:
             if done is not None:
                 return done
         context = self._context
-        changed_ms, before = _decode_register(value, context.rows)
+        changed_ms, before = decode_register(value, context.rows)
         context.now_ms = max(now_ms, changed_ms)
         # No command is replayed here, so only the changes of format 9 and later wait for the upgrade.
         context.format = max(self._cluster_format(), WITH_ENTRY_FORMATS)
@@ -202,16 +219,10 @@ class Registers:
         data, _, expires_ms = after
         if data is None:
             return None, reply
-        kind = KIND_STRING
-        if expires_ms:
+        if expires_ms or (data.__class__ is Value and data.kind.has_field_ttls and data.metadata):
             self.made_deadline = True
-        if data.__class__ is Value:
-            if data.kind.has_field_ttls and data.metadata:
-                self.made_deadline = True
-            kind, data = data.kind.number, data.record()
-        if len(data) > MAX_REGISTER_BYTES:
-            return value, TOO_LARGE
-        return _HEADER.pack(kind, context.now_ms, expires_ms) + data, reply
+        encoded = encode_register(data, context.now_ms, expires_ms)
+        return (value, TOO_LARGE) if len(encoded) - _HEADER.size > MAX_REGISTER_BYTES else (encoded, reply)
 
     def unexpired(self, value: bytes, before_ms: int) -> bytes | None:
         """Return a register without the data that expired at or before `before_ms`, or None if nothing
@@ -221,12 +232,11 @@ class Registers:
             return value
         if 0 < self.expiry(value)[1] <= before_ms:
             return None
-        changed_ms, (held, _, expires) = _decode_register(value, self._context.rows)
+        changed_ms, (held, _, expires) = decode_register(value, self._context.rows)
         held = held.writable()
         drop_expired(held, before_ms, len(held.trees[0]))
         held.metadata = first_expiry_ms(held)
-        record: bytes = held.record()
-        return _HEADER.pack(value[0], max(changed_ms, before_ms), expires) + record
+        return encode_register(held, max(changed_ms, before_ms), expires)
 
     def expiry(self, value: bytes | None) -> tuple[int, int]:
         """Return when a value first loses data to expiry (the key or a hash field), and when all of it has
@@ -235,15 +245,10 @@ class Registers:
         first = last = expires_ms(value)
         if value and value[:1] in _WITH_FIELD_TTLS:
             with suppress(ValueError, TypeError, IndexError):
-                held = _decode_register(value, self._context.rows)[1][0]
+                held = decode_register(value, self._context.rows)[1][0]
                 first = min(filter(None, (first, first_expiry_ms(held))), default=0)
                 last = min(filter(None, (last, last_expiry_ms(held))), default=0)
         return first, last
-
-    def overwrites(self, payload: Payload) -> bool:
-        """Return True if the payload is a single SET without options."""
-        args = payload[1][0]
-        return len(payload[1]) == 1 and len(args) == 3 and args[0].upper() == b"SET"
 
     def blind(self, payload: Payload) -> bool:
         """Return True if the operation is a blind write: neither the new value nor the reply depends on the
@@ -275,7 +280,15 @@ def _fast_path(
     return None
 
 
-def _decode_register(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
+def encode_register(data: bytes | Value, changed_ms: int, expires_ms: int) -> bytes:
+    """Return the register of a string or collection."""
+    if isinstance(data, bytes):
+        return _HEADER.pack(KIND_STRING, changed_ms, expires_ms) + data
+    kind = data.kind.number | (_HAS_ROWS if data.rows.collection_id else 0)
+    return _HEADER.pack(kind, changed_ms, expires_ms) + data.record()
+
+
+def decode_register(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
     """Return the time of a register's last change, and its (value, 0, expiry time)."""
     if value is None:
         return 0, ABSENT
@@ -284,22 +297,22 @@ def _decode_register(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
     kind, changed_ms, expires_ms = _HEADER.unpack_from(value)
     data = value[_HEADER.size :]
     try:
-        return changed_ms, (
-            data if kind == KIND_STRING else _check_complete(decode_collection(kind, data, rows)),
-            0,
-            expires_ms,
-        )
+        if kind == KIND_STRING:
+            return changed_ms, (data, 0, expires_ms)
+        collection = decode_collection(kind & ~_HAS_ROWS, data, rows)
+        return changed_ms, (_checked(collection, has_rows(value)), 0, expires_ms)
     except (KeyError, IndexError, TypeError, RecursionError, msgspec.MsgspecError) as error:
         raise ValueError(f"a register of kind {kind} cannot be decoded: {error}") from None
 
 
-def _check_complete(value: Value) -> Value:
-    """Return `value`, or raise `ValueError` if it is not self-contained. Other programs can write to a
-    backend.
-    """
+def _checked(value: Value, is_divided: bool) -> Value:
+    """Return `value`, or raise `ValueError` if it is malformed. Other programs can write to a backend."""
+    if is_divided != bool(value.rows.collection_id):
+        raise ValueError(f"the stored {value.kind.name.decode()} is incomplete")
     for tree in value.trees:
         root = tree.root
-        if root.counts is not None or (tree.has_values and root.keys and len(root.keys) != len(root.values)):
+        lacks_values = tree.has_values and root.keys and len(root.keys) != len(root.values)
+        if lacks_values or (root.counts is not None and not is_divided):
             raise ValueError(f"the stored {value.kind.name.decode()} is incomplete")
     if value.rows.content_bytes > _MAX_VALUE_BYTES:
         raise ValueError(f"a {value.kind.name.decode()} of {value.rows.content_bytes} bytes")

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, keys_of
 from comity.store.commands.eviction import NAME as EVICT
+from comity.store.commands.one_phase import COMMIT
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import DECIDE, PREPARE, pending_work
 from comity.store.payloads.batches import Batch
@@ -49,7 +50,7 @@ class Footprint:
                 keys, nested = decode_exec(args)
             elif name == b"COMITY.EFFECTS":
                 keys, nested = decode_effects(args)
-            elif name in (PREPARE, DECIDE):
+            elif name in (PREPARE, DECIDE, COMMIT):
                 keys, nested = pending_work(context, args)
             elif name == b"CLIENT":
                 nested = [args[4:]]

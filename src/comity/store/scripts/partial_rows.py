@@ -41,6 +41,11 @@ class _Placeholder(Node):
         raise CommandError(NOT_FETCHED)
 
 
+def placeholder() -> Node:
+    """Return a stand-in for a row that was not fetched."""
+    return _Placeholder([], [], None, SHARED_EPOCH)
+
+
 class PartialRows(Rows):
     """The in-memory B-tree nodes (rows) of partly fetched collections. Accesses to unfetched nodes are
     recorded.
@@ -66,7 +71,7 @@ class PartialRows(Rows):
             self.borrowable_bytes -= node.size + ENTRY_BYTES * node.own_entry_count
         if node is None:
             self.missing_rows.add(number)
-            return _Placeholder([], [], None, SHARED_EPOCH)
+            return placeholder()
         return node
 
     def drop_value(self, number: int) -> None:

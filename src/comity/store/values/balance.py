@@ -23,7 +23,7 @@ def split(nodes: ValueRows, path: Path, node: Node, at: int) -> Node:
     """
     rows, root = nodes.rows, path[0][0] if path else node
     limit = rows.leaf_entries if path else rows.max_inline_entries
-    while not _fits(node, limit):
+    while not fits(node, limit):
         inner = node.counts is not None
         full = rows.inner_entries if inner else rows.leaf_entries
         if not path:
@@ -139,7 +139,7 @@ def build(nodes: ValueRows, keys: list[bytes], values: list[Any] | PackedList[by
     rows, count = nodes.rows, len(keys) or len(values)
     if not 0 < rows.max_inline_entries < count:
         root = Node(keys, list(values), None, rows.epoch)
-        if _fits(root, rows.max_inline_entries):
+        if fits(root, rows.max_inline_entries):
             nodes.content_bytes += root.size
             return root
     level: list[Node] = []
@@ -170,7 +170,7 @@ def build(nodes: ValueRows, keys: list[bytes], values: list[Any] | PackedList[by
     return level[0]
 
 
-def _fits(node: Node, limit: int) -> bool:
+def fits(node: Node, limit: int) -> bool:
     """Return True if a node is within `limit` entries and the leaf size limit, or if `limit` is 0."""
     count = node.own_entry_count
     return not limit or (

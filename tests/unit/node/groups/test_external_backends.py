@@ -2,60 +2,37 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 import pytest
-from tests.support.memory_cluster import Cluster
+from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.backup.bootstrap import restored_catalogue
 from comity.backup.salvage import salvage
 from comity.formats.versions import Formats
-from comity.node.runtime.turn import EngineCall
-from comity.protocols.engine.contract import ERASED, EngineError, Fenced, Row, Space, Unavailable, place_of
-from comity.protocols.engine.core import LARGE_VALUE_BYTES
+from comity.node.groups.external.executor import LARGE_VALUE_BYTES
+from comity.protocols.engine.contract import (
+    ERASED,
+    Abilities,
+    EngineError,
+    Fenced,
+    Row,
+    Space,
+    Unavailable,
+    place_of,
+)
 from comity.store.engines.memory import MemoryEngine
 
-ENGINE = "REPLICATION engine URL simulated://engine"
 OK = b"+OK\r\n"
 
 
-class BackendCluster(Cluster):
-    delayed: list[EngineCall] | None = None
-    """The backend calls of node 3 that are being delayed, or None if calls run immediately."""
-
-    def call_backend(self, node: int, engine_call: EngineCall) -> None:
-        if node == 3 and self.delayed is not None:
-            self.delayed.append(engine_call)
-        else:
-            super().call_backend(node, engine_call)
-
-    def release_calls(self) -> None:
-        held, self.delayed = self.delayed or [], None
-        for engine_call in held:
-            self.call_backend(3, engine_call)
-        self.turn(3)
-        self.run(200)
-
-    def ask(self, args: str, node: int = 1) -> bytes:
-        return self.call(node, tuple(args.split()), within_ms=6000)
-
-    def change(self, args: str) -> dict[str, Any]:
-        self.ask(f"KEYSPACE {args}")
-        self.run(1500)
-        found: dict[str, Any] = json.loads(self.ask("KEYSPACE INFO far").partition(b"\r\n")[2])
-        return found
-
-    @property
-    def rows(self) -> dict[bytes, Row]:
-        return self.foreign.rows[self.hosts[1].metadata_group.catalogue.groups_of("far")[0].space]
-
-
-@pytest.fixture
-def cluster() -> BackendCluster:
+@pytest.fixture(params=["transactions", "compare-and-set"])
+def cluster(request: pytest.FixtureRequest) -> BackendCluster:
     cluster = BackendCluster()
+    if request.param == "compare-and-set":
+        cluster.foreign.abilities = Abilities(*cluster.foreign.abilities[:7])
     cluster.elect()
     assert cluster.ask("SET far:a 1") == OK
     cluster.change(f"CREATE far {ENGINE}")
@@ -99,6 +76,7 @@ def test_failed_backend_write_is_indeterminate_unless_the_backend_was_unavailabl
         raise error("broken")
 
     monkeypatch.setattr(cluster.foreign, "write", write)
+    monkeypatch.setattr(cluster.foreign, "commit", write)
     assert cluster.ask("INCR far:a").startswith(reported)
 
 
@@ -129,6 +107,7 @@ def test_migration_aborts_if_the_backend_loses_a_key(
 
     cluster.change("ALTER far REPLICATION raft")
     monkeypatch.setattr(cluster.foreign, "write", write)
+    monkeypatch.setattr(cluster.foreign, "commit", lambda *_: [])
     assert cluster.change(f"ALTER far {ENGINE}")["replication"] == "raft"
     assert any(
         "still differs at the destination" in str(fields.get("reason")) for _, _, fields in cluster.notes

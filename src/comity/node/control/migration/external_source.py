@@ -20,6 +20,7 @@ import msgspec
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.migration.log_source import KeyCopies, MigrationSource
 from comity.node.groups.external.replica import ExternalGroup
+from comity.node.groups.external.whole_keys import Page, with_nodes
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.contract import (
     ERASED,
@@ -36,7 +37,7 @@ from comity.protocols.engine.contract import (
     place_of,
 )
 from comity.replica import NEVER
-from comity.store.commands.migration import EXPORT_KEY, decode_give_reply
+from comity.store.commands.migration import decode_give_reply
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 Result = TypeVar("Result")
@@ -93,25 +94,27 @@ class ExternalSource(MigrationSource):
             self._call(partial(fence_existing_namespace, space), partial(self._on_fenced, space.epoch))
         elif self._keys_to_read:
             places = list(map(place_of, islice(self._keys_to_read, self._rows_per_call)))
-            self._call(lambda engine: engine.read(space, places), self._queue_rows)
+            self._call(lambda engine: with_nodes(engine, space, engine.read(space, places)), self._queue_keys)
         elif marks:
             self._call(lambda engine: engine.write(space, marks), self._on_markers_deleted)
         elif self._scan_positions:
             area, start = next(iter(self._scan_positions.items()))
             limit = self._rows_per_call if area == MARKS else limit
             self._call(
-                lambda engine: engine.scan(space, start, end_of(area), limit), partial(self._on_page, area)
+                lambda engine: with_nodes(engine, space, engine.scan(space, start, end_of(area), limit)),
+                partial(self._on_page, area),
             )
 
     def _call(self, call: Callable[[Engine], Result], on_result: Callable[[Result], None]) -> None:
         def done(result: Result) -> None:
-            self._next_call_ns, self.group.core.last_error = 0, ""
+            self._next_call_ns = 0
+            self.group.core.report_read("")
             on_result(result)
             self.on_ready(0)
 
         def failed(error: EngineError) -> None:
             self._next_call_ns = self.context.now_ns + RETRY_NS
-            self.group.core.last_error = str(error)
+            self.group.core.report_read(str(error))
             if isinstance(error, Rejected):
                 self.fatal_error = f"external backend: {error}"
             elif isinstance(error, Fenced):
@@ -126,15 +129,16 @@ class ExternalSource(MigrationSource):
     def _on_markers_deleted(self, _: object) -> None:
         self._markers_to_delete = []
 
-    def _on_page(self, area: bytes, rows: list[Row]) -> None:
+    def _on_page(self, area: bytes, page: Page) -> None:
         """Handle a scanned page. `area` is `VALUES` for the keys, or `MARKS` for their dirty markers."""
+        rows = page.rows
         if not rows:
             del self._scan_positions[area]
             self.frozen = area == MARKS and self._marker_scan_epoch == self._freeze_version
             return
         self._scan_positions[area] = rows[-1].place + b"\0"
         if area == VALUES:
-            self._queue_rows(rows)
+            self._queue_keys(page)
             return
         self.requeue([row.place[PLACE_BYTES:] for row in rows])
         self._changed_key_count += len(rows)
@@ -143,13 +147,12 @@ class ExternalSource(MigrationSource):
         ):  # Deletes are conditional on the version, so a marker that was rewritten survives.
             self._markers_to_delete = [row._replace(value=None) for row in rows]
 
-    def _queue_rows(self, rows: list[Row]) -> None:
-        semantics = self.group.semantics
-        for row in rows:
+    def _queue_keys(self, page: Page) -> None:
+        for row in page.rows:
             key = row.place[PLACE_BYTES:]
             self._keys_to_read.pop(key, None)
             try:
-                reply = semantics.read([[EXPORT_KEY, key]], key, row.value)
+                reply = self.group.executor.export(key, page.snapshot, page.abilities)
                 self._ready_copies.append((key, decode_give_reply(reply)))
             except (ValueError, msgspec.MsgspecError):
                 self.fatal_error = (

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 
+from comity.node.groups.external.executor import BackendExecutor
+from comity.node.groups.external.layout import BOOKKEEPING
 from comity.node.groups.keyed.replica import KeyedReplica
-from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
+from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Range, Row
 from comity.protocols.engine.core import EngineCore
-from comity.replica import NEVER
+from comity.replica import LINEARIZABLE, NEVER, KeyOperation
+from comity.store.leaderless.registers import first_deadline, payload_of
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 PAGE_ROWS, PAGE_BYTES = 200, 128 << 10
@@ -22,21 +25,33 @@ class ExpirySweeper:
     """A background task that scans the external backend repeatedly and deletes expired keys, unless the
     backend expires keys itself. After a failure it scans any backend, to learn when that is back.
 
+    It also deletes the expired rows of watches and clients, and finds out when writes work again.
+
     It speeds up while at least a tenth of the rows in a page have expired. Each node starts at a random
     position.
     """
 
-    def __init__(self, group: KeyedReplica, core: EngineCore) -> None:
-        self.group, self.core, self.context = group, core, group.context
+    def __init__(self, group: KeyedReplica, core: EngineCore, area: Range) -> None:
+        self.group, self.core, self.context, self.area = group, core, group.context, area
         self.deadline_ns = self.context.now_ns + SWEEP_INTERVAL_NS
-        self._next_row_key = VALUES + bytes([core.context.stream("sweep").below(256)])
+        self._next_row_key = area.start + bytes([core.context.stream("sweep").below(256)])
 
     def tick(self) -> None:
         """Scan the next page of rows if it is due."""
         core, start, space = self.core, self._next_row_key, self.core.space
         if self.context.now_ns < self.deadline_ns:
             return
-        is_needless = core.abilities is not None and core.abilities.expiry and not core.last_error
+        abilities = core.abilities
+        if self.area == BOOKKEEPING:
+            is_needless = abilities is None or not (
+                abilities.transaction_rows and self.group.has_transactions
+            )
+        else:
+            is_needless = (
+                abilities is not None
+                and abilities.expiry
+                and not (abilities.collection_bytes or core.trouble)
+            )
         if (
             is_needless
             or self.group.internal_operations
@@ -47,29 +62,45 @@ class ExpirySweeper:
             return
         self.deadline_ns = NEVER
         core.ask(
-            lambda engine: engine.scan(space, start, end_of(VALUES), PAGE_ROWS), self._on_page, self._pause
+            lambda engine: engine.scan(space, start, self.area.end, PAGE_ROWS), self._on_page, self._pause
         )
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
-            self.core.last_error = str(error)
+            self.core.report_read(str(error))
         self.deadline_ns = self.context.now_ns + SWEEP_INTERVAL_NS
 
     def _on_page(self, rows: list[Row]) -> None:
-        self.core.last_error = ""
-        expired = list(filter(self.core.expired, rows))
+        core, space, now_ms = self.core, self.core.space, self.context.wall_ms
+        core.report_read("")
+        expired = [row for row in rows if 0 < first_deadline(row.value or b"") <= now_ms]
         rest_ns = SWEEP_INTERVAL_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
-        many_expired = 10 * len(expired) >= len(rows) and bool(rows or self._next_row_key != VALUES)
-        self._next_row_key = rows[-1].place + b"\0" if rows else VALUES
+        many_expired = 10 * len(expired) >= len(rows) and bool(rows or self._next_row_key != self.area.start)
+        self._next_row_key = rows[-1].place + b"\0" if rows else self.area.start
 
-        def go_on(_: object = None) -> None:
+        def schedule(_: object = None) -> None:
+            self.deadline_ns = self.context.now_ns + (FAST_SWEEP_INTERVAL_NS if many_expired else rest_ns)
+
+        def go_on(_: object) -> None:
             """Schedule the next page, once the deletions of this page's expired keys have finished."""
             if not self.group.internal_operations:
-                self.deadline_ns = self.context.now_ns + (FAST_SWEEP_INTERVAL_NS if many_expired else rest_ns)
+                schedule()
 
-        for row in expired:
-            self.group.export_key(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
-        go_on()
+        if self.area == BOOKKEEPING and expired and core.abilities:
+            deletions = [row._replace(value=None) for row in expired[: core.abilities.keys_at_once]]
+            self._next_row_key = deletions[-1].place + b"\0"
+            core.ask(lambda engine: engine.write(space, deletions), schedule, schedule)
+            return
+        if core.write_error and not expired:
+            core.probe_writes(schedule)
+            return
+        for key in [row.place[PLACE_BYTES:] for row in expired]:  # Reading a key deletes what has expired.
+            payload = payload_of(2, [[b"EXISTS", key]], key)
+            self.group.execute_internal(
+                KeyOperation(key=key, payload=payload, writes=False, level=LINEARIZABLE), go_on
+            )
+        if not expired:
+            schedule()
 
 
 class ExternalWatch:
@@ -79,8 +110,8 @@ class ExternalWatch:
     flight at that time have been answered.
     """
 
-    def __init__(self, group: KeyedReplica, core: EngineCore) -> None:
-        self.group, self.core, self.context = group, core, group.context
+    def __init__(self, group: KeyedReplica, core: EngineCore, executor: BackendExecutor) -> None:
+        self.group, self.core, self.context, self.executor = group, core, group.context, executor
         self.reliable = False
         """Whether every later change to a key that is read now will cause an invalidation."""
         self.deadline_ns = NEVER
@@ -105,10 +136,10 @@ class ExternalWatch:
             self._polling, self.deadline_ns = True, NEVER
             core.ask(lambda engine: engine.changes(space), self._on_changes, self._on_poll_failed)
 
-    def on_local_write(self, key: bytes) -> None:
-        """Invalidate a key that a local client has written, before that client gets its reply."""
+    def on_local_writes(self, keys: list[bytes]) -> None:
+        """Invalidate keys that local clients have written, before those get their replies."""
         if self.reliable:
-            self._invalidate([key])
+            self._invalidate(keys)
 
     def _on_changes(self, places: list[bytes] | None) -> None:
         self._polling, self.deadline_ns = False, self.context.now_ns + POLL_INTERVAL_NS
@@ -116,8 +147,8 @@ class ExternalWatch:
             self._on_feed_lost()
         else:
             keys = [place[PLACE_BYTES:] for place in places if place.startswith(VALUES)]
-            self._changes.append((self.context.now_ns, keys + self.core.keys_with_ttl))
-            self.core.keys_with_ttl = []
+            self._changes.append((self.context.now_ns, keys + self.executor.keys_with_ttl))
+            self.executor.keys_with_ttl = []
 
     def _on_poll_failed(self, error: EngineError) -> None:
         self._polling, self.deadline_ns = False, self.context.now_ns + SECOND_NS
@@ -125,7 +156,7 @@ class ExternalWatch:
 
     def _on_feed_lost(self) -> None:
         self._changes.clear()
-        self.core.keys_with_ttl.clear()
+        self.executor.keys_with_ttl.clear()
         if self.reliable:
             self.reliable = False
             self.context.changes.invalidate_all()

@@ -3,30 +3,46 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TypeVar
 
 from comity.formats import resp
-from comity.node.clients.command_info import LOG, CommandInfo
+from comity.formats.versions import REQUIRES_FINALIZE
+from comity.keyspaces.command_support import needs_transaction
+from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
+from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
+from comity.node.groups.external.layout import ALL_VALUES, BOOKKEEPING
 from comity.node.groups.external.scan import ExternalScan
 from comity.node.groups.keyed.replica import KeyedReplica, rejection_reply
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED, OVERLOADED
-from comity.protocols.engine.contract import Engine, EngineError, Space
-from comity.protocols.engine.core import FENCED, LARGE_VALUE_BYTES, EngineCore
+from comity.protocols.engine.batches import Command as QueuedCommand
+from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Space
+from comity.protocols.engine.core import FENCED, EngineCore
 from comity.replica import KeyedProtocol, Outcome, Refused
+from comity.store.command import Command
+from comity.store.commands.excerpts import FETCH
+from comity.store.commands.one_phase import COMMIT
+from comity.store.commands.two_phase import VERSIONS
 from comity.store.leaderless.keyed_store import KeyedStore
+from comity.store.leaderless.registers import payload_of
 from comity.store.leaderless.scan import LISTING_OR_COUNTING_COMMANDS
 from comity.store.leaderless.semantics import Semantics
+from comity.store.limits import StoreLimits
+from comity.store.scripts.listings import LIST_KEYS
 
 Result = TypeVar("Result")
 
 MAX_LISTINGS = 8
 """The maximum number of KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress in one group."""
+WHOLE = (b"",)
+"""Stands for the keys of a command that must not be split by key."""
+TRANSACTION_STEPS = frozenset({b"EXEC", b"WATCH", b"COMITY.EFFECTS", COMMIT, FETCH, LIST_KEYS, VERSIONS})
 KEY_MOVED = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
 
 
@@ -49,16 +65,18 @@ class ExternalGroup(KeyedReplica):
         core: EngineCore,
         machine: KeyedStore,
         semantics: Semantics,
+        limits: StoreLimits,
         *,
         space: str,
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
-        core.attach(self.call_backend, Space(space, 0))
+        self.executor = BackendExecutor(context, limits)
+        core.attach(self.call_backend, Space(space, 0), self.executor)
         self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
         """The KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress, as an ordered set."""
-        self.sweeper = ExpirySweeper(self, self.core)
-        self.watcher = ExternalWatch(self, self.core)
+        self.sweepers = [ExpirySweeper(self, core, area) for area in (ALL_VALUES, BOOKKEEPING)]
+        self.watcher = ExternalWatch(self, core, self.executor)
 
     def call_backend(
         self,
@@ -91,6 +109,8 @@ class ExternalGroup(KeyedReplica):
     def submit(self, request: ClientRequest) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
         self.clients.parked.keep_deadline(request)
+        if not request.validated:  # EXEC or WATCH, which the transaction's stages have checked.
+            request.validated.append((request.info, request.commands[0], []))
         if request.info.name not in LISTING_OR_COUNTING_COMMANDS:
             super().submit(request)
         elif len(self.listings) >= MAX_LISTINGS:
@@ -101,6 +121,43 @@ class ExternalGroup(KeyedReplica):
             self.listings[listing] = None
             listing.begin()
 
+    def _rejection_reason(self, level: str, command: Command, args: list[bytes]) -> str | None:
+        reason = super()._rejection_reason(level, command, args)
+        if reason is None and not self.has_transactions and needs_transaction(level, command, args):
+            return f"it {REQUIRES_FINALIZE}"
+        return reason
+
+    def _start_request(self, owner: KeyedRequest) -> None:
+        """Keep whole each command that must be atomic."""
+        request = owner.client_request
+        request.validated[:] = [
+            (info, args, WHOLE if needs_transaction(request.level, info.command, args) else keys)
+            for info, args, keys in request.validated
+        ]
+        owner.in_order = any(keys is WHOLE for _, _, keys in request.validated)
+        super()._start_request(owner)
+
+    def _start_or_queue_operation(self, part: KeyedSubRequest) -> None:
+        """Queue an operation at once, so that a pipeline shares a commit. The core keeps its order."""
+        owner, request = part.batch, self.context.next_request_id()
+        client = owner.client_request
+        info, args, keys = client.validated[part.command_position]
+        is_whole = keys is WHOLE
+        self.core_callbacks[request], owner.in_flight[request] = partial(self.on_outcome, request, part), part
+        if client.trace is not None:
+            self._trace(part, client.trace.context)
+        self.core.enqueue(
+            QueuedCommand(
+                request,
+                payload_of(client.protocol, [part.args], part.key),
+                self.executor.keys_of(args) if is_whole else [part.key],
+                lane=owner.number if owner.in_order else (owner.number, part.key),
+                writes=info.kind != READ and info.name != "watch",
+                size_bytes=sum(map(len, part.args)),
+                needs_transaction=is_whole,
+            )
+        )
+
     def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
         if answer is MOVED and listing.request.precedes_others:
@@ -109,9 +166,14 @@ class ExternalGroup(KeyedReplica):
         self.clients.deliver([listing.request], [answer])
 
     def on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
-        if part.writes:
-            self.watcher.on_local_write(part.key)
+        self._report_writes()
         super().on_outcome(request, part, outcome)
+
+    def _report_writes(self) -> None:
+        """Pass on the keys that this node has written, before their writers get a reply."""
+        if places := self.core.written_places:
+            self.core.written_places = []
+            self.watcher.on_local_writes([each[PLACE_BYTES:] for each in places if each.startswith(VALUES)])
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
         return KEY_MOVED if outcome is FENCED else rejection_reply(outcome)
@@ -121,6 +183,9 @@ class ExternalGroup(KeyedReplica):
         have migrated are rerouted to the new owner.
         """
         run, done = owner.client_request, len(answers)
+        if answers == [KEY_MOVED] and (run.info.may_block or run.commands[0][0] in TRANSACTION_STEPS):
+            self.clients.deliver([run], [MOVED])  # Its sender routes it again.
+            return
         while done and answers[done - 1] is KEY_MOVED and run.finish is None:
             done -= 1
         if run.is_pinned:
@@ -136,7 +201,7 @@ class ExternalGroup(KeyedReplica):
 
     def key_size(self, key: bytes) -> int:
         """Return the last observed size of a large value, or 0 for any other key."""
-        return self.core.large_value_sizes.get(key, 0)
+        return self.executor.large_value_sizes.get(key, 0)
 
     def accessed_bytes(self, key: bytes, info: CommandInfo, args: list[bytes]) -> int:
         return self.key_size(key)
@@ -155,8 +220,12 @@ class ExternalGroup(KeyedReplica):
     def send_pending(self, now_ns: int) -> None:
         """Also run the expiry sweep and poll the backend's change feed."""
         super().send_pending(now_ns)
-        self.sweeper.tick()
+        self._report_writes()
+        for sweeper in self.sweepers:
+            sweeper.tick()
         self.watcher.tick()
 
     def deadline_ns(self) -> int:
-        return min(super().deadline_ns(), self.sweeper.deadline_ns, self.watcher.deadline_ns)
+        return min(
+            super().deadline_ns(), self.watcher.deadline_ns, *[each.deadline_ns for each in self.sweepers]
+        )

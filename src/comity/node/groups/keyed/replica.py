@@ -58,6 +58,7 @@ from comity.replica import (
 )
 from comity.replica.core import SharedBuffer
 from comity.replica.upkeep import CollectingCore, SiblingCore
+from comity.store.command import Command
 from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY, IMPORT_PART
 from comity.store.commands.siblings import SET_SIBLINGS
@@ -204,17 +205,20 @@ class KeyedReplica(KeyedReplicaBase):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
             return None
-        reason = command_support.rejection(self.protocol, request.level, route.command, args)
+        reason = self._rejection_reason(request.level, route.command, args)
+        if route.name == "client" and args[2].startswith(NODE_CLIENT_PREFIX):
+            return INDETERMINATE  # A log may have executed it before the keys were migrated here.
         if reason is None:
             max_bytes = self.bounds.waiting_bytes
             if route.name == "mget" and len(keys) > 1 and self._estimate_bytes(route, args, keys) > max_bytes:
                 return resp.error(REPLY_TOO_LARGE % max_bytes)
             return None
-        if route.name == "client" and args[2].startswith(NODE_CLIENT_PREFIX):
-            return INDETERMINATE  # A log may have executed it before the keys were migrated here.
         name = "copying this value" if "internal" in route.command.flags else route.name.upper()
         place = f"keyspace '{self.keyspace_name}' ({self.protocol.name})"
         return resp.error(f"ERR {name} is not supported in {place}: {reason}")
+
+    def _rejection_reason(self, level: str, command: Command, args: list[bytes]) -> str | None:
+        return command_support.rejection(self.protocol, level, command, args)
 
     def has_key(self, key: bytes) -> bool:
         """Return whether the key exists on this replica."""
@@ -355,7 +359,7 @@ class KeyedReplica(KeyedReplicaBase):
         # CRDT operations run locally and so are in order anyway. Register operations could overtake each
         # other.
         is_local = self.semantics.kind != "register"
-        owner.in_order = not is_local and _orders_keys(run)
+        owner.in_order |= not is_local and _orders_keys(run)
         for slot, (route, args, keys) in enumerate(run.validated):
             writes = "write" in route.command.flags
             if writes:

@@ -28,11 +28,13 @@ from comity.node.txn.commit.claims import Claims
 from comity.node.txn.commit.missed_outcomes import MissedOutcomes
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
 from comity.node.txn.commit.wait_queue import MAX_BATCH_TXNS, QueuedTxn, TxnWaitQueue
+from comity.node.txn.retries import MISROUTED, may_have_committed
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Transaction
 from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, Step
 from comity.replica import NEVER
 from comity.store.commands import migration, two_phase
+from comity.store.commands.one_phase import COMMIT
 from comity.store.state.txn_table import TxnTable
 from comity.units import MILLISECOND_NS
 
@@ -227,6 +229,9 @@ class TxnCoordinator(Stage):
 
     def _prepare(self, batch: TxnBatch) -> None:
         first, groups = batch.plans[0], sorted(batch.plans_by_group)
+        if (group := first.parts[groups[0]].group).is_external:
+            self._commit_in_one_phase(batch, group)
+            return
         # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
         # other. A claim achieves that without the further round trips.
         name = self.core.begin(groups, in_turn=first.txn.conflicts > 0 and first.txn not in self.claims)
@@ -239,6 +244,31 @@ class TxnCoordinator(Stage):
         ]:
             self.context.tracer.record("lock wait", parents[0], first.txn.request.arrived_ns)
             batch.trace = self.context.tracer.begin_shared("transaction", parents, groups=len(groups))
+
+    def _commit_in_one_phase(self, batch: TxnBatch, group: GroupHandle) -> None:
+        """Commit a batch whose only group is in an external backend. That group's vote is the outcome."""
+        protocol = batch.plans[0].txn.request.connection.protocol
+        connection = new_session(self.context, protocol)
+
+        def on_vote(replies: list[bytes]) -> None:
+            vote = replies[0]
+            self._wait_queue.release(batch.locked_keys[group.number])
+            self._schedule()
+            if vote[:1] == b"$":
+                batch.record_replies(group.number, vote, connection)
+            elif may_have_committed(vote):
+                vote = two_phase.FORGOTTEN
+            elif vote in MISROUTED:
+                vote = migration.MOVED
+            batch.abort_reason, batch.aborted_by = _without_prefix(vote), group.number
+            self._conclude(batch, committed=vote[:1] == b"$")
+
+        payload = batch.prepare_payload(group.number)
+        prepare = two_phase.encode_prepare((0, 0, 1), (), batch.plans[0].version, *payload)
+        if self.router.serving_handle(group.number) is not group or group.closed_reason:
+            on_vote([migration.MOVED])
+        elif error := submit(group, [[COMMIT, *prepare[1:]]], on_vote, connection):
+            on_vote([error])
 
     # -- two-phase commit
 
@@ -408,9 +438,7 @@ class TxnCoordinator(Stage):
         elif reply in ABORT_VOTES or reply.startswith((two_phase.CLIENT_ERROR, two_phase.REPLAY)):
             is_conflict = reply in ABORT_VOTES and reply != two_phase.FORGOTTEN
             if batch is not None and not (is_conflict and batch.abort_reason):  # An error takes precedence.
-                is_error = reply.startswith(two_phase.CLIENT_ERROR)
-                batch.abort_reason = b"-" + reply.removeprefix(two_phase.CLIENT_ERROR) if is_error else reply
-                batch.aborted_by = participant
+                batch.abort_reason, batch.aborted_by = _without_prefix(reply), participant
             core.on_vote(name, participant, yes=False)
         else:
             if batch is not None and not reply.startswith(NOT_EXECUTED_PREFIXES):
@@ -451,8 +479,11 @@ class TxnCoordinator(Stage):
         batch.prepares.clear()
         if batch.trace is not None:
             self.context.tracer.end(batch.trace, "" if decided.committed else "aborted")
+        self._conclude(batch, decided.committed)
+
+    def _conclude(self, batch: TxnBatch, committed: bool) -> None:
         plans = [plan for plan in batch.plans if plan.unanswered]
-        if decided.committed:
+        if committed:
             self.answer(plans)
             return
         self._narrow_until_ns = self.context.now_ns + NARROW_BATCHES_NS
@@ -597,3 +628,9 @@ class TxnCoordinator(Stage):
                 self._undecided_batches.pop(name, None)
                 if batch.trace is not None:
                     self.context.tracer.end(batch.trace, "timed out")
+
+
+def _without_prefix(vote: bytes) -> bytes:
+    """Return a vote to abort, or the error for the client that it carries."""
+    is_error = vote.startswith(two_phase.CLIENT_ERROR)
+    return b"-" + vote.removeprefix(two_phase.CLIENT_ERROR) if is_error else vote

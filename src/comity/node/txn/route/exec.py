@@ -197,7 +197,7 @@ class ExecRouter(Stage):
         has_scripts, is_once = any(info.runs_script for info, _ in commands), len(txn.command) > 1
         # Scripts run on this node, which must fetch their keys if it has no replica.
         is_elsewhere = group is router.multi_group_placeholder or (
-            has_scripts and isinstance(group, RemoteGroup)
+            has_scripts and (isinstance(group, RemoteGroup) or group.is_external)
         )
         # CLIENT ONCE always uses two-phase commit, even within one group.
         spans_groups = (is_once or is_elsewhere) and self.context.format >= WITH_TRANSACTIONS

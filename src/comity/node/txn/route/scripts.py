@@ -65,7 +65,8 @@ class ScriptRouter(Stage):
         except ScriptError as error:
             return replies.error(error.text)
         txn.execute = partial(self.runner.evaluate, group, connection, call)
-        if group is self.router.multi_group_placeholder and self.context.format >= WITH_TRANSACTIONS:
+        is_elsewhere = group is self.router.multi_group_placeholder or group.is_external
+        if is_elsewhere and self.context.format >= WITH_TRANSACTIONS:
             self.fetcher.begin(txn, connection.database, [(connection.database, key) for key in call.keys])
         elif rejection := script_rejection(self, group):
             return rejection
