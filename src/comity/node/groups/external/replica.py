@@ -40,7 +40,7 @@ Result = TypeVar("Result")
 
 MAX_LISTINGS = 8
 """The maximum number of KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress in one group."""
-WHOLE = (b"",)
+WHOLE = [b""]
 """Stands for the keys of a command that must not be split by key."""
 TRANSACTION_STEPS = frozenset({b"EXEC", b"WATCH", b"COMITY.EFFECTS", COMMIT, FETCH, LIST_KEYS, VERSIONS})
 KEY_MOVED = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
