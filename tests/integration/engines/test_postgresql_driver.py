@@ -1,0 +1,245 @@
+"""The PostgreSQL driver with locks, lost connections, a pooler, and a server that cannot write."""
+
+from __future__ import annotations
+
+import secrets
+import select
+import socket
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import psycopg
+import pytest
+from tests.support.pgbouncer import pgbouncer
+from tests.support.waiting import until
+
+from comity.chaos.targets.postgresql import PostgreSQL as Server
+from comity.protocols.engine.contract import (
+    ABSENT,
+    ANY,
+    Commit,
+    EngineError,
+    Full,
+    Range,
+    Rejected,
+    Row,
+    Space,
+    Unavailable,
+)
+from comity.server.external import postgresql as driver
+from comity.server.external._postgresql_connection import Connection
+from comity.server.external.postgresql import PostgreSQL
+
+SESSIONS = "FROM pg_stat_activity WHERE application_name = 'comity'"
+ROW = Row(b"k1", b"v", ANY)
+
+
+@pytest.fixture
+def engine(postgresql: Server) -> Iterator[PostgreSQL]:
+    with closing(PostgreSQL(postgresql.url)) as connected:
+        yield connected
+
+
+@pytest.fixture
+def space(engine: PostgreSQL) -> Space:
+    made = Space(secrets.token_hex(10), 9)
+    engine.fence(made)
+    return made
+
+
+@contextmanager
+def server_setting(server: Server, name: str, value: str) -> Iterator[None]:
+    def apply(statement: str) -> None:
+        before = server.sql(f"SHOW {name}")
+        server.sql(statement)
+        server.sql("SELECT pg_reload_conf()")
+        until(f"{name} changes", lambda: server.sql(f"SHOW {name}") != before)
+
+    apply(f"ALTER SYSTEM SET {name} = '{value}'")
+    try:
+        yield
+    finally:
+        apply(f"ALTER SYSTEM RESET {name}")
+
+
+@contextmanager
+def relay(server: Server, most_bytes: int) -> Iterator[tuple[str, threading.Event]]:
+    """Yield a URL for one connection that stalls after `most_bytes`, and an event that tells when it has."""
+    stalled, ended = threading.Event(), threading.Event()
+
+    def forward() -> None:
+        left, address = most_bytes, (server.primary.host, server.primary.port)
+        with listener.accept()[0] as client, socket.create_connection(address) as backend:
+            while left and not ended.is_set():
+                ready = select.select([client, backend], [], [], 0.1)[0]
+                if client in ready:
+                    backend.sendall(data := client.recv(min(left, 1 << 16)))
+                    left -= len(data)
+                if backend in ready:
+                    client.sendall(backend.recv(1 << 16))
+            stalled.set()
+            ended.wait()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        listener.settimeout(30)
+        pool.submit(forward)
+        try:
+            yield f"postgresql://comity@127.0.0.1:{listener.getsockname()[1]}/postgres", stalled
+        finally:
+            ended.set()
+
+
+@pytest.mark.parametrize(
+    ("state", "meaning"),
+    [("40001", Unavailable), ("40003", EngineError), ("53100", Full), ("42501", Rejected)],
+)
+def test_error_is_definite_only_if_sqlstate_says_so(
+    engine: PostgreSQL, state: str, meaning: type[EngineError]
+) -> None:
+    with pytest.raises(EngineError) as raised:
+        engine._run([f"DO $$ BEGIN RAISE SQLSTATE '{state}'; END $$"], {}, writes=True)
+    assert raised.type is meaning
+
+
+@pytest.mark.parametrize("isolation", ["read\\ committed", "repeatable\\ read", "serializable"])
+def test_commit_sees_the_write_that_it_waited_for(postgresql: Server, space: Space, isolation: str) -> None:
+    url = f"{postgresql.url}?options=--default_transaction_isolation%3D{isolation.replace(' ', '%20')}"
+    commit = Commit({b"k2": ABSENT}, [Range(b"k", b"l")], [], [ROW])
+    with closing(PostgreSQL(url)) as engine, ThreadPoolExecutor(1) as pool:
+        with psycopg.connect(postgresql.url) as other:  # It only locks the fence row, as older releases do.
+            other.execute("SELECT FROM comity_spaces WHERE space = %s FOR UPDATE", [space.name])
+            other.execute("INSERT INTO comity_rows VALUES (%s, 'k2', '', txid_current())", [space.name])
+            waiting = pool.submit(engine.commit, space, commit)
+            until("it waits", lambda: other.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall())
+        assert waiting.result() == [b"k2", b"k"]
+
+
+def test_node_that_stalls_while_sending_holds_no_lock(
+    postgresql: Server, engine: PostgreSQL, space: Space
+) -> None:
+    with ThreadPoolExecutor(1) as pool, relay(postgresql, 90_000) as (url, stalled):
+        sending = pool.submit(PostgreSQL(url).write, space, [Row(b"k1", bytes(100_000), ANY)])
+        assert stalled.wait(30)
+        until(
+            "its transaction begins", lambda: postgresql.sql(f"SELECT 1 {SESSIONS} AND xact_start <= now()")
+        )
+        assert engine.write(space, [ROW]) == [True]
+    assert type(sending.exception()) is EngineError
+    assert engine.read(space, [b"k1"])[0].value == ROW.value
+
+
+@pytest.mark.parametrize("noticed", [True, False])
+def test_connection_that_was_closed_while_idle_fails_no_call(
+    postgresql: Server, engine: PostgreSQL, space: Space, monkeypatch: pytest.MonkeyPatch, noticed: bool
+) -> None:
+    monkeypatch.setattr(driver, "TRUSTED_IDLE_S", 1000 if noticed else 0)
+    if not noticed:  # As if a firewall had dropped the connection.
+        monkeypatch.setattr(Connection, "has_input", lambda _: False)
+    for call in (lambda: engine.write(space, [ROW])[0], lambda: engine.snapshot(space, [b"k1"], [])):
+        assert postgresql.sql(f"SELECT pg_terminate_backend(pid) {SESSIONS}")
+        until("the session ends", lambda: not postgresql.sql(f"SELECT 1 {SESSIONS}"))
+        assert call()
+
+
+def test_cancelled_wait_for_a_standby_is_an_unknown_outcome(
+    postgresql: Server, engine: PostgreSQL, space: Space
+) -> None:
+    def cancels_a_write() -> bool:
+        writing = pool.submit(engine.write, space, [ROW])
+        cancel = f"SELECT pg_cancel_backend(pid) {SESSIONS} AND wait_event = 'SyncRep'"
+        until("the write ends", lambda: postgresql.sql(cancel) or writing.done())
+        if error := writing.exception():
+            assert type(error) is EngineError
+        return "synchronous replication" in str(error)
+
+    with server_setting(postgresql, "synchronous_standby_names", "absent"), ThreadPoolExecutor(1) as pool:
+        until("commits wait for the standby", cancels_a_write)
+
+
+def test_read_only_primary_serves_reads_and_says_why_writes_fail(
+    postgresql: Server, engine: PostgreSQL, space: Space
+) -> None:
+    engine.write(space, [ROW])
+    with server_setting(postgresql, "default_transaction_read_only", "on"):
+        engine.close()
+        (row,) = engine.snapshot(space, [b"k1"], [])
+        assert engine.commit(space, Commit({b"k1": row.version}, [], [], [])) == []
+        with pytest.raises(Rejected, match="default_transaction_read_only is on"):
+            engine.write(space, [ROW])
+        assert engine.read(space, [b"k1"]) == [row]
+        assert "all writes fail now" in " ".join(engine.inspect().remarks)
+    assert engine.write(space, [ROW]) == [True]
+
+
+def test_standby_serves_nothing_until_it_is_promoted(postgresql: Server, space: Space) -> None:
+    primary = postgresql.primary
+    primary.stop()
+    (primary.data / "standby.signal").touch()
+    primary.start()
+    postgresql.wait_ready()
+    with pgbouncer(postgresql) as pooled_url:
+        try:
+            for url in (postgresql.url, pooled_url):
+                with pytest.raises(Unavailable, match="only a standby"):
+                    PostgreSQL(url).snapshot(space, [b"k1"], [])
+                with pytest.raises(Unavailable, match="only a standby"):
+                    PostgreSQL(url).write(space, [ROW])
+        finally:
+            postgresql.sql("SELECT pg_promote()")
+        with closing(PostgreSQL(pooled_url)) as engine:
+            assert engine.write(space, [ROW]) == [True]
+
+
+def use_every_call(engine: PostgreSQL, space: Space) -> None:
+    engine.fence(space)
+    engine.write(space, [ROW, Row(b"k2", b"v", ABSENT)])
+    engine.read(space, [b"k1"])
+    engine.scan(space, b"k", b"l", 1)
+    versions = {row.place: row.version for row in engine.snapshot(space, [b"k1"], [Range(b"k2", b"k3")])}
+    commit = Commit(versions, [Range(b"k2", b"k3")], [Range(b"k2", b"k3")], [Row(b"k1", None, ANY)])
+    assert engine.commit(space, commit) == []
+    assert engine.commit(space, commit)
+
+
+def test_pooled_session_keeps_no_state(postgresql: Server, engine: PostgreSQL, space: Space) -> None:
+    state = """SELECT name, setting FROM pg_settings UNION ALL SELECT name, '' FROM pg_prepared_statements
+        UNION ALL SELECT name, '' FROM pg_cursors UNION ALL SELECT 'session', pg_backend_pid()::text"""
+    with (
+        pgbouncer(postgresql, pool_size=1) as url,
+        psycopg.connect(url, autocommit=True, application_name="other") as other,
+        closing(PostgreSQL(url)) as pooled,
+    ):
+        other.execute("DO $$ BEGIN END $$")  # Loading PL/pgSQL adds its settings to the list.
+        before = other.execute(state).fetchall()
+        for _ in range(6):
+            use_every_call(pooled, space)
+        assert pooled.inspect() == engine.inspect()
+        assert other.execute(state).fetchall() == before
+
+
+@pytest.mark.parametrize("analysed", [False, True])
+def test_calls_read_only_their_own_rows_whatever_the_statistics(postgresql: Server, analysed: bool) -> None:
+    schema, space = f"plans_{analysed}".lower(), Space("new", 9)
+    postgresql.sql(f"CREATE SCHEMA {schema} AUTHORIZATION comity")
+    engine = PostgreSQL(f"{postgresql.url}?options=--search_path%3D{schema}")
+
+    def rows_read() -> int:
+        engine.close()  # A session reports its counters when it ends.
+        until("the session ends", lambda: not postgresql.sql(f"SELECT 1 {SESSIONS}"))
+        relations = f"pg_class WHERE relnamespace = '{schema}'::regnamespace"
+        return int(postgresql.sql(f"SELECT sum(pg_stat_get_tuples_returned(oid)) FROM {relations}")[0][0])
+
+    engine.fence(Space("old", 9))
+    engine.write(Space("old", 9), [ROW])
+    if analysed:
+        postgresql.sql(f"ANALYZE {schema}.comity_rows")
+    postgresql.sql(
+        f"ALTER TABLE {schema}.comity_rows SET (autovacuum_enabled = off);"
+        f"INSERT INTO {schema}.comity_rows "
+        "SELECT 'new', 'k9' || int4send(n), '', 1 FROM generate_series(1, 500) n"
+    )
+    before = rows_read()
+    use_every_call(engine, space)
+    assert 0 < rows_read() - before < 100
