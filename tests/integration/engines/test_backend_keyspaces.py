@@ -112,11 +112,13 @@ def test_keys_are_listed_and_expire(cluster: Cluster, name: str) -> None:
     assert execute(node, f"GET {name}:listed:brief") == ["None"]
 
 
-def test_unsupported_command_and_oversized_value_are_rejected(cluster: Cluster, name: str) -> None:
-    renamed, large, absent = execute(
-        cluster.node(1), f"RENAME {name}:a {name}:b", f"SETRANGE {name}:a 9000000 x", f"EXISTS {name}:a"
-    )
-    assert "RENAME is not supported" in renamed
+def test_key_is_renamed_for_all_nodes(cluster: Cluster, name: str) -> None:
+    assert execute(cluster.node(1), f"SET {name}:from v", f"RENAME {name}:from {name}:to") == ["OK", "OK"]
+    assert execute(cluster.node(2), f"MGET {name}:from {name}:to") == ["None v"]
+
+
+def test_oversized_value_is_rejected(cluster: Cluster, name: str) -> None:
+    large, absent = execute(cluster.node(1), f"SETRANGE {name}:a 9000000 x", f"EXISTS {name}:a")
     assert "is too large: the limits are" in large
     assert absent == "0"
 

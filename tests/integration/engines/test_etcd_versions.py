@@ -1,4 +1,4 @@
-"""The etcd driver against the rules of newer releases, which a proxy adds to the installed etcd.
+"""The etcd driver against the rules of other releases, which a proxy adds to the installed etcd.
 
 The proxy follows etcd's source: `authMaintenanceServer.Status` in 3.6.11, and `costTxn` in 3.6.14.
 """
@@ -15,7 +15,7 @@ import grpc
 import pytest
 from aetcd import rpc
 
-from comity.protocols.engine.contract import ANY, ERASED, Fenced, Rejected, Row, Space
+from comity.protocols.engine.contract import ANY, ERASED, Commit, Fenced, Full, Range, Rejected, Row, Space
 from comity.server.external.etcd import DatabaseFull, Etcd
 
 
@@ -27,17 +27,21 @@ def has_put(transaction: Any) -> bool:
 
 
 class StrictEtcd(grpc.GenericRpcHandler):
-    """Denies Status, and while `full` rejects each transaction that has a put at any depth."""
+    """Denies Status, and while `full` rejects each transaction that has a put at any depth. While
+    `above_quota` it rejects all transactions, as etcd does before 3.4.20 and 3.5.7.
+    """
 
     def __init__(self, channel: grpc.Channel) -> None:
-        self.channel, self.full = channel, False
+        self.channel, self.full, self.above_quota = channel, False, False
 
     def service(self, details: Any) -> Any:
         def forward(request: bytes, context: Any) -> Any:
             name = details.method.rpartition("/")[2]
             if name == "Status":
                 context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
-            if self.full and name == "Txn" and has_put(rpc.TxnRequest.FromString(request)):
+            if name == "Txn" and (
+                self.above_quota or (self.full and has_put(rpc.TxnRequest.FromString(request)))
+            ):
                 context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
             return self.channel.unary_unary(details.method)(request)
 
@@ -99,3 +103,18 @@ def test_full_etcd_lets_a_namespace_be_erased(strict: tuple[StrictEtcd, Etcd, Sp
     driver.fence(space)
     with pytest.raises(Fenced):
         driver.read(space, [b"k1"])
+
+
+def test_etcd_that_refuses_all_transactions_still_serves_reads(
+    strict: tuple[StrictEtcd, Etcd, Space],
+) -> None:
+    proxy, driver, space = strict
+    (row,), proxy.above_quota = driver.read(space, [b"k1"]), True
+    assert driver.snapshot(space, [b"k1", b"k2"], [Range(b"k", b"l")]) == [row, row]
+    assert driver.scan(space, b"k", b"l", 5) == [row]
+    assert driver.commit(space, Commit({b"k1": row.version, b"k2": 1}, [], [], [])) == [b"k2"]
+    with pytest.raises(Fenced):
+        driver.read(space._replace(epoch=8), [b"k1"])
+    for value in (b"v", None):
+        with pytest.raises(Full, match="alarm disarm"):
+            driver.commit(space, Commit({}, [], [], [Row(b"k1", value, ANY)]))

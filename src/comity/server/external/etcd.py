@@ -223,7 +223,7 @@ class Etcd:
         with suppress(DatabaseFull):
             answer = self._run_fenced_txn(space, request)
             return answer.header.revision, [each.response_range for each in answer.responses]
-        # Above its quota, etcd 3.4 refuses even read-only transactions, but still serves single requests.
+        # Before 3.4.20 and 3.5.7, etcd refuses all transactions above its quota, but serves single requests.
         fence = self._call(
             lambda member: member.kv_stub.Range, rpc.RangeRequest(key=self._fence_key(space.name))
         )
