@@ -324,7 +324,7 @@ class EngineCore(KeyedCore):
             case TooLarge() | Full() if len(commands) > 1:
                 self._max_commands = len(commands) // 2
             case Rejected():
-                self._refuse(commands, error)
+                self._refuse([each for each in commands if each.is_in_doubt] or commands, error)
             case Unavailable():
                 pass
             case _ if run is not None and run.commit is not None:

@@ -9,7 +9,7 @@ from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.formats.versions import Formats
 from comity.node.groups.external.layout import NODES
-from comity.protocols.engine.contract import Abilities, EngineError, Full, Row, place_of
+from comity.protocols.engine.contract import Abilities, EngineError, Full, Rejected, Row, place_of
 from comity.store.leaderless.registers import Registers, payload_of
 
 OK = b"+OK\r\n"
@@ -321,3 +321,15 @@ def test_large_collections_give_the_replies_of_a_raft_keyspace(abilities: dict[s
     before = pipe(cluster, *dumps)
     assert cluster.change("ALTER far REPLICATION raft")["replication"] == "raft"
     assert pipe(cluster, *dumps) == before
+
+
+def test_read_only_backend_serves_the_reads_between_refused_writes(
+    cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise Rejected("read-only")
+
+    pipe(cluster, "SET far:a 1")
+    monkeypatch.setattr(cluster.foreign, "commit", refuse)
+    replies = pipe(cluster, "INCR far:a", "EXISTS far:a", "DEL far:a", "STRLEN far:a").splitlines()
+    assert [reply[-9:] for reply in replies] == [b"read-only", b":1"] * 2

@@ -30,6 +30,7 @@ from comity.protocols.engine.contract import (
     Engine,
     EngineError,
     Fenced,
+    Full,
     Rejected,
     Row,
     Space,
@@ -115,7 +116,7 @@ class ExternalSource(MigrationSource):
         def failed(error: EngineError) -> None:
             self._next_call_ns = self.context.now_ns + RETRY_NS
             self.group.core.report_read(str(error))
-            if isinstance(error, Rejected):
+            if isinstance(error, Rejected) and not isinstance(error, Full):  # Space may soon be freed.
                 self.fatal_error = f"external backend: {error}"
             elif isinstance(error, Fenced):
                 self.error = f"external backend: {error}"
