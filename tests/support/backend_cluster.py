@@ -7,6 +7,7 @@ from typing import Any
 
 from tests.support.memory_cluster import Cluster
 
+from comity.formats.versions import SUPPORTED
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import Row
 
@@ -29,6 +30,51 @@ class BackendCluster(Cluster):
             self.call_backend(3, engine_call)
         self.turn(3)
         self.run(200)
+
+    def step_calls(self) -> None:
+        """Let the calls that are delayed now reach the backend, and a millisecond pass."""
+        held, self.delayed = self.delayed or [], []
+        for engine_call in held:
+            super().call_backend(3, engine_call)
+        self.turn(3)
+        self.run(1)
+
+    def pipe(self, *commands: str | tuple[bytes | str | int, ...], node: int = 1) -> bytes:
+        """Send a pipeline on a new connection, and return all its replies."""
+        connection, replies, end = self.connect(node), b"", b"$3\r\nend\r\n"
+        split = [tuple(each.split()) if isinstance(each, str) else each for each in commands]
+        self.send(node, connection, *split, ("ECHO", "end"))
+        for _ in range(700):
+            if (replies := replies + self.received(node, connection)).endswith(end):
+                self.finish_with(node, connection)
+                return replies.removesuffix(end)
+            self.run(10)
+        raise AssertionError(f"replies are missing after {replies[-200:]!r}")
+
+    def migrate(self, args: str) -> None:
+        """Send a KEYSPACE command, and wait until its migration has succeeded."""
+        assert self.pipe(f"KEYSPACE {args}") == b"+OK\r\n"
+        self.settle()
+        assert not self.hosts[1].metadata_group.catalogue.errors
+
+    def settle(self) -> None:
+        """Wait until no migration is running."""
+        for _ in range(500):
+            catalogue = self.hosts[1].metadata_group.catalogue
+            if not catalogue.migrations and not catalogue.desired:
+                return
+            self.run(20)
+        raise AssertionError(f"a migration has not finished: {self.notes[-5:]}")
+
+    def finalize(self) -> None:
+        """Restart all nodes with the newest format, and activate it."""
+        self.formats = SUPPORTED
+        for node in list(self.hosts):
+            self.kill(node)
+            self.start(node)
+        self.elect()
+        self.run(500)
+        assert self.ask("COMITY.FINALIZE") == b":%d\r\n" % SUPPORTED.newest
 
     def ask(self, args: str, node: int = 1) -> bytes:
         return self.call(node, tuple(args.split()), within_ms=6000)

@@ -343,7 +343,9 @@ class ReplicaFactory:
         parts = self.context, self.clients, self.jobs, number, surroundings.group
         if is_external(protocol):
             assert isinstance(core, EngineCore)
-            return ExternalGroup(*parts, protocol, core, machine, semantics, self.limits, space=space)
+            return ExternalGroup(
+                *parts, protocol, core, machine, semantics, self.limits, space=space, router=self.router
+            )
         return KeyedReplica(*parts, protocol, core, machine, semantics)
 
     def _core_context(self, number: int, name: str, members: Members, view: View) -> CoreContext:

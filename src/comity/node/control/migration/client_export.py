@@ -76,8 +76,10 @@ class ClientExport:
             records = [
                 (client, convert_for_keyspace_migration(record, self._prefix)) for client, record in records
             ]
-        return [
-            IMPORT_SESSIONS,
-            _encode([(client, encodable_record(record)) for client, record in records]),
-            _encode(traces),
-        ]
+        return import_command(records, traces)
+
+
+def import_command(records: list[tuple[bytes, ClientRecord]], traces: list[bytes]) -> list[bytes]:
+    """Return the command that adds sessions and tombstones to a group's table."""
+    encodable = [(client, encodable_record(record)) for client, record in records]
+    return [IMPORT_SESSIONS, _encode(encodable), _encode(traces)]

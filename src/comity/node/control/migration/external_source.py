@@ -2,8 +2,8 @@
 
 The worker first raises the backend's fence (the lowest epoch whose writes it accepts) to the catalogue
 version at which the migration began. From then on, only nodes that know of the migration can write, and they
-store a dirty marker (an extra row) with each key that they change. The freeze raises the fence again. No node
-is waited for: the backend rejects late writes from a paused node.
+store a dirty marker (an extra row) with each key or CLIENT ONCE record that they change. The freeze raises
+the fence again. No node is waited for: the backend rejects late writes from a paused node.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from typing import TypeVar
 import msgspec
 
 from comity.keyspaces.catalogue import Catalogue
+from comity.node.control.migration.client_export import import_command
 from comity.node.control.migration.log_source import KeyCopies, MigrationSource
+from comity.node.groups.external.layout import ALL_MARKS, CLIENTS, MARK_AREAS
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.external.whole_keys import Page, with_nodes
 from comity.node.runtime.context import NodeContext
@@ -39,6 +41,8 @@ from comity.protocols.engine.contract import (
 )
 from comity.replica import NEVER
 from comity.store.commands.migration import decode_give_reply
+from comity.store.leaderless.registers import client_data
+from comity.store.sessions.client_sessions import ClientRecord
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 Result = TypeVar("Result")
@@ -46,6 +50,8 @@ Result = TypeVar("Result")
 RETRY_NS = 100 * MILLISECOND_NS
 ERASE_RETRY_NS = 60 * SECOND_NS
 MAX_CONCURRENT_ERASES = 4
+
+_MARKED_AREAS = {marks: area for area, marks in MARK_AREAS.items()}
 
 
 class ExternalSource(MigrationSource):
@@ -63,17 +69,16 @@ class ExternalSource(MigrationSource):
         """The catalogue version that froze the source; 0 while it is not frozen."""
         self._rows_per_call = 0
         """The backend's limit on rows per call, known once it has confirmed the first fence."""
-        self._scan_positions = {VALUES: VALUES}
-        """Where to resume each unfinished scan of the backend. There are two: of the rows with values, and of
-        the rows that mark changed keys.
-        """
+        self._scan_positions = {area: area for area in MARK_AREAS}
+        """Where to resume each unfinished scan of the backend: of values, of clients, and of markers."""
         self._marker_scan_epoch = -1
         """The value of `_fenced_epoch` when the latest scan for changed keys began, or -1 if none has begun.
         If it equals `_freeze_version`, writes were already fenced off, so that scan misses no change.
         """
-        self._keys_to_read: OrderedDict[bytes, None] = OrderedDict()
+        self._places_to_read: OrderedDict[bytes, None] = OrderedDict()
         self._markers_to_delete: list[Row] = []
         self._ready_copies: KeyCopies = []
+        self._ready_sessions: list[tuple[bytes, ClientRecord]] = []
         self._changed_key_count = self._next_call_ns = 0
 
     def next_batch(self, limit: int) -> KeyCopies:
@@ -86,6 +91,10 @@ class ExternalSource(MigrationSource):
             self._start_next_call(limit)
         return found
 
+    def next_sessions(self) -> list[bytes] | None:
+        found, self._ready_sessions = self._ready_sessions, []
+        return import_command(found, []) if found else None
+
     def _start_next_call(self, limit: int) -> None:
         """Start the most urgent backend call: raise the fence, read changed keys, delete their markers, or
         scan.
@@ -93,16 +102,17 @@ class ExternalSource(MigrationSource):
         space, marks = self.space, self._markers_to_delete
         if self._fenced_epoch < space.epoch:
             self._call(partial(fence_existing_namespace, space), partial(self._on_fenced, space.epoch))
-        elif self._keys_to_read:
-            places = list(map(place_of, islice(self._keys_to_read, self._rows_per_call)))
-            self._call(lambda engine: with_nodes(engine, space, engine.read(space, places)), self._queue_keys)
+        elif self._places_to_read:
+            places = list(islice(self._places_to_read, self._rows_per_call))
+            self._call(lambda engine: with_nodes(engine, space, engine.read(space, places)), self._queue_rows)
         elif marks:
             self._call(lambda engine: engine.write(space, marks), self._on_markers_deleted)
         elif self._scan_positions:
             area, start = next(iter(self._scan_positions.items()))
-            limit = self._rows_per_call if area == MARKS else limit
+            limit = limit if area == VALUES else self._rows_per_call
+            end = ALL_MARKS.end if area == MARKS else end_of(area)
             self._call(
-                lambda engine: with_nodes(engine, space, engine.scan(space, start, end_of(area), limit)),
+                lambda engine: with_nodes(engine, space, engine.scan(space, start, end, limit)),
                 partial(self._on_page, area),
             )
 
@@ -131,27 +141,30 @@ class ExternalSource(MigrationSource):
         self._markers_to_delete = []
 
     def _on_page(self, area: bytes, page: Page) -> None:
-        """Handle a scanned page. `area` is `VALUES` for the keys, or `MARKS` for their dirty markers."""
+        """Handle a scanned page. `area` is `MARKS` for the dirty markers of both keys and clients."""
         rows = page.rows
         if not rows:
             del self._scan_positions[area]
             self.frozen = area == MARKS and self._marker_scan_epoch == self._freeze_version
             return
         self._scan_positions[area] = rows[-1].place + b"\0"
-        if area == VALUES:
-            self._queue_keys(page)
+        if area != MARKS:
+            self._queue_rows(page)
             return
-        self.requeue([row.place[PLACE_BYTES:] for row in rows])
+        self._places_to_read.update({_MARKED_AREAS[row.place[:1]] + row.place[1:]: None for row in rows})
         self._changed_key_count += len(rows)
         if (
             not self._freeze_version
         ):  # Deletes are conditional on the version, so a marker that was rewritten survives.
             self._markers_to_delete = [row._replace(value=None) for row in rows]
 
-    def _queue_keys(self, page: Page) -> None:
+    def _queue_rows(self, page: Page) -> None:
         for row in page.rows:
             key = row.place[PLACE_BYTES:]
-            self._keys_to_read.pop(key, None)
+            self._places_to_read.pop(row.place, None)
+            if row.place.startswith(CLIENTS):
+                self._queue_session(key, row.value)
+                continue
             try:
                 reply = self.group.executor.export(key, page.snapshot, page.abilities)
                 self._ready_copies.append((key, decode_give_reply(reply)))
@@ -160,9 +173,18 @@ class ExternalSource(MigrationSource):
                     f"the row of {key[:64]!r} was not written by comity: overwrite that key with SET"
                 )
 
+    def _queue_session(self, client: bytes, value: bytes | None) -> None:
+        if value is None:
+            return
+        try:
+            record = msgspec.msgpack.decode(client_data(value), type=ClientRecord)
+            self._ready_sessions.append((client, record))
+        except msgspec.MsgspecError:
+            self.fatal_error = f"the row of client {client[:64]!r} was not written by comity: delete that row"
+
     def requeue(self, keys: list[bytes]) -> None:
         """Queue these keys to be read and copied again."""
-        self._keys_to_read.update(dict.fromkeys(keys))
+        self._places_to_read.update(dict.fromkeys(map(place_of, keys)))
 
     def rewind(self) -> None:
         """Restart the scan of all values."""
@@ -173,8 +195,11 @@ class ExternalSource(MigrationSource):
         """Whether the backend has confirmed the fence, all scans have finished, and every key has been passed
         to the worker.
         """
-        left = self._scan_positions or self._keys_to_read or self._markers_to_delete or self._ready_copies
-        return not left and self._fenced_epoch == self.space.epoch
+        unread = self._scan_positions or self._places_to_read or self._markers_to_delete
+        return (
+            not (unread or self._ready_copies or self._ready_sessions)
+            and self._fenced_epoch == self.space.epoch
+        )
 
     def collect_changes(self) -> int:
         """Queue another scan for the markers of changed keys, and return the number of keys that the previous

@@ -112,6 +112,10 @@ class MigrationSource(abc.ABC):
         """
         return iter(())
 
+    def next_sessions(self) -> list[bytes] | None:
+        """Return a command that copies the client sessions which were read along with keys, if any were."""
+        return None
+
     def close(self) -> None:
         """Release the source's resources when its worker stops."""
 

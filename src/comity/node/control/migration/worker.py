@@ -421,7 +421,7 @@ class MigrationWorker:
 
     def _send_next_sessions(self) -> bool:
         """Send the next part of the deduplication table to the targets, and return whether there was one."""
-        command = next(self.session_commands, None)
+        command = next(self.session_commands, None) or self.source.next_sessions()
         if command is None:
             return False
 
@@ -432,12 +432,13 @@ class MigrationWorker:
     def _session_targets(self) -> list[int]:
         """Return the groups that receive the CLIENT ONCE deduplication table.
 
-        Groups without a log cannot hold it. The metadata group keeps it for them, so that a retry is still
-        recognized after the keyspace has been altered back to a mode with a log.
+        The metadata group keeps it for groups without a log. An external backend's group looks retries up
+        there, and the others get it back when the keyspace is altered to a mode with a log.
         """
         logged = [number for number in self.migration.targets if self.router.serving_handle(number).has_log]
         source, metadata = self.source.group, self.router.default
-        if logged or not source.has_log or source is metadata or self.context.format < WITH_ENTRY_FORMATS:
+        has_sessions = source.has_log or source.is_external
+        if logged or not has_sessions or source is metadata or self.context.format < WITH_ENTRY_FORMATS:
             return logged
         return [metadata.number]
 
@@ -456,7 +457,7 @@ class MigrationWorker:
             )
         if logged:
             yield from self.source.export_sessions(self.session_export)
-        elif upgraded:
+        elif upgraded and targets != [metadata.number]:
             yield from self.session_export.commands(metadata.machine.context.clients)
 
     def _send_sessions(self, number: int, command: list[bytes]) -> None:

@@ -6,15 +6,18 @@ discards the run.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
+from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import ALL_VALUES, CLIENTS, DIVIDED, node_place, watch_place
 from comity.protocols.engine import contract
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Abilities, place_of
@@ -70,6 +73,7 @@ class Surroundings(NamedTuple):
     now_ms: int
     seed: int
     """A random number of 64 bits, from which random choices and the IDs of new collections follow."""
+    earlier_clients: EarlierClients
 
 
 class _Nodes(Rows):
@@ -168,6 +172,7 @@ class Draft(RegisterContext):
         self.is_premature = False
         """Whether the last command needs a version that only the commit will assign."""
         self._name, self._overwrites = b"", False
+        self._clients_read: set[bytes] = set()
 
     # -- running
 
@@ -244,11 +249,18 @@ class Draft(RegisterContext):
 
     def _read_client(self, client: bytes) -> None:
         value = self.read(place_of(client, CLIENTS))
-        if value is not None and client not in self.clients.rows:
-            try:
-                self.clients.load(iter([(client, client_data(value))]), self.clients.lru_clock)
-            except _FORMAT_ERRORS as error:
-                raise self._on_damage(error) from None
+        if client in self._clients_read:
+            return
+        if not self._clients_read:  # Rows expire instead. An eviction would lose a record in mid-batch.
+            self.clients.limits = replace(self.limits, clients=sys.maxsize, clients_answer_bytes=sys.maxsize)
+        self._clients_read.add(client)
+        if value is None:
+            self.surroundings.earlier_clients.copy_to(self.clients, client, self.now_ms)
+            return
+        try:
+            self.clients.load(iter([(client, client_data(value))]), self.clients.lru_clock)
+        except _FORMAT_ERRORS as error:
+            raise self._on_damage(error) from None
 
     def _keep(self, place: bytes, data: bytes, lifetime_ms: int) -> None:
         now_ms = self.surroundings.now_ms

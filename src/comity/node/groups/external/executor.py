@@ -8,10 +8,12 @@ from typing import TypeVar
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.groups.external.draft import Draft, Surroundings
+from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import (
     ALL_VALUES,
     CLIENTS,
     DIVIDED,
+    MARK_AREAS,
     NODES,
     node_place,
     nodes_of,
@@ -23,8 +25,6 @@ from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
     ANY,
-    MARKS,
-    PLACE_BYTES,
     VALUES,
     Abilities,
     Commit,
@@ -58,8 +58,9 @@ ENTRY_FRAMING_BYTES = 4
 class BackendExecutor:
     """The `Executor` of one group. It remembers what helps to plan reads, but never a row's content."""
 
-    def __init__(self, context: NodeContext, limits: StoreLimits) -> None:
+    def __init__(self, context: NodeContext, limits: StoreLimits, earlier_clients: EarlierClients) -> None:
         self.context, self.limits, self.encodings = context, limits.replicated, limits.encodings
+        self._earlier_clients = earlier_clients
         self._no_keys = RegisterContext(self.encodings, self.limits)
         self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
         """The size of each value that exceeded `LARGE_VALUE_BYTES` when this node last read or wrote it."""
@@ -90,7 +91,10 @@ class BackendExecutor:
         cluster_format = max(self.context.format, WITH_ENTRY_FORMATS)
         seed = int.from_bytes(self.context.random_bytes(8))
         return Draft(
-            snapshot, Surroundings(abilities, self.limits, self.encodings, cluster_format, now_ms, seed)
+            snapshot,
+            Surroundings(
+                abilities, self.limits, self.encodings, cluster_format, now_ms, seed, self._earlier_clients
+            ),
         )
 
     def plan(self, commands: Sequence[Command], abilities: Abilities, may_skip_reads: bool) -> Snapshot:
@@ -199,10 +203,10 @@ def _want_nodes(draft: Draft, abilities: Abilities) -> None:
 def _commit_of(draft: Draft, abilities: Abilities, marks_keys: bool) -> Commit:
     """Return the commit of a draft's changes. Raise `TooLarge` if the backend would not accept it."""
     rows = [row for key in draft.dirty for row in _rows_of(draft, key, abilities)]
-    if marks_keys:
-        changed = [row.place[PLACE_BYTES:] for row in rows if row.place.startswith(VALUES)]
-        rows += [Row(place_of(key, MARKS), b"", ANY) for key in changed]
     rows += [Row(place, value, ANY) for place, value in draft.bookkeeping.items()]
+    if marks_keys:
+        changed = [row.place for row in rows if row.place[:1] in MARK_AREAS]
+        rows += [Row(MARK_AREAS[place[:1]] + place[1:], b"", ANY) for place in changed]
     deleted = list(dict.fromkeys(draft.nodes.deleted_collections))
     nodes = [Row(place, value, ANY) for place, value in engine_writes(NODES, draft.nodes.dirty, deleted)]
     if any(len(row.value or b"") > abilities.value_bytes for row in nodes):

@@ -4,11 +4,12 @@
     j  xxh3_64 + client ID   the stored replies of a CLIENT ONCE client
     k  xxh3_64 + key         a key's value, in the form of `store.leaderless.registers`
     m  xxh3_64 + key         a key that has changed during a migration
+    n  xxh3_64 + client ID   a client whose row has changed during a migration
     p                        written only to find out whether writes work
     r  collection + number   a B-tree node of a large collection, in the form of `store.values.rows`
     t  xxh3_64 + key         exists while the key's value has such nodes
 
-Areas `i`, `j`, `r` and `t` are used from cluster format 12 on. Every change to a collection rewrites its
+Areas `i`, `j`, `n`, `r` and `t` are used from cluster format 12 on. Every change to a collection rewrites its
 key's row, so the version of that row stands for the whole collection.
 """
 
@@ -16,12 +17,15 @@ from __future__ import annotations
 
 from xxhash import xxh3_64_digest
 
-from comity.protocols.engine.contract import VALUES, Range, end_of
+from comity.protocols.engine.contract import MARKS, VALUES, Range, end_of
 from comity.store.engines.layout import collection_rows_range, row_key
 
-WATCHES, CLIENTS, NODES, DIVIDED = b"i", b"j", b"r", b"t"
+WATCHES, CLIENTS, CLIENT_MARKS, NODES, DIVIDED = b"i", b"j", b"n", b"r", b"t"
+MARK_AREAS = {VALUES: MARKS, CLIENTS: CLIENT_MARKS}
+"""The areas that a migration copies, each with the area that marks its changed rows."""
 
 ALL_VALUES = Range(VALUES, end_of(VALUES))
+ALL_MARKS = Range(MARKS, end_of(CLIENT_MARKS))
 BOOKKEEPING = Range(WATCHES, end_of(CLIENTS))
 """The rows that expire without being a client's key. They begin with the header of a string."""
 

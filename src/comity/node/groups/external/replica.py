@@ -14,11 +14,13 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
+from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
 from comity.node.groups.external.layout import ALL_VALUES, BOOKKEEPING
 from comity.node.groups.external.scan import ExternalScan
 from comity.node.groups.keyed.replica import KeyedReplica, rejection_reply
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
+from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED, OVERLOADED
 from comity.protocols.engine.batches import Command as QueuedCommand
@@ -68,9 +70,10 @@ class ExternalGroup(KeyedReplica):
         limits: StoreLimits,
         *,
         space: str,
+        router: KeyRouter,
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
-        self.executor = BackendExecutor(context, limits)
+        self.executor = BackendExecutor(context, limits, EarlierClients(router, self.keyspace_name))
         core.attach(self.call_backend, Space(space, 0), self.executor)
         self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
