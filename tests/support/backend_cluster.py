@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Container
 from typing import Any
 
 from tests.support.memory_cluster import Cluster
+from tests.support.queue_cluster import Queues
 
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.turn import EngineCall
-from comity.protocols.engine.contract import Row
+from comity.protocols.engine.contract import Row, Unavailable
 
 ENGINE = "REPLICATION engine URL simulated://engine"
 
@@ -90,3 +92,19 @@ class BackendCluster(Cluster):
         return self.foreign.rows.setdefault(
             self.hosts[1].metadata_group.catalogue.groups_of("far")[0].space, {}
         )
+
+
+class BackendQueues(Queues):
+    """The keyspace `q` in the simulated backend, with a gateway. `calls` has the node of each call."""
+
+    def __init__(self, deadline_ms: int = 5000) -> None:
+        self.calls: list[int] = []
+        self.unreachable_from: Container[int] = ()
+        super().__init__(1, ENGINE.removeprefix("REPLICATION "), deadline_ms)
+
+    def call_backend(self, node: int, engine_call: EngineCall) -> None:
+        self.calls.append(node)
+        if node in self.unreachable_from:
+            engine_call.failed(Unavailable("connection refused"))
+        else:
+            super().call_backend(node, engine_call)

@@ -17,7 +17,7 @@ format what is new in it
        millions of elements; the change feed; write blocks and standbys; JSON; search indexes
 11     catch-up from a backlog on disk; failover of proxied commands; ranking, stemming and aggregation
 12     temporary search indexes; proxied reads end with their client; deferred indexing; stamps of key sets;
-       transactions and divided collections in external backends
+       transactions and divided collections in external backends; notices of their changes and errors
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -134,6 +134,7 @@ WITH_DROPPED_STEMS = 12
 WITH_DEFERRED_INDEXING = 12
 WITH_KEY_SET_STAMPS = 12
 WITH_BACKEND_TRANSACTIONS = 12
+WITH_BACKEND_NOTICES = 12
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

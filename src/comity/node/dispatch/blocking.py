@@ -1,7 +1,7 @@
 """Blocking commands, such as BLPOP and XREAD BLOCK.
 
 A client blocks on the node that it is connected to. If an attempt finds nothing, the next one follows when
-`KeySubscriptions` reports a change of a key. Only groups without a log are polled. A change wakes this node's
+`KeySubscriptions` reports a change of a key. Only leaderless groups are polled. A change wakes this node's
 clients in arrival order, and disconnected clients are never retried.
 
 An attempt to pop begins with a `Peek`, unless a key is known to have data. The command itself then runs in
@@ -57,11 +57,19 @@ from comity.node.dispatch.waiters import (
     wait_class_of,
 )
 from comity.node.groups.base import GroupHandle, RemoteGroup
+from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.key_subscriptions import KeySubscriptions
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
-from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NO_QUORUM, PARK_TIMEOUT
+from comity.node.runtime.errors import (
+    BACKEND_DOWN_PREFIX,
+    HELD,
+    INDETERMINATE,
+    MOVED,
+    NO_QUORUM,
+    PARK_TIMEOUT,
+)
 from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.ranked_set import RankedSet
 from comity.node.runtime.timers import TimerId
@@ -150,6 +158,8 @@ class BlockedClients(Commands):
         waiter.owes_wake, waiter.changes_seen, waiter.has_missed_changes = True, self._changes, False
         for number, key in waiter.keys:
             group = self.router.serving_handle(number)
+            if group.is_external:
+                break  # A notice may be about a key that has not changed.
             if key == filled or (group.has_log and not group.is_cold(key) and group.has_key(key)):
                 self._execute(waiter, key)
                 return
@@ -159,7 +169,7 @@ class BlockedClients(Commands):
         """Execute a waiter's command, unless reads show that it would find nothing."""
         connection = waiter.request.connection
         keys = self.router.tables[connection.database].split_keys([key for _, key in waiter.keys])
-        if not (all(map(self.joins_transactions, keys)) and self._is_valid_pop(waiter)):
+        if not (self._needs_peek(waiter, keys) and self._is_valid_pop(waiter)):
             self._execute(waiter)
             return
         group = self._route(waiter)
@@ -167,6 +177,15 @@ class BlockedClients(Commands):
             request.begin(request.mode, NO_GROUP if self._spans_groups(group) else group.number)
             tokens, done = connection.session.tokens, partial(self._on_peeked, waiter)
             Peek(self.context, self.router, keys, tokens, not waiter.found_nothing, done).start()
+
+    def _needs_peek(self, waiter: Waiter, groups: Iterable[GroupHandle]) -> bool:
+        """A pop at a local replica of an external backend begins with a read anyway. But while the backend
+        fails, it could wait there until after its client has left.
+        """
+        if not any(group.is_external for group in groups):
+            return all(map(self.joins_transactions, groups))
+        group = self._route(waiter)
+        return bool(group.core.trouble) if isinstance(group, ExternalGroup) else group.is_external
 
     def _is_valid_pop(self, waiter: Waiter) -> bool:
         command, cluster_format = waiter.request.info.command, self.context.format
@@ -323,6 +342,8 @@ class BlockedClients(Commands):
                 return self._check_keys(waiter, data_checks(waiter), reply)
             if reply == NO_QUORUM:
                 return self._keep_waiting(waiter, reply)
+        if waiter.blocked and reply.startswith(BACKEND_DOWN_PREFIX):
+            return self._keep_waiting(waiter, reply)
         if reply in NULL_REPLIES or reply in (HELD, MOVED):
             return self._keep_waiting(waiter, reply)
         self._finish(waiter)
@@ -361,10 +382,11 @@ class BlockedClients(Commands):
     def _keep_waiting(self, waiter: Waiter, reply: bytes) -> list[bytes] | None:
         """Block a client whose attempt got no data. If its wait is over, return its reply instead."""
         postponed, connection = reply in (HELD, MOVED), waiter.request.connection
+        is_down = reply == NO_QUORUM or reply.startswith(BACKEND_DOWN_PREFIX)
         if not (waiter.finished or connection.closed):
             if waiter.expires_ns <= self.context.now_ns:
                 reply = waiter.last_reply(PARK_TIMEOUT if postponed else reply)
-            elif (postponed or reply == NO_QUORUM) and self._is_refused_too_long(waiter, postponed):
+            elif (postponed or is_down) and self._is_refused_too_long(waiter, postponed):
                 reply = PARK_TIMEOUT if postponed else reply
             elif self._block(waiter, reply):
                 if not connection.input.half_closed:

@@ -6,6 +6,8 @@ an idle worker writes and locks nothing.
 
 Keys in several groups are read at different instants, between which an element could move from one to
 another. If a second round finds the same versions, they were all missing at one instant.
+
+An external backend is asked with EXISTS instead, which every driver supports.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import MOVED
+from comity.node.runtime.errors import KEY_MOVED, MOVED, TIMEOUT_PREFIXES
 from comity.store.commands import migration
 from comity.store.commands.two_phase import decode_versions_reply, encode_versions
 
@@ -52,7 +54,7 @@ class Peek:
         self._read()
 
     def has_found(self, key: bytes) -> bool:
-        """Return whether a key existed in the last round."""
+        """Return whether a key existed in the last round. In an external backend, it may be another one."""
         return self._versions[key][0] != 0
 
     def _read(self) -> None:
@@ -60,9 +62,21 @@ class Peek:
         self._rounds, self._unanswered = self._rounds + 1, len(self.keys_by_group)
         for group, keys in self.keys_by_group.items():
             sender = new_session(self.context, session=Session(tokens=self.tokens))
-            on_reply = partial(self._on_reply, keys)
-            if error := submit(group, [encode_versions(self._catalogue_version, keys)], on_reply, sender):
+            if group.is_external:
+                read, on_reply = [b"EXISTS", *keys], partial(self._on_count, keys)
+            else:
+                read, on_reply = encode_versions(self._catalogue_version, keys), partial(self._on_reply, keys)
+            if error := submit(group, [read], on_reply, sender):
                 on_reply([error])
+
+    def _on_count(self, keys: Sequence[bytes], replies: list[bytes]) -> None:
+        """Handle the reply of the only group. A lasting error is left for the pop itself to report."""
+        if replies[0].startswith(TIMEOUT_PREFIXES):
+            self.error = MOVED if replies[0] == KEY_MOVED else replies[0]
+        else:
+            self.is_empty = replies[0] == b":0\r\n"
+            self._versions = dict.fromkeys(keys, (int(not self.is_empty), 0))
+        self.done(self)
 
     def _on_reply(self, keys: Sequence[bytes], replies: list[bytes]) -> None:
         if replies[0][:1] == b"$":

@@ -26,6 +26,8 @@ MOVED = b"-TRYAGAIN this keyspace is not what it was: nothing was done; try agai
 """The reply to a proxied command whose keys the receiving replica does not serve. The sender routes it
 again. Unlike Redis Cluster's MOVED, it names no other node.
 """
+KEY_MOVED = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
+"""The reply to a command that an external backend has refused because a migration has fenced it."""
 REPLICA_BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
 """The reply of a lagging replica to a proxied command. The proxying node then tries another replica."""
 CONTENDED = b"-TRYAGAIN too many other metadata changes are running: nothing was done; try again\r\n"
@@ -50,6 +52,8 @@ NOT_RECORDED = (
 INTERNAL_ERROR = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 REPLICA_DAMAGED = b"-CLUSTERDOWN this node's replica is damaged: nothing was done; use another node\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
+BACKEND_DOWN_PREFIX = b"-CLUSTERDOWN the engine of '"
+"""The start of the error for a command that an external backend has not served in time."""
 TRANSIENT_PREFIXES = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-BUSY ")
 """The codes of the errors that depend on the state of the cluster, not on the command."""
 TIMEOUT_PREFIXES = (b"-CLUSTERDOWN", b"-INDETERMINATE", b"-TRYAGAIN")

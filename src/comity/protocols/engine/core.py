@@ -108,7 +108,7 @@ class EngineCore(KeyedCore):
         """The error of the last read of the backend, or "" if it has succeeded."""
         self.write_error = ""
         """The error of the last failed write, until a write has stored a row."""
-        self.written_places: list[bytes] = []
+        self.written_rows: list[Row] = []
         """The rows that this node has changed, or may have. The node drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self._view = context.view
@@ -293,7 +293,7 @@ class EngineCore(KeyedCore):
         self, batch: Batch, run: Run, rows: Iterable[Row], succeeded: Callable[[Command], bool]
     ) -> None:
         """Answer the commands whose rows were written. The others have met a conflict, and run again."""
-        self.written_places += [row.place for row in rows]
+        self.written_rows += rows
         if any(row.value is not None for row in rows):  # A full backend still deletes.
             self.report_write("")
         for command, reply in zip(batch.commands, run.replies, strict=False):
@@ -328,7 +328,7 @@ class EngineCore(KeyedCore):
             case Unavailable():
                 pass
             case _ if run is not None and run.commit is not None:
-                self.written_places += [row.place for row in run.commit.rows]
+                self.written_rows += run.commit.rows
                 self._answer_unknown(commands, error)
         for command in commands:
             command.is_in_doubt = False

@@ -157,7 +157,7 @@ def test_subscription_outlives_its_replica(fault):
     cluster = Queues(deadline_ms=5000)
     worker = cluster.worker(GATEWAY, "BLPOP {a} 0")
     cluster.run(10)
-    source = cluster.hosts[GATEWAY].key_subscriptions.shards[cluster.group("q:a").number].source.peer
+    (source,) = cluster.hosts[GATEWAY].key_subscriptions.shards[cluster.group("q:a").number].sources
     if fault == "lost notice":
         cluster.withholds = lambda *message: message[3] == messages.KIND_KEY_CHANGES and not cluster.withheld
     elif fault == "killed":

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
+from comity.formats import resp
 from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import ALL_VALUES, CLIENTS, DIVIDED, node_place, watch_place
@@ -44,10 +45,12 @@ from comity.store.scripts.partial_rows import NOT_FETCHED, placeholder
 from comity.store.sessions.client_sessions import ClientRow, encode_record
 from comity.store.state.context import CommandContext
 from comity.store.state.deletions import Deletions
+from comity.store.types.streams.read_options import option_value
+from comity.store.types.streams.state import metadata_of
 from comity.store.values.balance import fits
 from comity.store.values.node import Node
 from comity.store.values.rows import ROW_BITS, Rows, decode, unpack_node
-from comity.store.values.value import Value
+from comity.store.values.value import STREAM, Value
 
 WATCH_LIFETIME_MS = 20 * 60_000
 """How long the row of a WATCH is kept. A WATCH renews one that has less than half of this left."""
@@ -56,6 +59,10 @@ UNCOMMITTED = -1
 UNKNOWN_KEY_COUNT = 1 << 40
 """Stands for the number of keys until they are listed. It is not 0, so that DBSIZE does list them."""
 COLLECTION_ID_BITS = 59
+SEEN_TIME_STEP_MS = 5_000
+"""A blocking XREADGROUP that finds nothing stores its consumer's seen time only if that is older. Otherwise
+each attempt would be a write, which wakes the other consumers for attempts of their own.
+"""
 
 _VERSION_COMMANDS = frozenset({b"WATCH", VERSIONS, FETCH})
 """The commands whose replies contain the versions of keys."""
@@ -190,7 +197,7 @@ class Draft(RegisterContext):
             for key, cell in zip(keys, cells, strict=True):
                 self._delete_expired_data(key, cell)
             self.has_written = False
-            return execute(self, args)
+            return self._read_group(protocol, args, keys) if args[0] == b"XREADGROUP" else execute(self, args)
 
         reply = execute_guarded(self, args, apply)
         self.changed_ms.update({key: self.now_ms for key in keys if key in self.dirty})
@@ -198,6 +205,17 @@ class Draft(RegisterContext):
             if record is not None:
                 self._keep(place_of(client, CLIENTS), encode_record(record), self.limits.forgotten_ms)
                 self.has_written = True
+        return reply
+
+    def _read_group(self, protocol: int, args: list[bytes], keys: Sequence[bytes]) -> bytes:
+        """Execute XREADGROUP. An empty attempt of a blocked client is safe to repeat, so it is no write."""
+        since_ms = self.now_ms - SEEN_TIME_STEP_MS
+        fresh = [key for key in keys if key not in self.dirty and _seen_ms(self.load(key), args) > since_ms]
+        reply = execute(self, args)
+        if reply == resp.null_array(protocol) and option_value(args, b"BLOCK") is not None:
+            self.has_written = False
+            for key in fresh:
+                self.dirty.pop(key, None)
         return reply
 
     def _assume_plain(self, key: bytes) -> None:
@@ -372,3 +390,13 @@ class Draft(RegisterContext):
     def _on_deleted(self, key: bytes) -> None:
         if self.surroundings.abilities.transaction_rows:
             self.bookkeeping[watch_place(key)] = None
+
+
+def _seen_ms(cell: Cell, args: list[bytes]) -> int:
+    """Return when a stream has last seen the consumer of an XREADGROUP, or 0."""
+    value = cell[0]
+    if not (isinstance(value, Value) and value.kind is STREAM):
+        return 0
+    group = metadata_of(value).groups.get(args[2])
+    consumer = group.consumers.get(args[3]) if group is not None else None
+    return 0 if consumer is None else consumer.seen_ms

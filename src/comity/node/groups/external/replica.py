@@ -6,13 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
-from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces.command_support import needs_transaction
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.external.awaited_keys import AwaitedKeys
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
@@ -22,7 +22,7 @@ from comity.node.groups.keyed.replica import KeyedReplica, rejection_reply
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import MOVED, OVERLOADED
+from comity.node.runtime.errors import KEY_MOVED, MOVED, OVERLOADED
 from comity.protocols.engine.batches import Command as QueuedCommand
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, EngineCore
@@ -45,7 +45,6 @@ MAX_LISTINGS = 8
 WHOLE = [b""]
 """Stands for the keys of a command that must not be split by key."""
 TRANSACTION_STEPS = frozenset({b"EXEC", b"WATCH", b"COMITY.EFFECTS", COMMIT, FETCH, LIST_KEYS, VERSIONS})
-KEY_MOVED = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
 
 
 class ExternalGroup(KeyedReplica):
@@ -80,6 +79,7 @@ class ExternalGroup(KeyedReplica):
         """The KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress, as an ordered set."""
         self.sweepers = [ExpirySweeper(self, core, area) for area in (ALL_VALUES, BOOKKEEPING)]
         self.watcher = ExternalWatch(self, core, self.executor)
+        self.awaited = AwaitedKeys(context, core)
 
     def call_backend(
         self,
@@ -174,8 +174,9 @@ class ExternalGroup(KeyedReplica):
 
     def _report_writes(self) -> None:
         """Pass on the keys that this node has written, before their writers get a reply."""
-        if places := self.core.written_places:
-            self.core.written_places = []
+        if rows := self.core.written_rows:
+            self.core.written_rows, places = [], [row.place for row in rows]
+            self.awaited.on_local_writes(rows)
             self.watcher.on_local_writes([each[PLACE_BYTES:] for each in places if each.startswith(VALUES)])
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
@@ -221,14 +222,14 @@ class ExternalGroup(KeyedReplica):
     # -- timers
 
     def send_pending(self, now_ns: int) -> None:
-        """Also run the expiry sweep and poll the backend's change feed."""
+        """Also run the background work."""
         super().send_pending(now_ns)
         self._report_writes()
         for sweeper in self.sweepers:
             sweeper.tick()
         self.watcher.tick()
+        self.awaited.tick()
 
     def deadline_ns(self) -> int:
-        return min(
-            super().deadline_ns(), self.watcher.deadline_ns, *[each.deadline_ns for each in self.sweepers]
-        )
+        sweep_ns = min([each.deadline_ns for each in self.sweepers])
+        return min(super().deadline_ns(), sweep_ns, self.watcher.deadline_ns, self.awaited.deadline_ns)
