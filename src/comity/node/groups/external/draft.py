@@ -42,7 +42,7 @@ from comity.store.limits import ReplicatedLimits
 from comity.store.scripts.effects import ANY_DELETION
 from comity.store.scripts.overlay import speculate
 from comity.store.scripts.partial_rows import NOT_FETCHED, placeholder
-from comity.store.sessions.client_sessions import ClientRow, encode_record
+from comity.store.sessions.client_sessions import ClientRow, SessionTable, encode_record
 from comity.store.state.context import CommandContext
 from comity.store.state.deletions import Deletions
 from comity.store.types.streams.read_options import option_value
@@ -88,9 +88,9 @@ class _Nodes(Rows):
 
     __slots__ = ("_read", "missing")
 
-    def __init__(self, read: Callable[[int], Node | None]) -> None:
+    def __init__(self, read: Callable[[int], Node | None], last_collection_id: int) -> None:
         super().__init__(MemoryEngine(), b"", 0)
-        self._read = read
+        self._read, self.last_collection_id = read, last_collection_id
         self.missing: dict[int, None] = {}
         self.set_inline_limit(0)
 
@@ -128,6 +128,17 @@ class _Clients(OrderedDict[bytes, ClientRow]):
         return super().get(client, default)
 
 
+class _Sessions(SessionTable):
+    """A table that evicts no client, because the backend's rows expire instead."""
+
+    __slots__ = ()
+
+    def __init__(self, empty: SessionTable, read: Callable[[bytes], None]) -> None:
+        limits = replace(empty.limits, clients=sys.maxsize, clients_answer_bytes=sys.maxsize)
+        super().__init__(limits, empty.expired)
+        self.rows = _Clients(read)
+
+
 class _DeletedKeys(Deletions):
     """Passes each deletion on, instead of remembering it."""
 
@@ -146,11 +157,11 @@ class Draft(RegisterContext):
     def __init__(self, snapshot: Snapshot, surroundings: Surroundings) -> None:
         super().__init__(surroundings.encodings, surroundings.limits)
         self.snapshot, self.surroundings, self.format = snapshot, surroundings, surroundings.format
-        self.rows = self.nodes = _Nodes(self._read_node)
-        self.nodes.last_collection_id = surroundings.seed >> 64 - COLLECTION_ID_BITS
+        self.rows = self.nodes = _Nodes(self._read_node, surroundings.seed >> 64 - COLLECTION_ID_BITS)
         if surroundings.abilities.collection_bytes and self.format >= WITH_BACKEND_TRANSACTIONS:
             self.nodes.divide_from(self.limits.node_entries)
-        self.clients.rows, self.deletions = _Clients(self._read_client), _DeletedKeys(self._on_deleted)
+        self.clients = _Sessions(self.clients, self._read_client)
+        self.deletions = _DeletedKeys(self._on_deleted)
         self.speculate, self.keys_in, self.unpredictable_commands = (
             speculate,
             keys_in,
@@ -269,8 +280,6 @@ class Draft(RegisterContext):
         value = self.read(place_of(client, CLIENTS))
         if client in self._clients_read:
             return
-        if not self._clients_read:  # Rows expire instead. An eviction would lose a record in mid-batch.
-            self.clients.limits = replace(self.limits, clients=sys.maxsize, clients_answer_bytes=sys.maxsize)
         self._clients_read.add(client)
         if value is None:
             self.surroundings.earlier_clients.copy_to(self.clients, client, self.now_ms)
