@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import msgspec
+
+from comity.formats.versions import SUPPORTED
 from comity.node.control.migration.log_source import KeyCopies
-from comity.store.commands.migration import decode_give_reply
-from comity.store.leaderless.registers import Registers, payload_of
+from comity.store.commands.migration import IMPORT_PART, Part, decode_give_reply
+from comity.store.engines.layout import ABSENT
+from comity.store.execution import execute_guarded
+from comity.store.leaderless.registers import RegisterContext
+from comity.store.limits import ENCODING_LIMITS, ReplicatedLimits
 
 CLOCK_SKEW_MS = 10_000
 """The allowance for clock skew: a key that expires within this time may already be gone on another node."""
@@ -18,7 +24,6 @@ class CopyVerifier:
     def __init__(self) -> None:
         self.verified_key_count = 0
         """The number of successful comparisons so far."""
-        self._scratch_registers = Registers()
         self._mismatch_counts: dict[bytes, int] = {}
 
     def find_mismatches(self, keys: KeyCopies, replies: list[bytes], now_ms: int) -> KeyCopies:
@@ -30,25 +35,12 @@ class CopyVerifier:
         mismatches = []
         for key, commands in keys:
             other = at_target.get(key)
-            if other == commands or (
-                other is not None
-                and self._canonical_value(other, now_ms) == self._canonical_value(commands, now_ms)
-            ):
+            if other is not None and _are_equal(commands, other, now_ms + CLOCK_SKEW_MS):
                 self.verified_key_count += 1
                 self._mismatch_counts.pop(key, None)
             else:
                 mismatches.append((key, commands))
         return mismatches
-
-    def _canonical_value(self, commands: list[list[bytes]], now_ms: int) -> bytes:
-        """Return the value and expiry time that a key's copy commands produce, serialized so that two copies
-        compare equal however the value was split into commands.
-        """
-        key, change = commands[0][1], self._scratch_registers.change
-        value = change(payload_of(2, commands, key), None, 1)[0]
-        return change(
-            payload_of(2, [[b"DUMP", key], [b"PEXPIRETIME", key]], key), value, now_ms + CLOCK_SKEW_MS
-        )[1]
 
     def record_mismatches(self, keys: list[bytes]) -> str:
         """Count a failed verification for each key. Return an error message if a key has now failed
@@ -59,3 +51,41 @@ class CopyVerifier:
             if self._mismatch_counts[key] >= MAX_ATTEMPTS:
                 return f"key {key[:64]!r} still differs at the destination after {MAX_ATTEMPTS} copies"
         return ""
+
+
+def _are_equal(first: list[list[bytes]], second: list[list[bytes]], at_ms: int) -> bool:
+    """Return whether two lists of commands give a key the same value and expiry time, as of `at_ms`."""
+    if first == second or ((content := _content_of(first)) is not None and content == _content_of(second)):
+        return True
+    # Modes differ in how they represent a value, and in how soon they drop what has expired.
+    dump = _dump_of(first, at_ms)
+    return dump is not None and dump == _dump_of(second, at_ms)
+
+
+def _content_of(commands: list[list[bytes]]) -> object:
+    """Return a collection's content regardless of its division into parts, or None for other commands."""
+    if any(args[0] != IMPORT_PART for args in commands):
+        return None
+    try:
+        parts = [msgspec.msgpack.decode(args[3], type=Part) for args in commands]
+    except msgspec.MsgspecError:
+        return None
+    trees: dict[int, tuple[list[bytes], list[object]]] = {}
+    for number, keys, values in (run for part in parts for run in part.trees):
+        all_keys, all_values = trees.setdefault(number, ([], []))
+        all_keys += keys
+        all_values += values
+    return commands[0][2], parts[0].kind, parts[0].facts, parts[0].order, trees
+
+
+def _dump_of(commands: list[list[bytes]], at_ms: int) -> list[bytes] | None:
+    """Execute a key's copy commands, and return its DUMP and expiry time. Return None if anything fails."""
+    context, key = RegisterContext(ENCODING_LIMITS, ReplicatedLimits()), commands[0][1]
+    context.format, context.dirty = SUPPORTED.newest, {key: ABSENT}
+    reads, replies = [[b"DUMP", key], [b"PEXPIRETIME", key]], []
+    for now_ms, some in ((1, commands), (at_ms, reads)):
+        context.now_ms = now_ms
+        for args in some:
+            context.reset_work_counters()
+            replies.append(execute_guarded(context, args))
+    return None if any(reply[:1] == b"-" for reply in replies) else replies[-len(reads) :]

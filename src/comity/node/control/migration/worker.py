@@ -368,7 +368,24 @@ class MigrationWorker:
             if self.verifier is not None:
                 self._verify(target, to_verify, self._on_mismatch)
 
-        self._send(target, commands, names, on_copied)
+        if target in self.target_namespaces:
+            self._send_parts(target, to_verify, 0, on_copied)
+        else:
+            self._send(target, commands, names, on_copied)
+
+    def _send_parts(self, target: int, keys: KeyCopies, at: int, on_done: Callable[[object], None]) -> None:
+        """Send each key's command number `at`, and the following ones once those have succeeded. An external
+        backend's group keeps no order between requests, and a whole collection could outlast one's deadline.
+        """
+
+        def on_replies(replies: list[bytes]) -> None:
+            left = [copy for copy in keys if len(copy[1]) > at + 1]
+            if left and not any(reply[:1] == b"-" for reply in replies):
+                self._send_parts(target, left, at + 1, on_done)
+            else:
+                on_done(replies)
+
+        self._send(target, [commands[at] for _, commands in keys], [key for key, _ in keys], on_replies)
 
     def _verify(self, target: int, keys: KeyCopies, on_mismatch: Callable[[KeyCopies], None]) -> None:
         """Read keys back from a target, and pass those that differ to `on_mismatch`."""
