@@ -12,6 +12,7 @@ from tests.support.queue_cluster import Queues
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import Row, Unavailable
+from comity.protocols.engine.receipts import RECEIPTS
 
 ENGINE = "REPLICATION engine URL simulated://engine"
 
@@ -86,6 +87,11 @@ class BackendCluster(Cluster):
         self.run(1500)
         found: dict[str, Any] = json.loads(self.ask("KEYSPACE INFO far").partition(b"\r\n")[2])
         return found
+
+    @property
+    def places(self) -> set[bytes]:
+        """The keys of all rows but the receipts, which stay."""
+        return {place for place in self.rows if not place.startswith(RECEIPTS)}
 
     @property
     def rows(self) -> dict[bytes, Row]:

@@ -122,6 +122,19 @@ class Commit(NamedTuple):
     has no meaning here.
     """
 
+    @property
+    def row_count(self) -> int:
+        """What counts toward `Abilities.transaction_rows`."""
+        return max(len(self.rows) + len(self.cleared), len(self.versions) + len(self.complete))
+
+    @property
+    def size_bytes(self) -> int:
+        """What counts toward `Abilities.transaction_bytes`. A driver may name each checked row twice, to find
+        out which is stale.
+        """
+        written = sum([len(row.place) + len(row.value or b"") for row in self.rows])
+        return written + 2 * sum(map(len, self.versions))
+
     def rows_in_complete_ranges(self) -> list[int]:
         """Return how many rows each of the `complete` ranges must have."""
         if not self.complete:

@@ -1,7 +1,7 @@
 """Execution of commands on an external backend: read their rows, run them, and commit what has changed.
 
 The waiting commands of all clients share these calls. If another node has changed one of the rows in between,
-the commands run again. A write with an unknown outcome is never repeated.
+the commands run again. A write whose reply was lost is repeated only if its receipt shows that it has failed.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from comity.protocols.engine.contract import (
 )
 from comity.protocols.engine.execution import Executor, Run, Snapshot
 from comity.protocols.engine.options import EngineOptions
+from comity.protocols.engine.receipts import Receipt, receipt_place
 from comity.replica import (
     NEVER,
     REASON_BUSY,
@@ -76,12 +77,14 @@ class Semantics(Protocol):
 class Batch:
     """Commands that share backend calls. Those that it does not answer wait for a later batch."""
 
-    def __init__(self, commands: list[Command]) -> None:
-        self.commands = commands
+    def __init__(self, commands: list[Command], slot: int) -> None:
+        self.commands, self.slot = commands, slot
         self.lanes = list(dict.fromkeys([command.lane for command in commands]))
         self.snapshot = Snapshot()
         self.run: Run | None = None
         """The run whose commit is in flight. Its replies are those of the first `commands`."""
+        self.receipt: Receipt | None = None
+        """The receipt of that commit, if it has one. Batches in flight have it in different `slot`s."""
 
 
 class EngineCore(KeyedCore):
@@ -114,6 +117,10 @@ class EngineCore(KeyedCore):
         self._view = context.view
         self._queue = CommandQueue()
         self._batches: list[Batch] = []
+        self._unsettled: list[Batch] = []
+        """The batches whose commits have an unknown outcome, and whose receipts are read after a pause."""
+        self._omits_receipts = False
+        """Whether the backend has lacked space for a commit with a receipt. It may still delete rows."""
         self._max_commands = MAX_BATCH_COMMANDS
         """Shrinks when the backend refuses a batch of which it may accept a part."""
         self._started_ns = self._resume_ns = 0
@@ -143,6 +150,10 @@ class EngineCore(KeyedCore):
             return Unknown("deadline")
         return self._rejection(self.trouble or "the request timed out")
 
+    def is_in_doubt(self, request: RequestId) -> bool:
+        """Return whether an unanswered request may be part of a write already sent."""
+        return request in self._queue.commands and self._queue.commands[request].is_in_doubt
+
     def _rejection(self, why: object, reason: str = REASON_BUSY) -> Refused:
         return Refused(reason, f"the engine of '{self.context.group}': {why}")
 
@@ -160,7 +171,11 @@ class EngineCore(KeyedCore):
         """Start batches of queued commands, up to the `in_flight` option, and return the turn's effects."""
         if self._needs_backoff:
             self._needs_backoff, self._resume_ns = False, now_ns + RETRY_NS
-        self.deadline_ns = NEVER
+        if self._unsettled and now_ns >= self._resume_ns:
+            batches, self._unsettled = self._unsettled, []
+            for batch in batches:
+                self._settle(batch)
+        self.deadline_ns = self._resume_ns if self._unsettled else NEVER
         for _ in range(self.options.in_flight - len(self._batches)):
             if not self._queue.ready_lanes:
                 break
@@ -169,7 +184,8 @@ class EngineCore(KeyedCore):
                 self.deadline_ns = start_ns
             elif commands := self._queue.take(self._limits()):
                 self._started_ns = now_ns
-                self._start(Batch(commands))
+                free = set(range(len(self._batches) + 1)) - {batch.slot for batch in self._batches}
+                self._start(Batch(commands, min(free)))
         if self._queue.ready_lanes and not self._batches and self.deadline_ns == NEVER:
             self.deadline_ns = now_ns
         return super().take(now_ns)
@@ -205,8 +221,7 @@ class EngineCore(KeyedCore):
         self._end(batch)
 
     def _unanswered(self, batch: Batch) -> list[Command]:
-        batch.commands = [each for each in batch.commands if each.request in self._queue.commands]
-        return batch.commands
+        return [each for each in batch.commands if each.request in self._queue.commands]
 
     def _end(self, batch: Batch) -> None:
         self._batches.remove(batch)
@@ -231,7 +246,10 @@ class EngineCore(KeyedCore):
         if not limit:
             self._call(batch, lambda engine: engine.read(space, places), on_rows)
         elif (room := limit - len(places) - len(ranges)) >= 0:
-            places += snapshot.likely_places[:room]
+            extra = snapshot.likely_places
+            if any(command.writes for command in batch.commands):
+                extra = [receipt_place(self.context.node, batch.slot), *extra]
+            places += extra[:room]
             self._call(batch, lambda engine: _transactional(engine).snapshot(space, places, ranges), on_rows)
         else:
             self._on_call_failed(batch, TooLarge(too_many_rows(limit)))
@@ -239,6 +257,7 @@ class EngineCore(KeyedCore):
     def _run(self, batch: Batch, abilities: Abilities) -> None:
         """Run a batch on its snapshot. Then read again if it lacks rows, or commit as much of it as works."""
         while commands := self._unanswered(batch):
+            batch.commands = commands
             run = self.executor.run(commands, batch.snapshot, abilities, self.marks_changed_keys)
             for command, reply in zip(commands, run.replies[: run.settled], strict=False):
                 self._answer(command, Answered(reply))
@@ -272,9 +291,10 @@ class EngineCore(KeyedCore):
         del batch.commands[len(run.replies) or 1 :]
         for command in run.writers:
             command.is_in_doubt = True
+        whole = self._with_receipt(batch, commit, abilities) if run.writers else commit
 
         def commit_all(engine: Engine) -> bool:
-            return not _transactional(engine).commit(space, commit)
+            return not _transactional(engine).commit(space, whole)
 
         def on_committed(batch: Batch, is_done: bool) -> None:
             self._on_written(batch, run, commit.rows if is_done else [], lambda _: is_done)
@@ -288,6 +308,18 @@ class EngineCore(KeyedCore):
             self._call(batch, commit_all, on_committed)
         else:
             self._call(batch, lambda engine: engine.write(space, commit.rows), on_compared)
+
+    def _with_receipt(self, batch: Batch, commit: Commit, abilities: Abilities) -> Commit:
+        """Give a commit a receipt, if the batch has read that row and the backend has room for it."""
+        row = batch.snapshot.rows.get(receipt_place(self.context.node, batch.slot))
+        if row is None or self._omits_receipts or not (token := self.executor.new_token()):
+            return commit
+        receipt = Receipt(row.place, row.version, token)
+        whole = receipt.added_to(commit)
+        if whole.row_count > abilities.transaction_rows or whole.size_bytes > abilities.transaction_bytes:
+            return commit
+        batch.receipt = receipt
+        return whole
 
     def _on_written(
         self, batch: Batch, run: Run, rows: Iterable[Row], succeeded: Callable[[Command], bool]
@@ -321,6 +353,8 @@ class EngineCore(KeyedCore):
                 for lane in batch.lanes:  # Its later commands must follow these to their new group.
                     for command in list(self._queue.lanes.get(lane, {}).values()):
                         self._answer(command, FENCED)
+            case TooLarge() | Full() if batch.receipt is not None:
+                self._omits_receipts = True
             case TooLarge() | Full() if len(commands) > 1:
                 self._max_commands = len(commands) // 2
             case Rejected():
@@ -329,12 +363,48 @@ class EngineCore(KeyedCore):
                 pass
             case _ if run is not None and run.commit is not None:
                 self.written_rows += run.commit.rows
+                if batch.receipt is not None:
+                    self._unsettled.append(batch)
+                    return
                 self._answer_unknown(commands, error)
         for command in commands:
             command.is_in_doubt = False
         self._end(batch)
 
-    def _answer_unknown(self, commands: list[Command], error: EngineError) -> None:
+    def _settle(self, batch: Batch) -> None:
+        """Ask for the outcome of a batch's commit, for as long as one of its writers waits."""
+        receipt, run, space = batch.receipt, batch.run, self.space
+        assert receipt is not None
+        assert run is not None
+        assert run.commit is not None
+        rows = run.commit.rows
+
+        def give_up(why: object) -> None:
+            self._answer_unknown(self._unanswered(batch), why)
+            self._end(batch)
+
+        def on_settled(is_done: bool | None) -> None:
+            if is_done is None:
+                give_up("the connection broke, and the commit's receipt has been overwritten")
+            else:
+                self.report_write("")
+                self._on_written(batch, run, rows if is_done else [], lambda _: bool(is_done))
+
+        def on_failed(error: EngineError) -> None:
+            if isinstance(error, Fenced | Rejected):
+                give_up(error)
+            else:
+                self.counts["failures"] += 1
+                self._needs_backoff = True
+                self._unsettled.append(batch)
+
+        if any(command.is_in_doubt for command in self._unanswered(batch)):
+            self.counts["calls"] += 1
+            self.ask(lambda engine: receipt.settle(_transactional(engine), space), on_settled, on_failed)
+        else:
+            self._end(batch)
+
+    def _answer_unknown(self, commands: list[Command], error: object) -> None:
         """Answer the writes of a commit whose outcome is unknown. A read before such a write in its lane
         fails too, because it could see that write if it ran again.
         """
@@ -357,6 +427,7 @@ class EngineCore(KeyedCore):
 
     def report_write(self, error: str) -> None:
         """Record the error of a write, or "" if it has stored a row. That shows that reads work too."""
+        self._omits_receipts &= bool(error)
         self._report(error and self.read_error, error)
 
     def _report(self, read_error: str, write_error: str) -> None:

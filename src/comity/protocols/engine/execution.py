@@ -63,6 +63,9 @@ class Run(msgspec.Struct):
 class Executor(Protocol):
     """Runs commands on the rows of one group."""
 
+    def new_token(self) -> bytes:
+        """Return a value for a receipt that no other commit has, or b"" if the cluster format has none."""
+
     def plan(self, commands: Sequence[Command], abilities: Abilities, may_skip_reads: bool) -> Snapshot:
         """Return an empty snapshot that wants the rows which the commands are known to need. With
         `may_skip_reads`, it leaves out those that they only overwrite.

@@ -8,6 +8,7 @@ import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.formats.versions import Formats
+from comity.node.groups.external.executor import BackendExecutor
 from comity.node.groups.external.layout import NODES
 from comity.protocols.engine.contract import Abilities, EngineError, Full, Rejected, Row, place_of
 from comity.store.leaderless.registers import Registers, payload_of
@@ -121,6 +122,12 @@ def test_commit_checks_what_was_only_read(
     assert len(commits) == 3
 
 
+@pytest.fixture
+def without_receipts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(BackendExecutor, "new_token", lambda _: b"")
+
+
+@pytest.mark.usefixtures("without_receipts")
 def test_client_once_survives_a_lost_reply(cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     commit = cluster.foreign.commit
 
@@ -145,6 +152,7 @@ def test_pipeline_shares_one_commit_in_order(cluster: BackendCluster) -> None:
     assert len(commits) == 1
 
 
+@pytest.mark.usefixtures("without_receipts")
 def test_read_before_a_write_of_unknown_outcome_is_not_repeated(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -264,7 +272,7 @@ def test_replaced_collection_leaves_no_rows(cluster: BackendCluster, removal: st
     pipe(cluster, removal, node=2)
     cluster.run(10)
     pipe(cluster, "EXISTS far:q")
-    assert set(cluster.rows) <= {place_of(b"far:q"), place_of(b"far:text")}
+    assert cluster.places <= {place_of(b"far:q"), place_of(b"far:text")}
 
 
 def random_command(rng: random.Random) -> str:

@@ -216,9 +216,9 @@ def test_expired_keys_are_deleted_from_the_backend_in_the_background(cluster: Ba
         cluster.ask(f"SET far:{number} v PX 100")
     cluster.ask("HSET far:hash f v")
     cluster.ask("HPEXPIRE far:hash 100 FIELDS 1 f")
-    assert len(cluster.rows) == 12
+    assert len(cluster.places) == 12
     cluster.run(6000)
-    assert len(cluster.rows) == 1
+    assert len(cluster.places) == 1
 
 
 def test_restore_adopts_external_data_only_when_replacing_the_old_cluster(cluster: BackendCluster) -> None:

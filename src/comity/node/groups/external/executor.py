@@ -6,7 +6,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
-from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_BACKEND_TRANSACTIONS, WITH_ENTRY_FORMATS
 from comity.node.groups.external.draft import Draft, Surroundings
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import (
@@ -96,6 +96,9 @@ class BackendExecutor:
                 abilities, self.limits, self.encodings, cluster_format, now_ms, seed, self._earlier_clients
             ),
         )
+
+    def new_token(self) -> bytes:
+        return self.context.random_bytes(12) if self.context.format >= WITH_BACKEND_TRANSACTIONS else b""
 
     def plan(self, commands: Sequence[Command], abilities: Abilities, may_skip_reads: bool) -> Snapshot:
         snapshot, keys = Snapshot(), dict[bytes, None]()
@@ -264,18 +267,14 @@ def _too_large(name: bytes, abilities: Abilities) -> str:
 
 def _check_size(commit: Commit, abilities: Abilities) -> None:
     max_rows = abilities.transaction_rows or abilities.keys_at_once
-    if len(commit.rows) + len(commit.cleared) > max_rows or (
-        abilities.transaction_rows and len(commit.versions) + len(commit.complete) > max_rows
-    ):
+    if (commit.row_count if abilities.transaction_rows else len(commit.rows)) > max_rows:
         raise TooLarge(too_many_rows(max_rows))
-    size = sum([len(row.place) + len(row.value or b"") for row in commit.rows])
-    size += 2 * sum(map(len, commit.versions))  # A driver may name each again, to find out which is stale.
     max_bytes = abilities.transaction_bytes or abilities.value_bytes
     # Without transactions, a write of one key is limited only by the size of its value.
     is_exempt = (
         not abilities.transaction_rows and sum(row.place.startswith(VALUES) for row in commit.rows) < 2
     )
-    if size > max_bytes and not is_exempt:
+    if commit.size_bytes > max_bytes and not is_exempt:
         raise TooLarge(
             f"the command writes more than the {max_bytes} bytes that the backend changes atomically: "
             "nothing was done; write less at once"

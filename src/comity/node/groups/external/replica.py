@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import takewhile
 from typing import TypeVar
 
 from comity.formats.versions import REQUIRES_FINALIZE
@@ -229,6 +230,23 @@ class ExternalGroup(KeyedReplica):
             sweeper.tick()
         self.watcher.tick()
         self.awaited.tick()
+
+    def on_timer(self, now_ns: int) -> None:
+        """Give a new deadline to each late write that awaits its outcome, such as a blocking pop."""
+        late_ns, pending = self.deadlines.late_ns(self.bounds.request_deadline_ns), self.pending_requests
+        for owner in list(
+            takewhile(lambda each: each.client_request.arrived_ns <= late_ns, pending.values())
+        ):
+            request = owner.client_request
+            if (
+                request.is_alone
+                and any(map(self.core.is_in_doubt, owner.in_flight))
+                and request.awaits_outcome(self.context)
+                and owner.overdue_ns + now_ns - request.arrived_ns < self.context.outage_limit_ns
+            ):
+                owner.overdue_ns += now_ns - request.arrived_ns
+                request.arrived_ns, pending[owner.number] = now_ns, pending.pop(owner.number)
+        super().on_timer(now_ns)
 
     def deadline_ns(self) -> int:
         sweep_ns = min([each.deadline_ns for each in self.sweepers])

@@ -37,6 +37,8 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """The operations in flight, by request ID."""
     fetch: Fetch | None = None
     """Holds the records that were fetched for the batch from a slow disk."""
+    overdue_ns: int = 0
+    """How long it had waited for its outcome when its deadline was last renewed."""
 
 
 class KeyedSubRequest(msgspec.Struct, eq=False):

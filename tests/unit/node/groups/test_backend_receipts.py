@@ -1,0 +1,115 @@
+"""A node finds out whether a commit has taken effect after the backend's reply to it was lost."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.backend_cluster import ENGINE, BackendCluster
+
+from comity.node.runtime.turn import EngineCall
+from comity.protocols.engine.contract import Commit, EngineError, Rejected, Row, Unavailable
+from comity.protocols.engine.receipts import RECEIPTS
+
+POPS = {
+    "plain": [("RPOP", "far:q")],
+    "blocking": [("BRPOP", "far:q", "1")],
+    "transaction": [("MULTI",), ("RPOP", "far:q"), ("EXEC",)],
+    "script": [("EVAL", "return redis.call('RPOP', KEYS[1])", "1", "far:q")],
+}
+
+
+class CrashingCluster(BackendCluster):
+    """Its backend goes down during the next commit, which the test may apply at any time."""
+
+    error: EngineError | None = None
+    lost: tuple
+
+    def call_backend(self, node: int, engine_call: EngineCall) -> None:
+        if self.error is not None and node == 3:
+            engine_call.failed(self.error)
+        else:
+            super().call_backend(node, engine_call)
+
+    def crash_during(self, *commands: tuple[str, ...]) -> int:
+        def crash(*given: object) -> None:
+            del self.foreign.commit
+            self.lost, self.error = given, Unavailable("connection refused")
+            raise EngineError("the connection broke")
+
+        self.foreign.commit, connection = crash, self.connect(3)
+        self.send(3, connection, *commands)
+        self.run(300)
+        assert self.error is not None
+        return connection
+
+    def apply_lost_commit(self) -> bool:
+        return not self.foreign.commit(*self.lost)
+
+    def recover(self, connection: int) -> bytes:
+        self.error = None
+        self.run(300)
+        return self.received(3, connection)
+
+
+@pytest.fixture
+def cluster() -> CrashingCluster:
+    cluster = CrashingCluster()
+    cluster.elect()
+    cluster.change(f"CREATE far {ENGINE}")
+    assert cluster.ask("LPUSH far:q a b c", 3) == b":3\r\n"
+    return cluster
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("is_applied", [True, False])
+@pytest.mark.parametrize("form", POPS)
+def test_pop_during_a_backend_restart_takes_one_element_and_returns_it(
+    cluster: CrashingCluster, form: str, is_applied: bool
+) -> None:
+    connection = cluster.crash_during(*POPS[form])
+    if is_applied:
+        assert cluster.apply_lost_commit()
+    assert cluster.ask("LPUSH far:q d", 2) == b":%d\r\n" % (4 - is_applied)
+    assert cluster.recover(connection).endswith(b"$1\r\na\r\n")
+    assert cluster.ask("LLEN far:q") == b":3\r\n"
+
+
+def test_commit_that_arrives_after_its_command_ran_again_has_no_effect(cluster: CrashingCluster) -> None:
+    assert cluster.recover(cluster.crash_during(("INCR", "far:n"))) == b":1\r\n"
+    assert cluster.ask("DEL far:n") == b":1\r\n"
+    assert not cluster.apply_lost_commit()
+
+
+@pytest.mark.slow
+def test_only_a_blocking_pop_awaits_its_outcome_beyond_the_deadline(cluster: CrashingCluster) -> None:
+    for form, down_ms, reply in [
+        ("blocking", 12_000, b"$1\r\na\r\n"),
+        ("plain", 6000, b"-INDETERMINATE"),
+        ("blocking", 66_000, b"-INDETERMINATE"),
+    ]:
+        connection = cluster.crash_during(*POPS[form])
+        assert cluster.apply_lost_commit()
+        cluster.run(down_ms)
+        assert reply in cluster.recover(connection)
+
+
+@pytest.mark.slow
+def test_any_write_awaits_its_outcome_with_outage_wait(cluster: CrashingCluster) -> None:
+    assert cluster.ask("CONFIG SET comity-outage wait", 3) == b"+OK\r\n"
+    connection = cluster.crash_during(*POPS["transaction"])
+    assert cluster.apply_lost_commit()
+    cluster.run(7000)
+    assert cluster.recover(connection).endswith(b"*1\r\n$1\r\na\r\n")
+
+
+def test_outcome_stays_unknown_if_the_receipt_cannot_tell(cluster: CrashingCluster) -> None:
+    connection = cluster.crash_during(("INCR", "far:n"))
+    assert cluster.apply_lost_commit()
+    space, commit = cluster.lost
+    (place,) = [row.place for row in commit.rows if row.place.startswith(RECEIPTS)]
+    cluster.foreign.commit(space, Commit({}, (), (), [Row(place, b"of a node with the same ID", 0)]))
+    assert cluster.recover(connection).startswith(b"-INDETERMINATE")
+    connection = cluster.crash_during(("INCR", "far:n"))
+    cluster.error = Rejected("permission denied")
+    cluster.run(300)
+    assert cluster.received(3, connection).startswith(b"-INDETERMINATE")
+    assert cluster.ask("GET far:n") == b"$1\r\n1\r\n"
