@@ -31,7 +31,7 @@ groups:
         expr: "comity_keyspace_readable == 0 or (comity_keyspace_writable == 0 unless on (instance) (comity_writes_blocked == 1 or comity_standby == 1))"
         for: 15s
         annotations:
-          summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Remove the cause that is named. Until then, send clients to a node that can serve the keyspace."
+          summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Remove the cause that is named. If it is in an external backend, repair that; the nodes need no restart. Until then, send clients to any node that can serve the keyspace."
       - alert: ComityCatchUpStuck
         expr: "comity_stuck_replicas > 0"
         for: 30s

@@ -8,6 +8,7 @@ import pytest
 from aetcd import rpc
 
 from comity.protocols.engine.contract import ABSENT, ANY, Commit, Full, Row, Space
+from comity.protocols.engine.core import FUTILE_COMMIT
 from comity.server.external.etcd import DatabaseFull, Etcd
 
 SPACE = Space("full", 9)
@@ -31,3 +32,8 @@ def test_writes_fail_without_doubt_until_the_alarm_is_disarmed(urls: dict[str, s
         assert engine.snapshot(SPACE, [b"k1", b"k2"], []) == []
         alarm(rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=1, alarm="NOSPACE"))
         assert engine.commit(SPACE, PUT) == []
+        assert engine.commit(SPACE, FUTILE_COMMIT)
+        alarm(rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=1, alarm="NOSPACE"))
+        with pytest.raises(DatabaseFull, match="space exceeded"):
+            engine.commit(SPACE, FUTILE_COMMIT)
+        alarm(rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=1, alarm="NOSPACE"))

@@ -28,6 +28,7 @@ from comity.protocols.engine.contract import (
     Space,
     Unavailable,
 )
+from comity.protocols.engine.core import FUTILE_COMMIT
 from comity.server.external import postgresql as driver
 from comity.server.external._postgresql_connection import Connection
 from comity.server.external.postgresql import PostgreSQL
@@ -168,8 +169,11 @@ def test_read_only_primary_serves_reads_and_says_why_writes_fail(
         assert engine.commit(space, Commit({b"k1": row.version}, [], [], [])) == []
         with pytest.raises(Rejected, match="default_transaction_read_only is on"):
             engine.write(space, [ROW])
+        with pytest.raises(Rejected, match="default_transaction_read_only is on"):
+            engine.commit(space, FUTILE_COMMIT)
         assert engine.read(space, [b"k1"]) == [row]
         assert "all writes fail now" in " ".join(engine.inspect().remarks)
+    assert engine.commit(space, FUTILE_COMMIT)
     assert engine.write(space, [ROW]) == [True]
 
 

@@ -510,6 +510,8 @@ ERROR_TEXTS = (
     "EXECABORT Transaction discarded because of previous errors.",
     "EXECABORT Transaction discarded because of:",
     "EXECABORT Transaction discarded because of: …",
+    "INDETERMINATE external backend of keyspace '",
+    "INDETERMINATE external backend of keyspace '…': …; the command may have been or may yet be executed",
     "INDETERMINATE no answer from node …: the command may or may not take effect there; it affected … clients on the other nodes",
     "INDETERMINATE no answer within the deadline; the command may have been or may yet be carried out",
     "INDETERMINATE some documents may have been deleted, and the index may remain; repeat the command. It failed with: …",

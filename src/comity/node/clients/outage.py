@@ -41,8 +41,12 @@ _ENDINGS = frozenset(
 def is_outage_error(reply: bytes) -> bool:
     """Return whether a reply means that this node or a group is unavailable."""
     return reply[:1] == b"-" and (
-        reply.startswith(b"-CLUSTERDOWN") or reply in _REFUSALS or reply in _ENDINGS
+        reply.startswith(b"-CLUSTERDOWN") or reply in _REFUSALS or _is_ending(reply)
     )
+
+
+def _is_ending(reply: bytes) -> bool:
+    return reply in _ENDINGS or reply.startswith(errors.BACKEND_UNKNOWN_PREFIX)
 
 
 @dataclass(eq=False)
@@ -116,7 +120,7 @@ class Outage:
     def on_rejected(self, connection: Connection, args: Sequence[bytes], error: bytes) -> None:
         """Take over a command that was not outstanding, and whose error the node `hides`."""
         command = connection.first_unanswered() or ([*args] if self._is_plain_command(args) else None)
-        if command is None or error in _ENDINGS or connection.may_have_executed(args or command):
+        if command is None or _is_ending(error) or connection.may_have_executed(args or command):
             self._hang_up(connection)
         else:
             self._hold(connection, [command], self.context.now_ns)
@@ -152,7 +156,7 @@ class Outage:
 
     def _may_repeat(self, args: list[bytes], reply: bytes) -> bool:
         info = self.command_index.find(args[0])
-        if info is None or reply in _ENDINGS:
+        if info is None or _is_ending(reply):
             return False
         if info.runs_script or info.kind == LOCAL:  # A script can return an error after it has written.
             return reply in _REFUSALS

@@ -144,6 +144,9 @@ class KeyspaceInfo:
         known = [keys for keys, _ in counts.values() if keys is not None]
         fields["keys"] = sum(known) if len(known) == len(counts) else None
         fields["keys_exact"] = all(exact for _, exact in counts.values())
+        if handle.is_external:
+            troubles = [self.router.serving_handle(group).backend_trouble for group in groups]
+            fields["backend"] = max(troubles, key=lambda each: each.severity).to_json()
         fields["here"] = handle.status()
         return resp.bulk(json.dumps(visible_diagnostics(rights, fields), indent=1, default=str).encode())
 

@@ -32,6 +32,7 @@ from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import Deadlines
+from comity.node.runtime.messages import NO_BACKEND_TROUBLE, BackendTrouble
 from comity.replica import NEVER, Guarantees, View
 
 STALE_EPOCH = -1
@@ -129,6 +130,11 @@ class GroupHandle:
         """Reject all commands with the error message `reason`. An empty reason reopens the group."""
         self.closed_reason = reason
         self.admission_epoch = STALE_EPOCH
+
+    @property
+    def backend_trouble(self) -> BackendTrouble:
+        """Why the group's external backend does not serve this node's clients, as far as the node knows."""
+        return NO_BACKEND_TROUBLE
 
     @property
     def has_transactions(self) -> bool:

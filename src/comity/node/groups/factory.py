@@ -344,7 +344,15 @@ class ReplicaFactory:
         if is_external(protocol):
             assert isinstance(core, EngineCore)
             return ExternalGroup(
-                *parts, protocol, core, machine, semantics, self.limits, space=space, router=self.router
+                *parts,
+                protocol,
+                core,
+                machine,
+                semantics,
+                self.limits,
+                space=space,
+                router=self.router,
+                peers=self.peers,
             )
         return KeyedReplica(*parts, protocol, core, machine, semantics)
 

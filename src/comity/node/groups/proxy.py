@@ -13,6 +13,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from msgspec.structs import asdict
@@ -66,6 +67,8 @@ CHECK_INTERVAL_NS = 100_000_000
 """How often the requests in flight are checked for a silent replica."""
 SILENCE_NS = 1_500_000_000
 """A replica is given up once it has sent nothing for this long. Every peer sends a heartbeat each second."""
+TROUBLE_TTL_NS = 10_000_000_000
+"""How long a replica's notice of its backend's trouble counts. It repeats the notice after each check."""
 NODE_REJECTIONS = (STOPPING, DISK_STALLED, REPLICA_DAMAGED, LOADING)
 """The errors with which one replica rejects commands that another may accept."""
 
@@ -102,6 +105,8 @@ class GroupProxy(RemoteGroup):
         self._avoided_until_ns: dict[int, int] = {}
         """For each replica that has lagged or been cut off, when it may be tried again."""
         self._next_check_ns = 0
+        self._troubles: dict[int, tuple[int, messages.BackendTrouble]] = {}
+        """For each replica whose external backend fails, the time of its last notice, and that notice."""
 
     def apply_view(self, view: View) -> None:
         self._epoch = view.epoch
@@ -117,6 +122,18 @@ class GroupProxy(RemoteGroup):
 
     def is_disconnected(self) -> bool:
         return self.peers.up.isdisjoint(self.replica_nodes)
+
+    @property
+    def backend_trouble(self) -> messages.BackendTrouble:
+        """The least trouble of any reachable replica, because commands go to such a one."""
+        if not self._troubles:
+            return messages.NO_BACKEND_TROUBLE
+        troubles = map(self._trouble_at, filter(self.peers.is_in_service, self.replica_nodes))
+        return min(troubles, key=attrgetter("severity"), default=messages.NO_BACKEND_TROUBLE)
+
+    def _trouble_at(self, node: int) -> messages.BackendTrouble:
+        at_ns, trouble = self._troubles.get(node, (0, messages.NO_BACKEND_TROUBLE))
+        return trouble if self.context.now_ns - at_ns < TROUBLE_TTL_NS else messages.NO_BACKEND_TROUBLE
 
     # -- commands
 
@@ -376,7 +393,7 @@ class GroupProxy(RemoteGroup):
 
     def _candidate_replicas(self) -> Sequence[int]:
         """Return the replicas that are likely to answer soon: responsive members that have been connected
-        for a while and do not lag. Each criterion is dropped if no replica meets it.
+        for a while, reach their backend and do not lag. Each criterion is dropped if no replica meets it.
         """
         peers, now = self.peers, self.context.now_ns
         linked: Sequence[int] = self.replica_nodes
@@ -384,6 +401,9 @@ class GroupProxy(RemoteGroup):
             linked = [node for node in linked if node in peers.members] or linked
             linked = [node for node in linked if node in peers.up] or linked
         linked = [*filter(self._is_responsive, linked)] or linked
+        if self._troubles:
+            least = self.backend_trouble.severity
+            linked = [node for node in linked if self._trouble_at(node).severity <= least] or linked
         linked = [
             node for node in linked if now - peers.connected_since_ns.get(node, 0) >= WARM_UP_NS
         ] or linked
@@ -418,6 +438,11 @@ class GroupProxy(RemoteGroup):
             self.on_requests_advancing(notice)
             if notice.is_cut_off:
                 self._on_replica_cut_off(peer)
+            return True
+        if kind == messages.KIND_BACKEND_TROUBLE:
+            self._troubles.pop(peer, None)
+            if (trouble := messages.decode(messages.BackendTrouble, body)).reason:
+                self._troubles[peer] = self.context.now_ns, trouble
             return True
         if kind != messages.KIND_RELAYED:
             return False
@@ -631,4 +656,5 @@ class GroupProxy(RemoteGroup):
             "epoch": self._epoch,
             "nodes": list(self.replica_nodes),
             "waiting_commands": len(self.requests),
+            **(self.backend_trouble.to_json() if self.is_external else {}),
         }

@@ -54,6 +54,8 @@ REPLICA_DAMAGED = b"-CLUSTERDOWN this node's replica is damaged: nothing was don
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
 BACKEND_DOWN_PREFIX = b"-CLUSTERDOWN the engine of '"
 """The start of the error for a command that an external backend has not served in time."""
+BACKEND_UNKNOWN_PREFIX = b"-INDETERMINATE external backend of keyspace '"
+"""The start of the error for a write that an external backend may have stored."""
 TRANSIENT_PREFIXES = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-BUSY ")
 """The codes of the errors that depend on the state of the cluster, not on the command."""
 TIMEOUT_PREFIXES = (b"-CLUSTERDOWN", b"-INDETERMINATE", b"-TRYAGAIN")

@@ -43,7 +43,9 @@ KIND_SNAPSHOT_REPLIES = 180
 """A `SnapshotReplies` message."""
 KIND_KNOWN_SCRIPTS = 181
 """A `KnownScripts` message."""
-PROXY_KINDS = frozenset({KIND_RELAYED, KIND_RELAYS_ADVANCING})
+KIND_BACKEND_TROUBLE = 192
+"""A `BackendTrouble` notice."""
+PROXY_KINDS = frozenset({KIND_RELAYED, KIND_RELAYS_ADVANCING, KIND_BACKEND_TROUBLE})
 """The kinds that are addressed to a group's proxy, and not to its replica."""
 KIND_REPORT = 3
 """A node's periodic report to the leader of the metadata group: a `NodeReport`."""
@@ -399,6 +401,32 @@ class KeyChanges(msgspec.Struct, frozen=True, array_like=True):
     """The keys that were added or have changed, and whether each may exist."""
     is_recent: bool = False
     """Whether they have just changed."""
+
+
+class BackendTrouble(msgspec.Struct, frozen=True, array_like=True):
+    """Why an external backend does not serve a replica's reads, or its writes. Since cluster format 12, a
+    replica sends this to the nodes without one when it changes, and repeats it while it has an error.
+    """
+
+    read_error: str = ""
+    write_error: str = ""
+
+    @property
+    def reason(self) -> str:
+        """The more serious error, or "" if there is none."""
+        return self.read_error or self.write_error
+
+    @property
+    def severity(self) -> int:
+        """2 if reads fail, 1 if only writes do, and otherwise 0."""
+        return 2 if self.read_error else int(bool(self.write_error))
+
+    def to_json(self) -> dict[str, bool | str]:
+        """Return the form that the status and KEYSPACE INFO show."""
+        return {"readable": not self.read_error, "writable": not self.reason, "trouble": self.reason}
+
+
+NO_BACKEND_TROUBLE = BackendTrouble()
 
 
 class CopiesQuery(msgspec.Struct, frozen=True, array_like=True):
@@ -874,7 +902,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(CopiesQuery, CopiesReport, WriteDrainReport, StandbyProgress),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
-        *(KeySubscription, KeyChanges),
+        *(KeySubscription, KeyChanges, BackendTrouble),
         *(EventInterest, EntryEvents),
         *(HistoryRequest, HistorySamples),
         *(IdleQuery, IdleReport),

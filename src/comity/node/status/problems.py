@@ -6,6 +6,7 @@ conditions for which no alert can be stored, or none is wanted.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.keyspaces.progress import cancellation_text, dismissal_command
 from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
 from comity.node.status import quorum
-from comity.node.status.survey import NO_ADDRESS, Survey, name_nodes
+from comity.node.status.survey import NO_ADDRESS, Json, Survey, name_nodes
 from comity.observe import integrity
 from comity.observe.absence import UNLINKED
 from comity.observe.availability import describe_faults, list_keyspaces, parse_availability
@@ -29,7 +30,7 @@ _CAUSES = (
 )
 _CONSEQUENCES = ("keyspace-unserved", KEYSPACE_UNAVAILABLE.name, "node-not-ready")
 """Beside one of `_CAUSES`, these have no next step of their own."""
-_ORDER = {name: place for place, name in enumerate((*_CAUSES, *_CONSEQUENCES))}
+_ORDER = {name: place for place, name in enumerate((*_CAUSES, "backend-failing", *_CONSEQUENCES))}
 MAX_CLOCK_SKEW_MS = 500
 """The measured skew between two clocks above which there is a warning. The alert measures less exactly."""
 
@@ -55,6 +56,7 @@ def find_problems(survey: Survey) -> list[Problem]:
         *_quorum(survey),
         *_non_members(survey),
         *_rule_findings(survey),
+        *_backend_faults(survey),
         *_keyspace_faults(survey),
         *_unfinished_work(survey),
         *_scrub_findings(survey),
@@ -154,6 +156,33 @@ def with_database_number(subject: str, numbers: Mapping[str, int]) -> str:
     return subject if label == keyspace else f"{subject} ({label})"
 
 
+def _failing_backends(status: Json) -> Iterator[tuple[str, Json]]:
+    """Yield the keyspace and the status of each group whose external backend fails for a node."""
+    for name, group in (status.get("groups", {}) | status.get("elsewhere", {})).items():
+        if group.get("trouble"):
+            yield keyspace_of_group(name), group
+
+
+def _backend_faults(survey: Survey) -> Iterator[Problem]:
+    """Report once for all nodes that an external backend fails, or fails only writes."""
+    reasons: dict[tuple[str, bool], dict[int, str]] = defaultdict(dict)
+    for node, status in survey.answers.items():
+        for keyspace, group in _failing_backends(status):
+            reasons[keyspace, group.get("readable", False)][node] = group["trouble"]
+    numbers = survey.newest_answer.get("databases", {})
+    for (keyspace, serves_reads), by_node in reasons.items():
+        if serves_reads:
+            fault = "serves reads, but writes fail"
+            step = "Give it more space if it is full, and check that the URL leads to a writable server."
+        else:
+            fault = "fails reads and writes"
+            step = "Check that the backend runs, and that these nodes can reach it and log in."
+        text = f"its external backend {fault} at {name_nodes(by_node)}: {by_node[min(by_node)]}"
+        subject = shown_subject(with_database_number(f"keyspace {keyspace}", numbers))
+        remedy = f"{step} The nodes resume by themselves."
+        yield _problem(PROBLEM, "backend-failing", "keyspaces", subject, text, remedy)
+
+
 def _keyspace_faults(survey: Survey) -> Iterator[Problem]:
     """Say what each node with an unavailable keyspace can and cannot serve."""
     rule = KEYSPACE_UNAVAILABLE
@@ -162,7 +191,9 @@ def _keyspace_faults(survey: Survey) -> Iterator[Problem]:
         if phrases := describe_faults(keyspaces):
             if served := [name for name, each in keyspaces.items() if each.reads and each.writes]:
                 phrases.append(f"can read and write {list_keyspaces(served)}")
-            remedy = remedy_for(rule.name, subject, {})
+            faulty = {name for name, each in keyspaces.items() if each.is_faulty}
+            is_explained = faulty <= dict(_failing_backends(status)).keys()
+            remedy = "" if is_explained else remedy_for(rule.name, subject, {})
             yield _problem(PROBLEM, rule.name, rule.topic, subject, "; ".join(phrases), remedy)
 
 
@@ -176,13 +207,9 @@ def _unfinished_work(survey: Survey) -> Iterator[Problem]:
             for peer, progress in group.catching_up.items():
                 text = f"is catching up on {names.get(group.number, group.number)}: {progress}"
                 yield warning("catching-up", f"node {peer}", text)
-    for node, answer in survey.answers.items():
+    for answer in survey.answers.values():
         for reason in answer.get("lacking", ()):
             yield warning("protocol-missing", "cluster", reason)
-        for name, replica in answer.get("groups", {}).items():
-            if replica.get("space") and replica.get("trouble"):
-                text = f"the external backend of {name!r} is failing: {replica['trouble']}"
-                yield warning("backend-failing", f"node {node}", text, "Check that backend.")
         for name, setting in answer["catalogue"].get("settings", {}).items():
             if setting["error"]:
                 yield warning("keyspace-refused", f"configured keyspace {name!r}", setting["error"])

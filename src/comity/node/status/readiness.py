@@ -18,7 +18,6 @@ from comity.node.clients.audit import AuditTrail
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.local import LocalReplica
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
@@ -65,10 +64,11 @@ class Readiness:
         disk, state = self.reconciler.disk, self.access.gate.state
         reads, writes = self._obstacle(shards, writes=False), self._obstacle(shards, writes=True)
         # Readiness probes ignore the rest.
-        for group in shards:
-            if isinstance(group, ExternalGroup) and group.core.trouble:
-                writes = f"the external backend fails: {group.core.trouble}"
-                reads = writes if group.core.read_error else reads
+        for trouble in [group.backend_trouble for group in shards]:
+            if trouble.read_error:
+                reads = writes = f"the external backend fails: {trouble.read_error}"
+            elif trouble.write_error:
+                writes = f"the external backend serves reads, but writes fail: {trouble.write_error}"
         if disk.write_rejection_reason:
             writes = writes or _DISK_REJECTS
             if disk.rejection(write=False, keyed=any(group.keyed for group in shards)):

@@ -72,7 +72,8 @@ def _availability(survey: Survey, unserved: list[str]) -> str:
     if not known:
         return "unknown: no node reports it"
     if unserved:
-        return f"{name_nodes(known)} cannot serve {list_keyspaces(unserved)}"
+        can_read = all(each[name].reads for each in known.values() for name in unserved if name in each)
+        return f"{name_nodes(known)} cannot {'write' if can_read else 'serve'} {list_keyspaces(unserved)}"
     intended = [
         each.reason for keyspaces in known.values() for each in keyspaces.values() if each.is_intended
     ]

@@ -211,7 +211,7 @@ class Retries:
     def after_abort(self, txn: Transaction, vote: bytes, can_reexecute: bool) -> bool:
         """Return whether to retry a transaction that `vote` has aborted. If not, it has ended."""
         if vote == FORGOTTEN:
-            self.order.send(txn, INDETERMINATE)
+            self.order.send(txn, txn.unknown_reply or INDETERMINATE)
             return False
         txn.discard_run()
         if vote.startswith(REPLAY):

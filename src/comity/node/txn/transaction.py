@@ -59,6 +59,8 @@ class Transaction(msgspec.Struct, eq=False):
     """For CLIENT ONCE: the request, and the key whose group keeps the reply; see `once_receipts`."""
     reply: bytes = b""
     """The reply from the latest execution, which is sent once its writes have been applied."""
+    unknown_reply: bytes = b""
+    """The error with which an external backend has left the commit's outcome unknown."""
     conflicts: int = 0
     """The number of earlier attempts that a conflict has aborted."""
     is_outstanding: bool = False

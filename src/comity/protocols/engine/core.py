@@ -57,6 +57,10 @@ RETRY_NS = 100_000_000
 GATHER_NS = 5_000_000
 """How long commands wait for a batch in flight, before they start one beside it."""
 MAX_BATCH_COMMANDS = 256
+UNUSED_VERSION = 1 << 62
+"""A version that no row has."""
+FUTILE_COMMIT = Commit({PROBE: UNUSED_VERSION}, (), (), [Row(PROBE, b"", ANY)])
+"""A write whose condition is always false."""
 MAX_SHARED_ROUNDS = 4
 """After this many reads, a batch leaves the commands that still lack rows to the next one."""
 FENCED = Refused("fenced")
@@ -147,7 +151,7 @@ class EngineCore(KeyedCore):
         """Cancel a timed-out request. Its outcome is unknown if it may be part of a write already sent."""
         command = self._queue.remove(request)
         if command is None or command.is_in_doubt:
-            return Unknown("deadline")
+            return Unknown(self.trouble or "no answer within the deadline")
         return self._rejection(self.trouble or "the request timed out")
 
     def is_in_doubt(self, request: RequestId) -> bool:
@@ -438,15 +442,26 @@ class EngineCore(KeyedCore):
             self.context.note("engine is back")
 
     def probe_writes(self, done: Callable[[], None]) -> None:
-        """Find out whether the backend accepts writes, without the help of a client."""
-        space = self.space
+        """Find out whether the backend accepts writes, without the help of a client.
+
+        Only a stored row ends a `write_error`. While there is none, the write has a false condition, so that
+        it adds nothing to the backend's history. A read-only server or a full etcd refuses it all the same.
+        """
+        space, row, stores = self.space, Row(PROBE, b"", ANY), bool(self.write_error)
+
+        def probe(engine: Engine) -> object:
+            if stores or not engine.abilities.transaction_rows:
+                return engine.write(space, [row if stores else row._replace(version=UNUSED_VERSION)])
+            return _transactional(engine).commit(space, FUTILE_COMMIT)
 
         def on_result(result: object) -> None:
-            if not isinstance(result, Fenced):
-                self.report_write(str(result) if isinstance(result, EngineError) else "")
+            if isinstance(result, EngineError) and not isinstance(result, Fenced):
+                self.report_write(str(result))
+            elif stores and not isinstance(result, Fenced):
+                self.report_write("")
             done()
 
-        self.ask(lambda engine: engine.write(space, [Row(PROBE, b"", ANY)]), on_result, on_result)
+        self.ask(probe, on_result, on_result)
 
     # -- the rest of the contract
 
@@ -498,7 +513,8 @@ class EngineCore(KeyedCore):
 
     def status(self) -> Mapping[str, Any]:
         """Return the space's name, the backend's trouble and the call counters."""
-        return {"role": "asks the engine", "space": self.space.name, "trouble": self.trouble, **self.counts}
+        health = {"readable": not self.read_error, "writable": not self.trouble, "trouble": self.trouble}
+        return {"role": "asks the engine", "space": self.space.name, **health, **self.counts}
 
 
 def too_many_rows(limit: int) -> str:

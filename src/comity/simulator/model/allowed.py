@@ -111,7 +111,8 @@ class Patience(NamedTuple):
 
     def objection(self, words: Words, reply: bytes, waited_ns: int, may_block: bool) -> str | None:
         """Return why a node must not have given up on a command with this reply, if it must not."""
-        if self.hides_outages and reply.startswith((b"-CLUSTERDOWN", b"-INDETERMINATE no answer")):
+        hidden = b"-CLUSTERDOWN", b"-INDETERMINATE no answer", b"-INDETERMINATE external backend"
+        if self.hides_outages and reply.startswith(hidden):
             return "although comity-outage is wait"
         if not reply.startswith(b"-INDETERMINATE ") or any(text in reply for text in _LOST_INDEX):
             return None

@@ -90,7 +90,7 @@ def test_idle_workers_share_one_poll_write_nothing_and_leave_no_subscription():
     version, cluster.calls = cluster.foreign.version, []
     cluster.run(4000)
     assert cluster.foreign.version == version
-    assert len(cluster.calls) <= 3 * (4 + 6), "each replica polls once a second, beside its background work"
+    assert len(cluster.calls) <= 3 * (4 + 8), "each replica polls once a second, beside its background work"
     assert all(worker.receive() == [None] for worker in workers)
     cluster.run(8000)
     cluster.withholds = lambda *message: message[3] in NOTICES

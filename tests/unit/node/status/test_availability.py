@@ -116,7 +116,8 @@ def test_idle_node_learns_that_its_backend_is_back(expiry: bool, monkeypatch: py
     assert works_for_all_keys(cluster, "k", "GET")
     cluster.run(3000)
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.foreign, "read", fail)
+        for name in ("read", "scan", "snapshot"):
+            patch.setattr(cluster.foreign, name, fail)
         assert not works_for_all_keys(cluster, "k", "GET")
         assert cluster.hosts[1].readiness.availability()["k"].is_faulty
     cluster.run(3000)

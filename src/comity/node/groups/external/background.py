@@ -23,9 +23,7 @@ POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 
 class ExpirySweeper:
     """A background task that scans the external backend repeatedly and deletes expired keys, unless the
-    backend expires keys itself. After a failure it scans any backend, to learn when that is back.
-
-    It also deletes the expired rows of watches and clients, and finds out when writes work again.
+    backend expires keys itself. It also deletes the expired rows of watches and clients.
 
     It speeds up while at least a tenth of the rows in a page have expired. Each node starts at a random
     position.
@@ -47,11 +45,7 @@ class ExpirySweeper:
                 abilities.transaction_rows and self.group.has_transactions
             )
         else:
-            is_needless = (
-                abilities is not None
-                and abilities.expiry
-                and not (abilities.collection_bytes or core.trouble)
-            )
+            is_needless = abilities is not None and abilities.expiry and not abilities.collection_bytes
         if (
             is_needless
             or self.group.internal_operations
@@ -90,9 +84,6 @@ class ExpirySweeper:
             deletions = [row._replace(value=None) for row in expired[: core.abilities.keys_at_once]]
             self._next_row_key = deletions[-1].place + b"\0"
             core.ask(lambda engine: engine.write(space, deletions), schedule, schedule)
-            return
-        if core.write_error and not expired:
-            core.probe_writes(schedule)
             return
         for key in [row.place[PLACE_BYTES:] for row in expired]:  # Reading a key deletes what has expired.
             payload = payload_of(2, [[b"EXISTS", key]], key)

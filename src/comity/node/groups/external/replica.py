@@ -7,7 +7,8 @@ from functools import partial
 from itertools import takewhile
 from typing import TypeVar
 
-from comity.formats.versions import REQUIRES_FINALIZE
+from comity.formats import resp
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_NOTICES
 from comity.keyspaces.command_support import needs_transaction
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -17,17 +18,20 @@ from comity.node.groups.external.awaited_keys import AwaitedKeys
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
+from comity.node.groups.external.health import HealthCheck
 from comity.node.groups.external.layout import ALL_VALUES, BOOKKEEPING
 from comity.node.groups.external.scan import ExternalScan
 from comity.node.groups.keyed.replica import KeyedReplica, rejection_reply
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
+from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import KEY_MOVED, MOVED, OVERLOADED
+from comity.node.runtime.errors import INDETERMINATE, KEY_MOVED, MOVED, OVERLOADED
+from comity.node.runtime.messages import BackendTrouble
 from comity.protocols.engine.batches import Command as QueuedCommand
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, EngineCore
-from comity.replica import KeyedProtocol, Outcome, Refused
+from comity.replica import KeyedProtocol, Outcome, Refused, Unknown
 from comity.store.command import Command
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.one_phase import COMMIT
@@ -71,6 +75,7 @@ class ExternalGroup(KeyedReplica):
         *,
         space: str,
         router: KeyRouter,
+        peers: Peers,
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
         self.executor = BackendExecutor(context, limits, EarlierClients(router, self.keyspace_name))
@@ -81,6 +86,7 @@ class ExternalGroup(KeyedReplica):
         self.sweepers = [ExpirySweeper(self, core, area) for area in (ALL_VALUES, BOOKKEEPING)]
         self.watcher = ExternalWatch(self, core, self.executor)
         self.awaited = AwaitedKeys(context, core)
+        self.health_check = HealthCheck(self, core, peers)
 
     def call_backend(
         self,
@@ -183,6 +189,14 @@ class ExternalGroup(KeyedReplica):
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
         return KEY_MOVED if outcome is FENCED else rejection_reply(outcome)
 
+    def _unknown_reply(self, outcome: Unknown) -> bytes:
+        if self.context.format < WITH_BACKEND_NOTICES:  # An older gateway knows only that text.
+            return INDETERMINATE
+        return resp.error(
+            f"INDETERMINATE external backend of keyspace '{self.keyspace_name}': {outcome.reason}; "
+            "the command may have been or may yet be executed"
+        )
+
     def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
         """Deliver the replies. Commands at the end of the batch that the backend rejected because their keys
         have migrated are rerouted to the new owner.
@@ -216,6 +230,10 @@ class ExternalGroup(KeyedReplica):
         return None, False
 
     @property
+    def backend_trouble(self) -> BackendTrouble:
+        return BackendTrouble(self.core.read_error, self.core.write_error)
+
+    @property
     def observes_changes(self) -> bool:
         """Whether the backend's change feed is working."""
         return self.watcher.reliable
@@ -230,6 +248,7 @@ class ExternalGroup(KeyedReplica):
             sweeper.tick()
         self.watcher.tick()
         self.awaited.tick()
+        self.health_check.tick()
 
     def on_timer(self, now_ns: int) -> None:
         """Give a new deadline to each late write that awaits its outcome, such as a blocking pop."""
@@ -249,5 +268,5 @@ class ExternalGroup(KeyedReplica):
         super().on_timer(now_ns)
 
     def deadline_ns(self) -> int:
-        sweep_ns = min([each.deadline_ns for each in self.sweepers])
-        return min(super().deadline_ns(), sweep_ns, self.watcher.deadline_ns, self.awaited.deadline_ns)
+        due_ns = min(self.health_check.deadline_ns, *[each.deadline_ns for each in self.sweepers])
+        return min(super().deadline_ns(), due_ns, self.watcher.deadline_ns, self.awaited.deadline_ns)

@@ -54,6 +54,7 @@ from comity.replica import (
     Outcome,
     Record,
     Refused,
+    Unknown,
     View,
 )
 from comity.replica.core import SharedBuffer
@@ -581,7 +582,11 @@ class KeyedReplica(KeyedReplicaBase):
         elif isinstance(outcome, Refused):
             self._finish_operation(part, self._rejection_reply(outcome))
         else:
-            self._finish_operation(part, INDETERMINATE)
+            self._finish_operation(part, self._unknown_reply(outcome))
+
+    def _unknown_reply(self, outcome: Unknown) -> bytes:
+        """Return the error for an operation that may have taken effect."""
+        return INDETERMINATE
 
     def extend_session(self, session: Session, token: bytes) -> None:
         """Make a connection's session token cover `token` too."""
@@ -742,10 +747,10 @@ class KeyedReplica(KeyedReplicaBase):
             self.deadlines.on_timeout(affects_reads=not part.writes)
             del self.core_callbacks[request]
             outcome = self.core.abandon(now_ns, request)
-            self._record_reply(
-                part,
-                self._rejection_reply(outcome, late=True) if isinstance(outcome, Refused) else INDETERMINATE,
-            )
+            if isinstance(outcome, Refused):
+                self._record_reply(part, self._rejection_reply(outcome, late=True))
+            else:
+                self._record_reply(part, self._unknown_reply(outcome))
         for part in behind:
             self._record_reply(part, NO_QUORUM)
 

@@ -19,7 +19,7 @@ from comity.node.clients.connection import Connection
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.log.waves import Wave
-from comity.node.runtime.errors import NOT_EXECUTED_PREFIXES
+from comity.node.runtime.errors import BACKEND_UNKNOWN_PREFIX, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.messages import KeyClaims
 from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.spans import ActiveSpan
@@ -257,6 +257,8 @@ class TxnCoordinator(Stage):
             if vote[:1] == b"$":
                 batch.record_replies(group.number, vote, connection)
             elif may_have_committed(vote):
+                for txn in [txn for plan in batch.plans for txn in plan.unanswered]:
+                    txn.unknown_reply = vote if vote.startswith(BACKEND_UNKNOWN_PREFIX) else b""
                 vote = two_phase.FORGOTTEN
             elif vote in MISROUTED:
                 vote = migration.MOVED
