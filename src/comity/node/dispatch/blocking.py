@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -178,8 +178,10 @@ class BlockedClients(Commands):
             tokens, done = connection.session.tokens, partial(self._on_peeked, waiter)
             Peek(self.context, self.router, keys, tokens, not waiter.found_nothing, done).start()
 
-    def _needs_peek(self, waiter: Waiter, groups: Iterable[GroupHandle]) -> bool:
-        """A pop at a local replica of an external backend begins with a read anyway. But while the backend
+    def _needs_peek(self, waiter: Waiter, groups: Collection[GroupHandle]) -> bool:
+        """Return whether a pop waits for a sign of data.
+
+        A pop at a local replica of an external backend begins with a read anyway. But while the backend
         fails, it could wait there until after its client has left.
         """
         if not any(group.is_external for group in groups):
