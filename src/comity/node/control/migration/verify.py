@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from comity.formats.versions import SUPPORTED
+from comity.node.control.migration.differences import TargetCopies, content_of
 from comity.node.control.migration.log_source import KeyCopies
-from comity.store.commands.migration import IMPORT_PART, Part, decode_give_reply
+from comity.store.commands.migration import decode_give_reply
 from comity.store.engines.layout import ABSENT
 from comity.store.execution import execute_guarded
 from comity.store.leaderless.registers import RegisterContext
@@ -26,8 +25,12 @@ class CopyVerifier:
         """The number of successful comparisons so far."""
         self._mismatch_counts: dict[bytes, int] = {}
 
-    def find_mismatches(self, keys: KeyCopies, replies: list[bytes], now_ms: int) -> KeyCopies:
-        """Return the keys whose value at the target differs, given the target's replies to COMITY.GIVE."""
+    def find_mismatches(
+        self, keys: KeyCopies, replies: list[bytes], now_ms: int, known: TargetCopies | None = None
+    ) -> KeyCopies:
+        """Return the keys whose value at the target differs, given the target's replies to COMITY.GIVE.
+        The target's other values are added to `known`.
+        """
         at_target = {
             commands[0][1]: commands
             for commands in (decode_give_reply(each) for each in replies if each[:1] == b"$")
@@ -38,6 +41,8 @@ class CopyVerifier:
             if other is not None and _are_equal(commands, other, now_ms + CLOCK_SKEW_MS):
                 self.verified_key_count += 1
                 self._mismatch_counts.pop(key, None)
+                if known is not None:
+                    known.remember(key, other)
             else:
                 mismatches.append((key, commands))
         return mismatches
@@ -55,27 +60,11 @@ class CopyVerifier:
 
 def _are_equal(first: list[list[bytes]], second: list[list[bytes]], at_ms: int) -> bool:
     """Return whether two lists of commands give a key the same value and expiry time, as of `at_ms`."""
-    if first == second or ((content := _content_of(first)) is not None and content == _content_of(second)):
+    if first == second or ((content := content_of(first)) is not None and content == content_of(second)):
         return True
     # Modes differ in how they represent a value, and in how soon they drop what has expired.
     dump = _dump_of(first, at_ms)
     return dump is not None and dump == _dump_of(second, at_ms)
-
-
-def _content_of(commands: list[list[bytes]]) -> object:
-    """Return a collection's content regardless of its division into parts, or None for other commands."""
-    if any(args[0] != IMPORT_PART for args in commands):
-        return None
-    try:
-        parts = [msgspec.msgpack.decode(args[3], type=Part) for args in commands]
-    except msgspec.MsgspecError:
-        return None
-    trees: dict[int, tuple[list[bytes], list[object]]] = {}
-    for number, keys, values in (run for part in parts for run in part.trees):
-        all_keys, all_values = trees.setdefault(number, ([], []))
-        all_keys += keys
-        all_values += values
-    return commands[0][2], parts[0].kind, parts[0].facts, parts[0].order, trees
 
 
 def _dump_of(commands: list[list[bytes]], at_ms: int) -> list[bytes] | None:

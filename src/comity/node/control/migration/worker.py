@@ -2,7 +2,8 @@
 
 A key that changes after it was copied is copied again, so little is left to do when the source is frozen. If
 the source and all targets are log-replicated and the cluster format allows it, a large collection is copied
-in chunks, and afterwards only its edits are sent. `comity.keyspaces.migrations` describes the stages.
+in chunks, and afterwards only its edits are sent. With an external backend, `differences` finds the edits.
+`comity.keyspaces.migrations` describes the stages.
 """
 
 from __future__ import annotations
@@ -16,7 +17,12 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_PAGED_CRDTS, WITH_RECORD_BLOCKS
+from comity.formats.versions import (
+    WITH_BACKEND_TRANSACTIONS,
+    WITH_ENTRY_FORMATS,
+    WITH_PAGED_CRDTS,
+    WITH_RECORD_BLOCKS,
+)
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, Migration
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import is_external, is_lattice
@@ -27,6 +33,7 @@ from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.index_activation import IndexActivation
 from comity.node.control.migration.batch_size import MIN_BATCH
 from comity.node.control.migration.client_export import ClientExport
+from comity.node.control.migration.differences import TargetCopies
 from comity.node.control.migration.external_source import ExternalSource
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds, KeyedSource
 from comity.node.control.migration.log_source import KeyCopies, LogSource, MigrationSource
@@ -38,6 +45,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.internal_requests import (
+    OnReplies,
     new_session,
     size_of,
     submit,
@@ -122,6 +130,7 @@ class MigrationWorker:
         self.verifies_copies = bool(spaces) or is_external(source.group.protocol)
         self.verifier: CopyVerifier | None = None
         """Verifies the copy after the first full pass. Used only if an external backend is involved."""
+        self.target_copies = TargetCopies()
         self.source = source
         self.keyspace_name = name
         self.migration = migration
@@ -351,29 +360,39 @@ class MigrationWorker:
         for target, key in zip(targets, records, strict=True):
             parts[target].append(key)
         for target, names in parts.items():
-            self._send_copies(target, names, [load_command(names, list(map(records.__getitem__, names)))], [])
+            block = load_command(names, list(map(records.__getitem__, names)))
+            self._send(target, [block], names, self._begin_copies(target, names, []))
 
     def _copy_keys(self, target: int, keys: KeyCopies) -> None:
-        self._send_copies(target, [key for key, _ in keys], [args for _, some in keys for args in some], keys)
+        names, to_verify = [key for key, _ in keys], keys
+        if self.verifier is not None:  # A patch of a verified copy is not read back.
+            patches = {key: patch for key, some in keys if (patch := self.target_copies.patch_for(key, some))}
+            to_verify = [copy for copy in keys if copy[0] not in patches]
+            keys = [*to_verify, *[(key, [patch]) for key, patch in patches.items()]]
+        on_copied = self._begin_copies(target, names, to_verify)
+        if target in self.target_namespaces:
+            self._send_parts(target, keys, 0, on_copied)
+        else:
+            self._send(target, [args for _, some in keys for args in some], names, on_copied)
 
-    def _send_copies(
-        self, target: int, names: list[bytes], commands: list[list[bytes]], to_verify: KeyCopies
-    ) -> None:
-        if not _preserves_write_order(self.router.serving_handle(target)):
+    def _begin_copies(self, target: int, names: list[bytes], to_verify: KeyCopies) -> OnReplies:
+        """Note that keys are about to be sent, and return the callback for the replies."""
+        group = self.router.serving_handle(target)
+        if not _preserves_write_order(group):
             self.inflight_keys.update(dict.fromkeys(names, False))
 
-        def on_copied(_: object) -> None:
+        def on_copied(replies: list[bytes]) -> None:
             if self.inflight_keys:
                 self.source.postpone([key for key in names if self.inflight_keys.pop(key, False)])
-            if self.verifier is not None:
-                self._verify(target, to_verify, self._on_mismatch)
+            if self.verifier is not None and any(reply[:1] == b"-" for reply in replies):
+                self.target_copies.forget(names)
+            if self.verifier is not None and to_verify:
+                may_patch = group.has_transactions and self.context.format >= WITH_BACKEND_TRANSACTIONS
+                self._verify(target, to_verify, self._on_mismatch, self.target_copies if may_patch else None)
 
-        if target in self.target_namespaces:
-            self._send_parts(target, to_verify, 0, on_copied)
-        else:
-            self._send(target, commands, names, on_copied)
+        return on_copied
 
-    def _send_parts(self, target: int, keys: KeyCopies, at: int, on_done: Callable[[object], None]) -> None:
+    def _send_parts(self, target: int, keys: KeyCopies, at: int, on_done: OnReplies) -> None:
         """Send each key's command number `at`, and the following ones once those have succeeded. An external
         backend's group keeps no order between requests, and a whole collection could outlast one's deadline.
         """
@@ -387,12 +406,18 @@ class MigrationWorker:
 
         self._send(target, [commands[at] for _, commands in keys], [key for key, _ in keys], on_replies)
 
-    def _verify(self, target: int, keys: KeyCopies, on_mismatch: Callable[[KeyCopies], None]) -> None:
+    def _verify(
+        self,
+        target: int,
+        keys: KeyCopies,
+        on_mismatch: Callable[[KeyCopies], None],
+        known: TargetCopies | None = None,
+    ) -> None:
         """Read keys back from a target, and pass those that differ to `on_mismatch`."""
 
         def read(replies: list[bytes]) -> None:
             assert self.verifier is not None
-            if differing := self.verifier.find_mismatches(keys, replies, self.context.wall_ms):
+            if differing := self.verifier.find_mismatches(keys, replies, self.context.wall_ms, known):
                 on_mismatch(differing)
 
         self._send(target, [[EXPORT_KEY, key] for key, _ in keys], on_done=read)
