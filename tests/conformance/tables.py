@@ -13,7 +13,7 @@ LOGS = ("raft", "chain", "primary-backup")
 LEADERLESS = ("paxos", "quorum", "gossip")
 MODES = (*LOGS, *LEADERLESS, "engine", "byzantine")
 UNSHARDED = ("engine", "byzantine")
-"""Modes that cannot have several shards."""
+"""Modes that are checked with one shard only."""
 BYZANTINE_STATES = ("fresh", "restarted", "was-down")
 """A charter defines a Byzantine keyspace, so KEYSPACE ALTER cannot bring it into the other states."""
 
@@ -53,11 +53,11 @@ FEATURES = {
     "listing": Feature("`KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`", probes.listing),
     "blocking": Feature("Blocking commands", probes.blocking, NOT_ATOMIC),
     "search": Feature("Search indexes", probes.search, (*NO_LOG, "byzantine")),
-    "scripts": Feature("Scripts", probes.scripts, NO_LOG),
-    "transactions": Feature("Transactions", probes.transactions, NO_LOG),
+    "scripts": Feature("Scripts", probes.scripts, LEADERLESS),
+    "transactions": Feature("Transactions", probes.transactions, LEADERLESS),
     "notifications": Feature("Keyspace notifications", probes.notifications, reported=NO_LOG),
     "tracking": Feature("`CLIENT TRACKING`", probes.tracking),
-    "client-once": Feature("`CLIENT ONCE`", probes.client_once, NO_LOG),
+    "client-once": Feature("`CLIENT ONCE`", probes.client_once, LEADERLESS),
     "acls": Feature("ACLs", probes.acls),
     "backup": Feature("Backup and restore", probes.backup, reported=("engine",)),
     "eviction": Feature("`maxmemory` with `allkeys-*`", probes.eviction, reported=UNSHARDED),

@@ -22,6 +22,8 @@ external backend (`engine`), which `KEYSPACE EXPLAIN` states.
 """
 
 NOTES = """\
+- In `engine`, scripts, transactions and `CLIENT ONCE` need a driver with transactions, such as those for \
+PostgreSQL and etcd, and their keys must be in one shard.
 - Keyspace notifications have [limitations](../developing/pubsub.md#limitations).
 - The `volatile-*` eviction policies are supported in the same modes as `noeviction`. See \
 [how the limit applies](../developing/caching.md).
@@ -33,7 +35,8 @@ in these states: newly created, after `KEYSPACE ALTER` from each other mode, \
 after a change of the shard count, after a \
 restart of all nodes, at a node that was down, at a node that has just joined, \
 and at a node without a replica.
-`engine` and `byzantine` keyspaces have one shard, and `KEYSPACE ALTER` does not apply to `byzantine`.
+`engine` and `byzantine` keyspaces are checked with one shard, \
+and `KEYSPACE ALTER` does not apply to `byzantine`.
 The table also holds for a numbered database, which the full suite checks in every mode but `byzantine`.
 
 ```console

@@ -148,6 +148,7 @@ def alter(
     Example:
       comity keyspace alter orders --shards 16 --wait
       comity keyspace alter :db1 --replication primary-backup
+      comity keyspace alter :db1 --replication engine --shards 1 --option url=postgresql://db/app
     """
     words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:
@@ -155,6 +156,8 @@ def alter(
     if replication or option:
         _warn_of_siblings(name, url, replication, parse_options(option))
     execute_or_exit("keyspace", url, "KEYSPACE", "ALTER", name, *words)
+    if replication.lower() == "engine" and not shards:
+        _warn_of_backend_shards(name, url)
     if _finish_change(name, url, wait):
         typer.echo(f"altered: {name}")
 
@@ -223,6 +226,18 @@ def _warn_of_siblings(name: str, url: str, replication: str, changes: dict[str, 
             "drops older siblings; the nodes log the counts as 'siblings dropped'",
             err=True,
         )
+
+
+def _warn_of_backend_shards(name: str, url: str) -> None:
+    """Print a warning if a keyspace takes several shards along to an external backend."""
+    from comity.keyspaces.explain import describe_backend_shards
+
+    try:
+        shards = len(json.loads(execute(url, "KEYSPACE", "INFO", name)).get("shards", ()))
+    except (CommandError, ValueError):
+        return  # A new database has one shard.
+    if shards > 1:
+        typer.echo(f"warning: {describe_backend_shards(name, shards)}", err=True)
 
 
 def _prompt_delete_keys(name: str, url: str) -> bool:

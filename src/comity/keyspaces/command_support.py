@@ -41,6 +41,7 @@ _OPTIONS = {
     b"SET": ("NX", "XX", "IFEQ", "IFNE", "IFDEQ", "IFDNE", "GET", "KEEPTTL"),
     b"ZADD": ("NX", "XX", "GT", "LT", "INCR"),
     b"GEOADD": ("NX", "XX"),
+    b"COPY": ("DB",),
 }
 """The options for which a mode may reject a command that it otherwise supports."""
 
@@ -57,8 +58,10 @@ class CommandSupport(msgspec.Struct, frozen=True, kw_only=True):
     refused: tuple[tuple[str, tuple[str, ...]], ...]
 
 
-def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> CommandSupport:
-    """Classify every command that accesses keys, for a protocol at a consistency level."""
+def possible_commands(protocol: Protocol | KeyedProtocol, level: str, lack: str = "") -> CommandSupport:
+    """Classify every command that accesses keys, for a protocol at a consistency level. `lack` is the reason
+    why a keyspace in an external backend has no transactions, if it has none.
+    """
     names = [entry for entry in TABLE.values() if entry.first_key and "connection" not in entry.flags]
     if not isinstance(protocol, KeyedProtocol):
         return CommandSupport(
@@ -67,12 +70,17 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
     possible: list[str] = []
     limited: dict[str, list[str]] = {}
     refused: dict[str, list[str]] = {}
+
+    def reason_of(entry: Command, args: list[bytes]) -> str:
+        is_lacking = lack and needs_transaction(level, entry, args)
+        return rejection(protocol, level, entry, args) or (lack if is_lacking else "")
+
     for entry in names:
-        if reason := rejection(protocol, level, entry, _simplest_call(entry)):
+        if reason := reason_of(entry, _simplest_call(entry)):
             refused.setdefault(reason, []).append(entry.title)
             continue
         is_split = entry.title in _SPLIT_AMONG_SHARDS
-        if is_external(protocol) and (level == LINEARIZABLE or entry.title not in KEY_BY_KEY):
+        if is_external(protocol) and not lack and (level == LINEARIZABLE or entry.title not in KEY_BY_KEY):
             possible.append(entry.title)
         elif entry.title in KEY_BY_KEY and level != LINEARIZABLE:
             limited.setdefault(_EACH_KEY if is_split else _EACH_KEY_IN_ONE_SHARD, []).append(entry.title)
@@ -83,7 +91,7 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
         for reason, options in _rejected_options(protocol, level, entry).items():
             refused.setdefault(reason, []).append(f"{entry.title} with {_either(options)}")
     for name in (b"MULTI", b"EXEC", b"WATCH"):
-        if reason := rejection(protocol, level, TABLE[name], [name]):
+        if reason := reason_of(TABLE[name], [name]):
             refused.setdefault(reason, []).append(name.decode())
         else:
             possible.append(name.decode())
@@ -185,7 +193,7 @@ def _rejected_options(protocol: KeyedProtocol, level: str, command: Command) -> 
     found: dict[str, list[str]] = {}
     for option in _OPTIONS.get(command.name, ()):
         args = _simplest_call(command)
-        args.insert(3 if command.name == b"SET" else 2, option.encode())
+        args.insert(3 if command.name in (b"SET", b"COPY") else 2, option.encode())
         if reason := rejection(protocol, level, command, args):
             found.setdefault(reason, []).append(option)
     return found

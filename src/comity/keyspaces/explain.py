@@ -12,8 +12,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from comity.keyspaces.catalogue import ENGINE, KeyspaceError
-from comity.keyspaces.command_support import possible_commands
+from comity.keyspaces.command_support import CommandSupport, possible_commands
 from comity.keyspaces.options import LEVELS, AnyProtocol, guarantees_of, is_chartered, is_log_replicated
+from comity.protocols import load
 from comity.protocols.engine.contract import Engine
 from comity.replica import Guarantees, KeyedProtocol
 from comity.replica.guarantees import ANYWHERE, RoundTrips, counted, spelled
@@ -37,6 +38,10 @@ ORDER = (
     "related keys one hash tag"
 )
 """The scope of the guarantees about order, which is the same in every mode."""
+BACKEND_ROUND_TRIPS = (
+    "to the backend: 1 per read, 1 per plain SET, 2 per other write or transaction. Scripts and large "
+    "collections can need more, and waiting commands share them"
+)
 
 
 def explain(
@@ -68,7 +73,6 @@ def explain(
     crashes = promise.crash_faults
     if promise.control_group:
         crashes = min(crashes, (voters - 1) // 2)
-    commands = possible_commands(protocol, level)
     waits_after_restart = replicas > 1 and is_log_replicated(protocol) and not is_chartered(protocol)
     return {
         "name": name,
@@ -102,17 +106,37 @@ def explain(
         "minority": promise.minority + (_RESTART_NOTE if waits_after_restart else ""),
         "majority": promise.majority,
         "per_key": isinstance(protocol, KeyedProtocol),
-        "commands": {
-            "possible": list(commands.possible),
-            "limited": [{"reason": reason, "names": list(names)} for reason, names in commands.limited],
-            "refused": [{"reason": reason, "names": list(names)} for reason, names in commands.refused],
-        },
+        "commands": _command_fields(possible_commands(protocol, level)),
     }
+
+
+def _command_fields(commands: CommandSupport) -> dict[str, Any]:
+    return {
+        "possible": list(commands.possible),
+        "limited": [{"reason": reason, "names": list(names)} for reason, names in commands.limited],
+        "refused": [{"reason": reason, "names": list(names)} for reason, names in commands.refused],
+    }
+
+
+def without_transactions(explained: dict[str, Any], reason: str) -> dict[str, Any]:
+    """Correct the explanation of a keyspace in an external backend that has only commands on one key."""
+    commands = possible_commands(load()[ENGINE], explained["level"], reason)
+    return {**explained, "commands": _command_fields(commands), "no_transactions": reason}
+
+
+def describe_backend_shards(name: str, shards: int) -> str:
+    """Say what several shards cost a keyspace in an external backend."""
+    return (
+        f"with {shards} shards, a transaction, a script or a command such as MSET fails with CROSSSLOT "
+        f"unless all its keys are in one shard; to avoid that, run `comity keyspace alter {name} --shards 1`"
+    )
 
 
 def with_backend_findings(explained: dict[str, Any], engine: Engine) -> dict[str, Any]:
     """Extend an explanation with what the external backend's configuration implies. Raises `EngineError`."""
     found = engine.inspect()
+    if not engine.abilities.transaction_rows:
+        explained = without_transactions(explained, "the driver cannot change several keys atomically")
     loss = {**explained["loss"], "possible": found.loses, "text": found.loss}
     return {**explained, "loss": loss, "engine": {**found._asdict(), "abilities": engine.abilities._asdict()}}
 
@@ -181,7 +205,7 @@ def as_text(explained: Mapping[str, Any]) -> str:
     lines += _format_row("PACELC", _pacelc_text(explained, here))
     if foreign:
         lines += _backend_rows(explained["engine"]) if "engine" in explained else []
-        lines += _format_row("round trips", "to the backend: 1 per read, 1 per plain SET, 2 per other write")
+        lines += _format_row("round trips", BACKEND_ROUND_TRIPS)
         lines += _format_row(
             "copies", "only in the external backend; the nodes and `comity backup` hold no copy"
         )
@@ -249,6 +273,10 @@ def _summary(explained: Mapping[str, Any]) -> list[str]:
     if foreign:
         lines += _format_row("durability", "depends on the external backend")
         lines += _format_row("availability", "any node that can reach the backend serves requests")
+        if reason := explained.get("no_transactions"):
+            lines += _format_row("transactions", f"none, nor scripts or CLIENT ONCE: {reason}")
+        elif (shards := explained.get("shards", 1)) > 1:
+            lines += _format_row("transactions", describe_backend_shards(explained["name"], shards))
     else:
         faults = counted(explained["crash_faults"], "crashed replica")
         if explained["byzantine_faults"]:
@@ -281,11 +309,14 @@ def _backend_rows(found: Mapping[str, Any]) -> list[str]:
     can = found["abilities"]
     settings = ", ".join(f"{name} = {value or 'none'}" for name, value in found["settings"].items())
     caches = "receive invalidations" if can["watch"] else "cache nothing: the backend cannot report changes"
+    limits = f"{can['key_bytes']:,} bytes per key, {can['value_bytes']:,} bytes per value"
+    if can.get("collection_bytes"):
+        limits += f", {can['collection_bytes']:,} bytes per collection"
+    if can.get("transaction_rows"):
+        limits += f", {can['transaction_rows']:,} rows and {can['transaction_bytes']:,} bytes per transaction"
     return [
         *_format_row("backend", f"{found['version']}: {settings}"),
-        *_format_row(
-            "  limits", f"{can['key_bytes']:,} bytes per key, {can['value_bytes']:,} bytes per value"
-        ),
+        *_format_row("  limits", limits),
         *_format_row("  caches", f"clients with CLIENT TRACKING {caches}"),
         *(line for remark in found["remarks"] for line in _format_row("  note", remark)),
     ]
