@@ -10,7 +10,7 @@ import sys
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -123,9 +123,9 @@ class _Clients(OrderedDict[bytes, ClientRow]):
         super().__init__()
         self._read = read
 
-    def get(self, client: bytes, default: Any = None) -> Any:
+    def get(self, client: bytes) -> ClientRow | None:  # type: ignore[override]
         self._read(client)
-        return super().get(client, default)
+        return super().get(client)
 
 
 class _Sessions(SessionTable):
