@@ -7,6 +7,7 @@ import json
 import pytest
 from tests.support.memory_client import OK, Client, started
 
+from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.store.crdt.cell import MAX_LATTICE_BYTES
 from comity.store.leaderless import registers
 
@@ -19,7 +20,7 @@ LIMIT_BYTES = 10_000
     ("mode", "field_bytes"),
     [
         ("paxos", LIMIT_BYTES),
-        ("engine URL simulated://engine", LIMIT_BYTES),
+        ("engine URL simulated://engine", SimulatedEngine.abilities.value_bytes),
         ("quorum", 1),
         ("gossip", MAX_LATTICE_BYTES + 1),
     ],
