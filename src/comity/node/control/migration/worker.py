@@ -384,10 +384,13 @@ class MigrationWorker:
         def on_copied(replies: list[bytes]) -> None:
             if self.inflight_keys:
                 self.source.postpone([key for key in names if self.inflight_keys.pop(key, False)])
-            if self.verifier is not None and any(reply[:1] == b"-" for reply in replies):
+            if self.verifier is None:
+                return
+            may_patch = group.has_transactions and self.context.format >= WITH_BACKEND_TRANSACTIONS
+            if any(reply[:1] == b"-" for reply in replies):  # A write may yet take effect.
                 self.target_copies.forget(names)
-            if self.verifier is not None and to_verify:
-                may_patch = group.has_transactions and self.context.format >= WITH_BACKEND_TRANSACTIONS
+                may_patch = False
+            if to_verify:
                 self._verify(target, to_verify, self._on_mismatch, self.target_copies if may_patch else None)
 
         return on_copied
