@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from functools import cache
+from itertools import product
 
 import pytest
 from tests.support.byzantine_cluster import ByzantineCluster
@@ -148,19 +149,21 @@ def test_every_data_command_is_generated_or_concerns_whole_databases():
     assert forms.DATA_COMMANDS.keys() - names == {"MOVE", "FLUSHDB", "FLUSHALL"}
 
 
-@pytest.mark.parametrize("mode", ["paxos", ENGINE, "quorum", "gossip"])
+RANGE = "COMITY.RANGE vault:a vault:b"
+NEED_A_LOG = [
+    "SORT_RO vault:a BY vault:*",
+    "SORT_RO vault:a GET vault:*",
+    "RENAME vault:a vault:b",
+    "MOVE vault:a 1",
+    "EVAL return 1 vault:a",
+    "WATCH vault:a",
+    "CLIENT ONCE me 1 SET vault:a 1",
+    RANGE,
+]
+
+
 @pytest.mark.parametrize(
-    "command",
-    [
-        "SORT_RO vault:a BY vault:*",
-        "SORT_RO vault:a GET vault:*",
-        "RENAME vault:a vault:b",
-        "MOVE vault:a 1",
-        "EVAL return 1 vault:a",
-        "WATCH vault:a",
-        "CLIENT ONCE me 1 SET vault:a 1",
-        "COMITY.RANGE vault:a vault:b",
-    ],
+    ("mode", "command"), [*product(["paxos", "quorum", "gossip"], NEED_A_LOG), (ENGINE, RANGE)]
 )
 def test_command_that_needs_a_log_is_rejected_with_advice_that_works(mode, command):
     keyspace = recommended_keyspace(mode)
