@@ -275,6 +275,15 @@ def test_replaced_collection_leaves_no_rows(cluster: BackendCluster, removal: st
     assert cluster.places <= {place_of(b"far:q"), place_of(b"far:text")}
 
 
+def test_migration_verifies_values_that_together_exceed_one_read(
+    cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comity.node.groups.log.reads.READ_BYTES_PER_TURN", 1000)
+    pipe(cluster, *[f"SET far:{number} {'x' * 2000}" for number in range(4)])
+    assert cluster.change("ALTER far REPLICATION raft")["replication"] == "raft"
+    assert pipe(cluster, "STRLEN far:3") == b":2000\r\n"
+
+
 def random_command(rng: random.Random) -> str:
     def member() -> str:
         return f"m{rng.randrange(3000)}"

@@ -57,6 +57,7 @@ from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import OVERLOADED
 from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import LINEARIZABLE, NEVER, KeyedProtocol
@@ -420,7 +421,10 @@ class MigrationWorker:
 
         def read(replies: list[bytes]) -> None:
             assert self.verifier is not None
-            if differing := self.verifier.find_mismatches(keys, replies, self.context.wall_ms, known):
+            if len(keys) > 1 and OVERLOADED in replies:  # A log limits the size of the replies to one read.
+                self._verify(target, keys[: len(keys) // 2], on_mismatch, known)
+                self._verify(target, keys[len(keys) // 2 :], on_mismatch, known)
+            elif differing := self.verifier.find_mismatches(keys, replies, self.context.wall_ms, known):
                 on_mismatch(differing)
 
         self._send(target, [[EXPORT_KEY, key] for key, _ in keys], on_done=read)
