@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from comity.simulator.campaign import Plan, run_seed
+from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
 from comity.simulator.rounds.plan import PROTOCOLS, generated_case
 from comity.simulator.rounds.thresholds import LONG_REQUEST_THRESHOLDS, THRESHOLDS, replacements_for
@@ -33,6 +34,27 @@ def test_clients_of_a_gateway_fit_the_model(protocol: str, seed: int) -> None:
     result = run_case(case)
     assert result.violation is None, result.violation.detail
     assert (result.rounds, result.undecided_rounds) == (16, 0)
+
+
+@pytest.mark.parametrize(
+    ("seed", "backend", "mixed"),
+    [(4, "postgresql", False), (6, "postgresql", True), (2, "etcd", False), (7, "basic", False)],
+)
+def test_clients_of_an_external_backend_fit_the_model(seed: int, backend: str, mixed: bool) -> None:
+    """The tests of the `engine` mutants run further seeds, also without their bugs."""
+    plan = Plan(protocol="engine", generated="also", mixed=mixed)
+    (case,) = plan.further_cases(seed)
+    assert case.settings.backend == backend
+    assert case.settings.earlier or not mixed
+    result = run_case(case)
+    assert result.violation is None, result.violation.detail
+    assert (result.rounds, result.undecided_rounds) == (16, 0)
+    assert result.operations["ok"] > 100
+    assert result.faults.keys() & {"backend-restart", "backend-errors"}
+    assert (
+        plan.failing_case(seed, Violation(kind="model", detail="", is_generated=True, is_backend=True))
+        == case
+    )
 
 
 def test_events_of_change_feeds_fit_the_model() -> None:

@@ -11,7 +11,9 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from comity.formats.versions import REQUIRES_FINALIZE
 from comity.node.clients.error_texts import ERROR_TEXTS
+from comity.protocols.engine.core import NO_TRANSACTIONS, too_many_rows
 from comity.simulator.commands import differences
 from comity.simulator.commands.forms import DATA_COMMANDS
 from comity.simulator.model import allowed
@@ -26,12 +28,23 @@ CAUSES = {
     allowed.LONG_SCRIPTS: "a script runs long",
     allowed.RESTARTS: "no reachable node has the script",
     allowed.CONTENTION: "conflicts outlast the request deadline",
+    allowed.SHARDS: "a database has several shards or keyspaces",
+    allowed.BACKEND: "a keyspace is in an external backend",
+    allowed.BACKEND_FAULTS: "a backend fails",
+    allowed.SMALL_BACKEND: "a backend has small transactions",
+    allowed.BASIC_BACKEND: "a backend's driver has no transactions",
 }
+ERRORS_IN_PARTS = (
+    f"ERR … {REQUIRES_FINALIZE}",
+    f"ERR … {too_many_rows(0).replace(' 0 ', ' … ')}",
+    f"ERR … {NO_TRANSACTIONS}",
+)
+"""The errors that are put together at run time, and so are not among `ERROR_TEXTS`."""
 
 
 def code(texts: Iterable[str], separator: str = ", ") -> str:
     """Return the texts as a list of code spans."""
-    return separator.join(f"`{text.strip()}`" for text in texts)
+    return separator.join(f"`` {text} ``" if "`" in text else f"`{text.strip()}`" for text in texts)
 
 
 def command_names(commands: str) -> str:
@@ -52,7 +65,8 @@ def messages_with(fragment: str) -> list[str]:
     """Return the errors that contain a fragment, without their advice. An error code stands for itself."""
     if fragment.isupper():
         return [fragment]
-    found = [re.split(r": |\. |, because |, and ", text)[0] for text in ERROR_TEXTS if fragment in text]
+    texts = (text for text in (*ERROR_TEXTS, *ERRORS_IN_PARTS) if fragment in text)
+    found = [re.split(r": |\. |, because |, and |, so it supports|; run", text)[0] for text in texts]
     if not found:
         raise ValueError(f"no error contains {fragment!r}; run python -m tools.error_texts")
     return found
@@ -62,7 +76,8 @@ def refusal_rows() -> list[str]:
     """Return the errors that Redis would not give, with a row for each set of causes."""
     texts: dict[str, list[str]] = {}
     for refusal in allowed.REFUSALS:
-        condition = ", or ".join(CAUSES[cause] for cause in refusal.causes) or "always"
+        conjunction = ", and " if refusal.needs_all else ", or "
+        condition = conjunction.join(CAUSES[cause] for cause in refusal.causes) or "always"
         texts.setdefault(condition.capitalize(), []).extend(messages_with(refusal.text.decode()))
     return [f"| {condition} | {code(each, '<br>')} |" for condition, each in texts.items()]
 

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
 from comity.simulator.bystanders.plan import bystander_case
 from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
@@ -22,6 +23,7 @@ from comity.simulator.modes.plan import MODES, mode_case
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
+from comity.simulator.rounds.backend_plan import backend_case
 from comity.simulator.rounds.deployments import with_deployment
 from comity.simulator.rounds.plan import (
     PROTOCOLS,
@@ -72,7 +74,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The misbehaviors of the Byzantine nodes; see `with_liars`."""
     mixed: bool = False
     """Whether every case includes a rolling upgrade; see `faults.mixed_versions`. It has no effect with
-    a mutant, an external backend or a Byzantine keyspace.
+    a mutant or a Byzantine keyspace, and with an external backend only on the generated workload.
     """
     choice: Choice = Choice()
     """The user's restrictions on the faults, topology and schedule."""
@@ -134,14 +136,21 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     def generated_case(self, seed: int) -> Case:
         """Return the generated part of `seed`. It has a cluster of its own size."""
-        allowed, without = self.choice.only, self.choice.without
-        may_upgrade = "upgrade" not in without and (allowed is None or "upgrade" in allowed)
-        mixed = self.mixed if may_upgrade else None
+        mixed = self._mixed_if_allowed()
         if self.protocol in MODES:
             return self._with_allowed_faults(mode_case(seed, self.protocol, self.duration_ms, mixed))
         case = generated_case(seed, self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
         case = with_long_requests(with_slow_hardware(with_deployment(case)))
         return with_suitable_faults(self.choice.applied(case))
+
+    def backend_case(self, seed: int) -> Case:
+        """Return the part of an `engine` seed that the model checks."""
+        case = backend_case(seed, self.duration_ms, self._mixed_if_allowed())
+        return self._with_allowed_faults(with_long_requests(case))
+
+    def _mixed_if_allowed(self) -> bool | None:
+        allowed, without = self.choice.only, self.choice.without
+        return self.mixed if "upgrade" not in without and (allowed is None or "upgrade" in allowed) else None
 
     def load_case(self, seed: int) -> Case:
         """Return the load part of `seed`."""
@@ -167,6 +176,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def further_cases(self, seed: int) -> Iterator[Case]:
         """Yield the parts of `seed` that run after `case`."""
         is_alone = "only" in (self.load, self.crowd, self.bystanders)
+        if self.can_generate and self.protocol == ENGINE and self.generated != "no":
+            yield self.backend_case(seed)
         if not self.can_generate or self.protocol in MODES or is_alone:
             return
         if self.generated == "also":
@@ -180,6 +191,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     def failing_case(self, seed: int, violation: Violation) -> Case:
         """Return the case of `seed` in which `run_seed` has found a violation."""
+        if violation.is_backend and not self.mutant:
+            return self.backend_case(seed)
         if violation.is_load and not self.mutant:
             return self.load_case(seed)
         if violation.is_crowd and not self.mutant:

@@ -57,6 +57,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """The offending operations, if a history checker found the violation."""
     is_generated: bool = False
     """Whether the generated part of the seed found it."""
+    is_backend: bool = False
+    """Whether that was the part which compares an external backend with the model."""
     is_load: bool = False
     """Whether its load part found it."""
     is_crowd: bool = False

@@ -29,6 +29,7 @@ from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.crashes import blame_crash, noting_crashes
 from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.plugins import include
+from comity.simulator.rounds.backend_plan import backend_case
 from comity.simulator.rounds.plan import generated_case
 from comity.simulator.rounds.simulation import RoundsSimulation
 from comity.simulator.rounds.thresholds import replacements_for
@@ -154,6 +155,8 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
         return msgspec.structs.replace(bystander_case(seed), mutant=mutant.name)
     if mutant.crowd:
         return msgspec.structs.replace(crowd_case(seed, mutant.protocol), mutant=mutant.name)
+    if mutant.generated and mutant.protocol == ENGINE:
+        return msgspec.structs.replace(backend_case(seed, mutant.duration_ms, None), mutant=mutant.name)
     if mutant.generated and mutant.protocol in MODES:
         return msgspec.structs.replace(mode_case(seed, mutant.protocol), mutant=mutant.name)
     if mutant.generated:
@@ -185,7 +188,7 @@ def _simulation_type(case: Case) -> type[Simulation]:
     if trial_of(case.protocol).chartered:
         return ByzantineModeSimulation if case.rounds else ByzantineSimulation
     if case.rounds:
-        return ModeSimulation if case.protocol in MODES else RoundsSimulation
+        return ModeSimulation if case.protocol in MODES and not case.settings.backend else RoundsSimulation
     if case.bystanders:
         return BystanderSimulation
     if case.crowd:

@@ -103,9 +103,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     in one iteration of its event loop.
     """
     database: int = 0
-    """The database that the workload's clients select. Only the `raft` profile with one keyspace supports
-    another than 0, and the background clients do not.
+    """The database that the workload's clients select. Only rounds and the `raft` profile with one keyspace
+    support another than 0, and the background clients do not.
     """
+    backend: str = ""
+    """If set, the model checks the rounds of an `engine` case on this kind of `runtime.external_backend`."""
     scrub_ms: int = 0
     """The interval at which scrubs are requested, or 0 to turn the scrub off; see `scrubs`."""
     thresholds: dict[str, int] = {}

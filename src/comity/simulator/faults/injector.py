@@ -66,6 +66,8 @@ KINDS = (
 """The fault kinds that `plan_settings_and_faults` draws from. `Nemesis` implements more, which
 `generate.case_of` plans separately or which only specific scenarios use.
 """
+BACKEND_FAULTS = ("backend-restart", "backend-errors")
+"""The faults of an external backend in the generated workload."""
 
 
 def random_settings(stream: SeededRng, kinds: set[str]) -> Settings:
@@ -207,6 +209,18 @@ class Nemesis:
             process.crash_in_turn = False
             process.resume()
             process.boot()
+
+    def _backend_restart(self, fault: Fault) -> Callable[[], None]:
+        """Restart the external backend during one of the next calls."""
+        return self.cluster.backend_link.disturb(["restart"], 0.15)
+
+    def _backend_errors(self, fault: Fault) -> Callable[[], None]:
+        """Let calls to the external backend fail, lose their replies or arrive late."""
+        return self.cluster.backend_link.disturb(["refused", "lost", "unanswered", "unanswered", "late"], 0.1)
+
+    def _backend_delays(self, fault: Fault) -> Callable[[], None]:
+        """Delay some calls to the external backend, or their replies."""
+        return self.cluster.backend_link.disturb(["slow"], 0.06)
 
     def _crash(self, fault: Fault) -> Callable[[], None]:
         process = self.cluster.processes[fault.nodes[0]]

@@ -58,7 +58,7 @@ class Kind(Enum):
     SUMMAND = auto()
     """One shard's part of a command that returns a sum."""
     LISTING = auto()
-    """Lists the keys of several shards, which is exact only if nobody writes meanwhile."""
+    """Lists the keys of several shards or a backend, which is exact only without concurrent writes."""
     SCAN = auto()
     """Reads one shard's documents for a search."""
 
@@ -161,7 +161,7 @@ class _Session:
 
     def _check_patience(self, exchange: Exchange) -> None:
         words, reply = exchange.words, exchange.reply
-        if reply is None or reply[:1] != b"-" or allowed.UPGRADE in self._history.causes:
+        if reply is None or reply[:1] != b"-" or allowed.may_give_up_early(self._history.causes):
             return
         waited_ns, may_block = exchange.replied_ns - exchange.sent_ns, Request([words]).may_block
         if found := self._history.patience.objection(words, reply, waited_ns, may_block):
@@ -322,9 +322,12 @@ class _Session:
                 else:
                     self._add(commands, reply and resp.array([split_array(reply)[at] for at in part]))
             return
-        elif name in LISTINGS and allowed.SHARDS in self._history.causes:
+        elif name in LISTINGS and not self._history.causes.isdisjoint({allowed.SHARDS, allowed.BACKEND}):
             action = self._add([words], reply, Kind.LISTING)
         else:
+            if name == b"XREADGROUP" and b"BLOCK" in words and is_valid:
+                for key in keys:  # As in Redis, its consumer exists while it is blocked.
+                    self._add([[b"XGROUP", b"CREATECONSUMER", key, *words[2:4]]], None)
             action = self._add([_without_dollars(words, reply)], reply)
         if len(positions) == 1 and not has_flag(inner, "script"):
             (action.shard,) = positions

@@ -12,6 +12,8 @@ or "unknown". The manual's other differences are in the steps of the model that 
 - EXEC may fail without a change if a watched key migrates or is swapped, or during an upgrade. With several
   groups, it may also notice a change of consumer groups. See `search`.
 - Flushes spare named keyspaces, and a transaction's listing may leave them out. See `server`.
+- A listing of an external backend is atomic only in a transaction or script. See `actions`. A script's
+  listing leaves out such a keyspace, unless it covers no other. See `server`.
 - Each database has its own `maxmemory`, so one that does not exist yet is not full. See `actions`.
 """
 
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from comity.formats.versions import REQUIRES_FINALIZE
 from comity.simulator.commands.steps import Words, without_once
 from comity.simulator.model.data import Data
 
@@ -45,6 +48,14 @@ CONTENTION = "contention"
 """The round has lasted longer than the request deadline."""
 LONG_SCRIPTS = "long scripts"
 """The round has lasted longer than the default `busy-reply-threshold`."""
+BACKEND = "backend"
+"""An external backend stores some keys."""
+SMALL_BACKEND = "small backend"
+"""It changes only a few rows atomically."""
+BASIC_BACKEND = "basic backend"
+"""Its driver has no transactions."""
+BACKEND_FAULTS = "backend faults"
+"""It restarts, or calls to it fail."""
 BUSY_THRESHOLD_NS = 5_000_000_000
 FASTEST_CLOCK = 1.02
 """The rate of a node's clock under the worst "drift" fault."""
@@ -60,6 +71,12 @@ class Refusal(NamedTuple):
     """A part of the reply."""
     causes: tuple[str, ...]
     """The error is allowed only in a round with one of these, or in any round if there are none."""
+    needs_all: bool = False
+    """Whether it needs all of them."""
+
+    def is_allowed(self, causes: frozenset[str]) -> bool:
+        """Return whether a round with these causes may have the error."""
+        return causes.issuperset(self.causes) or not (self.needs_all or causes.isdisjoint(self.causes))
 
 
 REFUSALS = (
@@ -81,15 +98,21 @@ REFUSALS = (
     Refusal(b"CROSSSLOT a command on all keys is allowed in no", (UPGRADE,)),
     Refusal(b"CROSSSLOT Keys in request", (UPGRADE,)),
     Refusal(b"cannot be in a transaction with CLIENT ONCE", (UPGRADE,)),
+    Refusal(b"CLUSTERDOWN ", (BACKEND_FAULTS,)),
+    Refusal(b"an earlier WATCH failed", (BACKEND_FAULTS, SMALL_BACKEND, BASIC_BACKEND)),
+    Refusal(b"an earlier WATCH failed", (BACKEND, UPGRADE), needs_all=True),
+    Refusal(REQUIRES_FINALIZE.encode(), (BACKEND, UPGRADE), needs_all=True),
+    Refusal(b"is in an external backend, so it takes part in no", (SHARDS,)),
+    Refusal(b"CROSSSLOT Keys in request", (BACKEND, SHARDS), needs_all=True),
+    Refusal(b"rows that the backend reads or changes atomically", (SMALL_BACKEND,)),
+    Refusal(b"its driver cannot change several keys atomically", (BASIC_BACKEND,)),
     Refusal(b"CLIENT ONCE cannot store a reply that can differ", ()),
 )
 
 
 def is_refusal(reply: bytes, causes: frozenset[str]) -> bool:
     """Return whether a reply is an error that means "not executed", and has one of its causes."""
-    return reply[:1] == b"-" and any(
-        each.text in reply and not (each.causes and causes.isdisjoint(each.causes)) for each in REFUSALS
-    )
+    return reply[:1] == b"-" and any(each.text in reply and each.is_allowed(causes) for each in REFUSALS)
 
 
 def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
@@ -98,7 +121,18 @@ def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
         return reply is None
     is_too_large_for_once = _NOT_STORED in reply
     has_lost_index = any(text in reply for text in _LOST_INDEX)
-    return is_too_large_for_once or has_lost_index or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS})
+    return (
+        is_too_large_for_once
+        or has_lost_index
+        or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS, BACKEND_FAULTS})
+    )
+
+
+def may_give_up_early(causes: frozenset[str]) -> bool:
+    """Return whether INDETERMINATE may precede the deadline. A node cannot always learn the outcome of a
+    write to a backend.
+    """
+    return UPGRADE in causes or BACKEND_FAULTS in causes or causes >= {BACKEND, FAULTS}
 
 
 class Patience(NamedTuple):

@@ -310,7 +310,7 @@ class _Execution:
             return self._run_on_node(name, words)
         if name in LISTINGS or (name in SORTS and any(b"*" in word for word in words)):
             self._load_all(self._database)
-        if name in LISTINGS and self._request.is_transaction and not self._in_script and self._choose():
+        if name in LISTINGS and self._may_omit_keyspaces(words) and self._choose():
             return self._list_default_keyspace(words)
         store = self._store(self._database)
         for word in words[1:]:
@@ -342,8 +342,14 @@ class _Execution:
                 self._note_change((self._database, word))
         return reply
 
+    def _may_omit_keyspaces(self, listing: Words) -> bool:
+        if allowed.BACKEND not in self._rules.causes:
+            return self._request.is_transaction and not self._in_script
+        names_keyspace = any(is_spared((self._database, word), self._rules) for word in listing[1:])
+        return (self._request.is_transaction or self._in_script) and not names_keyspace
+
     def _list_default_keyspace(self, words: Words) -> bytes:
-        """Execute a transaction's listing that leaves out the named keyspaces, as it may."""
+        """Execute a listing that leaves out the named keyspaces, as it may."""
         keys = [key for key in self._load_all(self._database) if not is_spared(key, self._rules)]
         visible = {key: stored for key in keys if (stored := self._take(key))}
         rules = self._rules._replace(latest_ms=self._rules.earliest_ms)

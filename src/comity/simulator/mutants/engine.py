@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from comity.node.groups.external.draft import Draft
 from comity.protocols.engine.contract import (
     ERASED,
     MARKS,
@@ -18,8 +19,8 @@ from comity.protocols.engine.contract import (
 from comity.protocols.engine.core import Batch, EngineCore
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import random_fault
-from comity.simulator.mutants.mutation import Mutant, Replacement
-from comity.simulator.mutants.plans import FaultSeries, world
+from comity.simulator.mutants.mutation import Mutant, Replacement, always
+from comity.simulator.mutants.plans import FaultSeries, Plan, world
 from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.simulator.settings import Fault, Settings
 
@@ -30,7 +31,7 @@ _failed = vars(EngineCore)["_on_call_failed"]
 
 def write_unfenced(self: SimulatedEngine, space: Space, commit: Commit) -> list[bytes]:
     """Write without checking the fencing epoch."""
-    return _commit(self, Space(space.name, ERASED - 1), commit)
+    return _commit(self, Space(space.name, ERASED), commit)
 
 
 def read_unfenced(
@@ -51,6 +52,23 @@ def write_unmarked(self: SimulatedEngine, space: Space, commit: Commit) -> list[
     return _commit(self, space, commit._replace(rows=rows))
 
 
+def write_without_checking_reads(self: SimulatedEngine, space: Space, commit: Commit) -> list[bytes]:
+    """Compare only the versions of the rows that are written."""
+    written = {row.place for row in commit.rows}
+    versions = {place: version for place, version in commit.versions.items() if place in written}
+    return _commit(self, space, commit if commit.complete else commit._replace(versions=versions))
+
+
+def write_without_checking_ranges(self: SimulatedEngine, space: Space, commit: Commit) -> list[bytes]:
+    """Ignore the rows that have been added to a listed range."""
+    return _commit(self, space, commit._replace(complete=()))
+
+
+def write_without_clearing(self: SimulatedEngine, space: Space, commit: Commit) -> list[bytes]:
+    """Keep the ranges that should be deleted."""
+    return _commit(self, space, commit._replace(cleared=()))
+
+
 def failed_for_certain(self: EngineCore, batch: Batch, error: EngineError) -> None:
     """Treat a call with an unknown outcome as a definite failure."""
     _failed(self, batch, Unavailable(str(error)) if type(error) is EngineError else error)
@@ -67,14 +85,34 @@ missed_migrations = world(
 """A scenario in which keys migrate while a node is partitioned from its peers but not from the backend."""
 
 
-def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
+def _overtaken_writes(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Settings, tuple[Fault, ...]]:
+    """Plan a scenario in which a migration ends while a write is on its way to the backend."""
+    delays = Fault(at_ms=0, kind="backend-delays", duration_ms=duration_ms)
+    return Settings(), (delays, random_fault(stream, "reshape", nodes, 200))
+
+
+def _mutant(
+    name: str, wrong: str, rule: str, replacement: Replacement, plan: Plan = missed_migrations
+) -> Mutant:
     usual: dict[str, Any] = {
         "protocol": "engine",
-        "plan": missed_migrations,
+        "plan": plan,
         "duration_ms": 3000,
         "per_second": 150,
     }
     return Mutant(name=f"engine-{name}", wrong=wrong, rule=rule, replacements=(replacement,), **usual)
+
+
+def _generated(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
+    return Mutant(
+        name=f"engine-{name}",
+        wrong=wrong,
+        rule=rule,
+        replacements=(replacement,),
+        protocol="engine",
+        generated=True,
+        duration_ms=4000,
+    )
 
 
 MUTANTS = (
@@ -83,6 +121,7 @@ MUTANTS = (
         "a write does not check the fence",
         "a node that missed a migration cannot write",
         (SimulatedEngine, "commit", write_unfenced),
+        _overtaken_writes,
     ),
     _mutant(
         "reads-unfenced",
@@ -107,5 +146,29 @@ MUTANTS = (
         "a write whose reply was lost is executed again",
         "an indeterminate outcome is reported as such",
         (EngineCore, "_on_call_failed", failed_for_certain),
+    ),
+    _generated(
+        "skips-read-keys",
+        "a commit does not check the keys that were only read",
+        "transactions and scripts are serializable",
+        (SimulatedEngine, "commit", write_without_checking_reads),
+    ),
+    _generated(
+        "skips-listings",
+        "a commit does not notice a key that was created after its listing",
+        "transactions and scripts are serializable",
+        (SimulatedEngine, "commit", write_without_checking_ranges),
+    ),
+    _generated(
+        "keeps-watch-row",
+        "deleting a key leaves the row that records its WATCH",
+        "EXEC fails if a watched key was created and deleted again",
+        (Draft, "_on_deleted", always(None)),
+    ),
+    _generated(
+        "keeps-collection-rows",
+        "deleting a divided collection leaves its B-tree nodes",
+        "a deleted key takes no space",
+        (SimulatedEngine, "commit", write_without_clearing),
     ),
 )

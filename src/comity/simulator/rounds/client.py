@@ -28,7 +28,7 @@ class GeneratedClient(RespConnection):
     def __init__(
         self, cluster: Cluster, number: int, session: Session, stream: SeededRng, pause_ns: int
     ) -> None:
-        """`pause_ns` is the longest time between two steps."""
+        """`pause_ns` is the longest time between two steps. The operator has the `number` 0."""
         super().__init__(cluster, session.node)
         self.histories: list[ConnectionHistory] = []
         self.unanswered: deque[Exchange] = deque()
@@ -48,6 +48,8 @@ class GeneratedClient(RespConnection):
             while not self.connection:
                 if self.node_is_listening:
                     self._connect()
+                    if (database := self.cluster.case.settings.database) and self._number:
+                        yield from self._run_step(command("SELECT", database))
                 else:
                     self._choose_next_node()
                     yield RECONNECT_NS

@@ -55,8 +55,14 @@ def with_deployment(case: Case) -> Case:
     first[first.index(alter)] = command(*alter.words, *layout)
     if stream.chance(0.35) and not case.settings.earlier:
         first.append(HIDE_OUTAGES)
+    rounds = replace(case.rounds[0], setup=tuple(first)), *case.rounds[1:]
+    return with_applications(stream, replace(case, rounds=rounds))
+
+
+def with_applications(stream: SeededRng, case: Case, faulty_rounds: int = FAULTY_ROUNDS) -> Case:
+    """Give some rounds to applications, and usually add a gateway."""
     rounds, faults = list(case.rounds), list(case.faults)
-    rounds[0] = replace(rounds[0], setup=tuple(first))
+    setup = [step.words for each in rounds for step in each.setup if isinstance(step, Command)]
     has_gateway = stream.chance(0.75)
     applications = _Applications(
         stream, NODES + has_gateway, has_keyspace=any(words[1] == "CREATE" for words in setup)
@@ -64,7 +70,7 @@ def with_deployment(case: Case) -> Case:
     for number, at in enumerate(stream.shuffled(list(range(1, len(rounds) - 1)))[:APPLICATION_ROUNDS]):
         unchecked = [session for session in rounds[at].sessions if not session.is_checked]
         rounds[at] = replace(rounds[at], sessions=(*applications.sessions(), *unchecked))
-        if number < FAULTY_ROUNDS and not case.settings.earlier:
+        if number < faulty_rounds and not case.settings.earlier:
             faults += _incident(stream, rounds[at], NODES + has_gateway)
     case = replace(case, rounds=tuple(rounds), faults=tuple(faults))
     return _with_busy_queue(_with_gateway(stream, case) if has_gateway else case)

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator
 from copy import copy
+from typing import cast
 
+from comity.keyspaces.catalogue import ENGINE, GroupSpec
 from comity.node import Host
+from comity.node.groups.external.replica import ExternalGroup
+from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.simulator.errors import ViolationFound
 from comity.simulator.model.data import LIBRARIES, Data, Key, Stored, freeze
+from comity.simulator.rounds.backend_rows import stored_keys
 from comity.simulator.rounds.derived_state import find_stale_state
 from comity.simulator.runtime.cluster import Cluster
 from comity.store.engines.layout import HASH_BYTES
@@ -42,8 +47,18 @@ class Observer:
             if all(each is None or isinstance(each, LogReplica) for each in found):
                 yield number, found  # type: ignore[misc]
 
+    def _replicas_of(self, spec: GroupSpec) -> list[Replica | None]:
+        return [
+            host.router.replicas.get(spec.number) for host in self.hosts if host.context.node in spec.nodes
+        ]
+
+    def external_groups(self) -> list[GroupSpec]:
+        """Return the groups whose keys are in the external backend."""
+        specs = self.hosts[0].metadata_group.catalogue.keyspaces.values()
+        return [spec for spec in specs if spec.replication == ENGINE]
+
     def progress(self) -> str | list[int]:
-        """Return what is still going on, or else the index that each group has applied."""
+        """Return what is still going on, or else the version of the backend and of each group with a log."""
         hosts = self.hosts
         if len(hosts) < len(self._cluster.processes):
             return "a node is not running"
@@ -63,7 +78,13 @@ class Observer:
                 return f"node {host.context.node} is running a script or delaying writes"
             if not all(proxy.idle for proxy in host.router.proxies.values()):
                 return f"node {host.context.node} is waiting for another node's reply"
-        applied = []
+        link = self._cluster.backend_link
+        for spec in self.external_groups():
+            if not (
+                link.is_quiet and all(each is not None and each.idle for each in self._replicas_of(spec))
+            ):
+                return f"group {spec.number} is missing, or waiting for the backend"
+        applied = [link.engine.version]
         for number, found in self._replicas():
             replicas = [each for each in found if each is not None and each.core.leader and not each.frozen]
             if len(replicas) < len(found) or len({each.machine.applied for each in replicas}) > 1:
@@ -90,6 +111,11 @@ class Observer:
         router = self.hosts[0].router
         libraries = self.hosts[0].metadata_group.catalogue.libraries
         data = {(LIBRARIES, name.encode()): Stored(source) for name, source in libraries.items()}
+        engine = self._cluster.backend_link.engine
+        contents = {
+            spec.number: stored_keys(engine, cast("ExternalGroup", self._replicas_of(spec)[0]))
+            for spec in self.external_groups()
+        }
         for number, replicas in self._replicas():
             machines = [each.machine for each in replicas if each is not None]
             applied = machines[0].applied
@@ -103,8 +129,10 @@ class Observer:
                     raise ViolationFound("digest", f"replicas differ in group {number} at index {applied}")
                 cells = machines[0].context.walk_unexpired()
                 self._contents[number] = applied, {place[HASH_BYTES:]: freeze(cell) for place, cell in cells}
+            contents[number] = self._contents[number][1]
+        for number, keys in contents.items():
             if (database := router.database_of(number)) < MODELLED_DATABASES:
-                for key, stored in self._contents[number][1].items():
+                for key, stored in keys.items():
                     if router.still_owns(number, key) and not is_probe_key(key):
                         data[database, key] = stored
         return data

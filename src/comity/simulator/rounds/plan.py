@@ -72,23 +72,21 @@ def generated_case(
         subjects = SeededRng(seed, "generated subjects")
         feeds, searches = subjects.chance(FEED_SHARE), subjects.chance(SEARCH_SHARE)
     is_focused = feeds or searches
-    settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS, is_harsh)
+    settings, faults = draw_environment(SeededRng(seed, "generated faults"), count * ROUND_MS, is_harsh)
     thresholds = draw_thresholds(SeededRng(seed, "generated thresholds"))
     has_proxies = stream.chance(0.35)
     keyspaces, prefixes = _keyspaces(stream, protocol, has_proxies)
     features = replace(Features.draw(stream, prefixes), block_ms=stream.pick((0, 0, 2, 20)), maxmemory=False)
-    features = _with_documents(SeededRng(seed, "generated documents"), features, searches)
+    features = with_documents(SeededRng(seed, "generated documents"), features, searches)
     if prefixes != ("",):
         # Database 0 cannot be swapped while it has keyspaces. What a script's flush does to them depends on
         # the group in which the script runs.
         flushes = features.flushes and not (features.scripts or features.functions)
         features = replace(features, swaps=False, flushes=flushes)
     if (stream.chance(0.15) or mixed) and mixed is not None and not feeds:
-        settings = replace(settings, earlier=tuple(range(1, NODES + 1)))
-        faults = (*faults[:1], *_upgrade(stream, count))
-        thresholds = {name: value for name, value in thresholds.items() if name not in WORK_BUDGETS}
-        features = replace(features, listings=False)  # Format 10 validates a script's listings.
-        features = replace(features.lacking(_NEWEST_COMMANDS), upgrades=True, analysis="plain")
+        settings = replace(settings, thresholds=thresholds)
+        settings, faults, features = with_upgrade(stream, count, settings, faults, features)
+        thresholds = settings.thresholds
     if protocol != "raft":
         keyspaces += [_alter(f":db{number}", protocol) for number in range(1, features.databases)]
     # A node without a replica cannot see that a keyspace is full until a command writes to it, and one that
@@ -107,7 +105,7 @@ def generated_case(
         # An event has no value if the string is stored in pages.
         thresholds = {name: value for name, value in thresholds.items() if "WHOLE_BYTES" not in name}
         keyspaces += _feed_settings(stream, features, has_keyspace=prefixes != ("",))
-    planner = _RoundPlanner(
+    planner = RoundPlanner(
         stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, is_focused
     )
     rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
@@ -158,7 +156,7 @@ def with_suitable_faults(case: Case) -> Case:
     return replace(case, faults=faults, settings=replace(case.settings, misdirect=0.0))
 
 
-def _with_documents(stream: SeededRng, features: Features, searches: bool) -> Features:
+def with_documents(stream: SeededRng, features: Features, searches: bool) -> Features:
     """Add JSON to the types of some seeds. For searches, make documents most of the keys."""
     if not searches:
         return replace(features, types=(*features.types, "json")) if stream.chance(0.2) else features
@@ -228,7 +226,10 @@ def _eviction(features: Features, limit_bytes: int) -> list[Step]:
     ]
 
 
-def _environment(stream: SeededRng, duration_ms: int, is_harsh: bool) -> tuple[Settings, tuple[Fault, ...]]:
+def draw_environment(
+    stream: SeededRng, duration_ms: int, is_harsh: bool
+) -> tuple[Settings, tuple[Fault, ...]]:
+    """Return settings and a few faults. With `is_harsh`, there are as many faults as allowed."""
     settings, faults = plan_settings_and_faults(stream, NODES, duration_ms)
     suitable = stream.shuffled([fault for fault in faults if fault.kind in FAULT_KINDS])
     fast_path = stream.pick((0.0, 0.9, 1.0))
@@ -245,6 +246,19 @@ def _environment(stream: SeededRng, duration_ms: int, is_harsh: bool) -> tuple[S
     most = MAX_FAULTS * duration_ms // 8000
     chosen = suitable[: most if is_harsh else stream.between(0, most)]
     return settings, tuple(replace(each, duration_ms=min(each.duration_ms, MAX_FAULT_MS)) for each in chosen)
+
+
+def with_upgrade(
+    stream: SeededRng, rounds: int, settings: Settings, faults: tuple[Fault, ...], features: Features
+) -> tuple[Settings, tuple[Fault, ...], Features]:
+    """Start in the previous format, and add a rolling upgrade in place of most faults."""
+    thresholds = {name: value for name, value in settings.thresholds.items() if name not in WORK_BUDGETS}
+    features = replace(features, listings=False)  # Format 10 validates a script's listings.
+    return (
+        replace(settings, earlier=tuple(range(1, NODES + 1)), thresholds=thresholds),
+        (*faults[:1], *_upgrade(stream, rounds)),
+        replace(features.lacking(_NEWEST_COMMANDS), upgrades=True, analysis="plain"),
+    )
 
 
 def _upgrade(stream: SeededRng, rounds: int) -> list[Fault]:
@@ -280,7 +294,7 @@ def _feed_settings(stream: SeededRng, features: Features, has_keyspace: bool) ->
     return [command("CONFIG", "SET", each + name, value) for each in prefixes for name, value in settings]
 
 
-class _RoundPlanner:
+class RoundPlanner:
     """Plans the rounds of one seed. Like its features, what happens beside the clients is a random subset."""
 
     def __init__(
@@ -331,7 +345,7 @@ class _RoundPlanner:
         if count > 1 and stream.chance(0.3) and not self._is_focused:
             setup = (*rounds[-1].setup, self._set_memory(is_full=False))
             rounds[-1] = Round(at_ms=rounds[-1].at_ms, setup=setup, sessions=(stream.pick(probes.ALONE),))
-        elif count > 1 and self._features.transactions and stream.chance(0.3):
+        elif count > 1 and self._features.transactions and self._protocol in PROTOCOLS and stream.chance(0.3):
             rounds[-1] = self._transactions_on_many_shards(rounds[-1].at_ms)
         return tuple(rounds)
 
@@ -376,11 +390,14 @@ class _RoundPlanner:
             )
             sessions.append(Session(node=stream.between(1, NODES), steps=(kill,) * 40, is_checked=False))
         if migrates:
-            protocol = "raft" if self._keyspace == "default" else stream.pick((self._protocol, *PROTOCOLS))
-            change = _alter(self._keyspace, protocol, "SHARDS", stream.between(1, 3))
-            sessions.append(Session(node=1, steps=(change,), is_checked=False))
+            sessions.append(Session(node=1, steps=(self._migration(),), is_checked=False))
         pause_ms = 60 if migrates else stream.pick((0, 1, 1, 4))
         return Round(at_ms=at_ms, setup=tuple(setup), sessions=tuple(sessions), pause_ms=pause_ms)
+
+    def _migration(self) -> Step:
+        stream = self._stream
+        protocol = "raft" if self._keyspace == "default" else stream.pick((self._protocol, *PROTOCOLS))
+        return _alter(self._keyspace, protocol, "SHARDS", stream.between(1, 3))
 
     def _session(self, generator: ConcurrentGenerator, most_steps: int) -> Session:
         stream, features = self._stream, self._features

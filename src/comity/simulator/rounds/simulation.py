@@ -20,6 +20,7 @@ from comity.simulator.commands.replies import parse
 from comity.simulator.commands.shrinking import show
 from comity.simulator.commands.steps import Step, command, wire
 from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.faults.injector import BACKEND_FAULTS
 from comity.simulator.model import allowed
 from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import FeedEvents
@@ -31,6 +32,7 @@ from comity.simulator.rounds.consumer import Consumer
 from comity.simulator.rounds.feed_audit import FeedAudit
 from comity.simulator.rounds.indexes import SearchSteps
 from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
+from comity.simulator.runtime.external_backend import BASIC, ETCD
 from comity.simulator.scrubs import check_final_scrub, schedule_scrubs
 from comity.simulator.settings import Case, Fault, Round, Session
 from comity.simulator.simulation import Result, Simulation
@@ -136,6 +138,11 @@ class RoundsSimulation(Simulation):
         before, times_ms, routing = self._data, observer.times_ms(), observer.routing()
         catalogue = observer.hosts[0].metadata_group.catalogue
         causes, elections = self._layout_causes(), self.cluster.oracle.election_count
+        for fault in faults:
+            if fault.kind in BACKEND_FAULTS:  # It strikes a call, so the clients need not slow down for it.
+                self.nemesis.inject(fault)
+                causes.add(allowed.BACKEND_FAULTS)
+        faults = [fault for fault in faults if fault.kind not in BACKEND_FAULTS]
         for fault in faults:
             delay_ns = int(fault.at_ms * MILLISECOND_NS) % FAULTY_PAUSE_NS
             self.world.after(delay_ns, self.nemesis.inject, fault)
@@ -287,7 +294,11 @@ class RoundsSimulation(Simulation):
     def _layout_causes(self) -> set[str]:
         routers = [host.router for host in self._observer.hosts]
         tables = [table for number, table in routers[0].tables.items() if number < MODELLED_DATABASES]
+        backend = self.case.settings.backend if self._observer.external_groups() else ""
         holds = {
+            allowed.BACKEND: bool(backend),
+            allowed.SMALL_BACKEND: backend == ETCD,
+            allowed.BASIC_BACKEND: backend == BASIC,
             allowed.SHARDS: any(len(table.groups()) > 1 for table in tables),
             allowed.DATABASES: len(routers[0].tables) > 1,
         }
@@ -345,7 +356,10 @@ class RoundsSimulation(Simulation):
                 break
         return msgspec.structs.replace(
             result,
-            violation=violation and msgspec.structs.replace(violation, is_generated=True),
+            violation=violation
+            and msgspec.structs.replace(
+                violation, is_generated=True, is_backend=bool(self.case.settings.backend)
+            ),
             operations=dict(self._outcomes),
             feeds=dict(self._feed_counts),
             searches=dict(sum((each.searches.counts for each in self.histories), Counter[str]())),

@@ -61,7 +61,12 @@ _BULKY_BYTES = 600
 
 
 def with_themes(
-    stream: SeededRng, features: Features, rounds: Sequence[Round], nodes: int, feeds: bool
+    stream: SeededRng,
+    features: Features,
+    rounds: Sequence[Round],
+    nodes: int,
+    feeds: bool,
+    is_external: bool = False,
 ) -> tuple[Round, ...]:
     """Give some rounds a theme. Their setup stays, and so does what the model does not follow, such as a
     migration. The first round, which fills the keys, and the last, which may be special, are left alone.
@@ -69,6 +74,7 @@ def with_themes(
     themes, result = _Themes(stream, features, nodes), list(rounds)
     choices = [*[themes.crossed_transactions] * 3, themes.changing_ttls, themes.changing_ttls]
     choices += [themes.moving_clients, *[themes.writes_across_flushes] * (2 * feeds)]
+    choices += [themes.crossed_listings, themes.short_lived_keys] * (2 * is_external)
     for at, each in enumerate(rounds[1:-1], 1):
         if stream.chance(THEMED_SHARE):
             unchecked = [session for session in each.sessions if not session.is_checked]
@@ -116,6 +122,34 @@ class _Themes:
         reads = self._read(kind, first), self._read(kind, second)
         choices: list[Step] = [Transaction(reads), Script(reads, (first, second)), self._write(kind, first)]
         return self._stream.pick([*choices, reads[0]])
+
+    def crossed_listings(self) -> list[Session]:
+        """Each client lists the keys and then creates one. Unless a commit notices new keys, two
+        clients miss each other's (a phantom).
+        """
+        stream, (prefix, *_) = self._stream, self._features.prefixes
+        listings = [command("KEYS", f"{prefix}_listed*"), *[command("DBSIZE")] * (not prefix)]
+
+        def step(write: Command) -> Step:
+            calls = stream.pick(listings), write
+            return Script(calls, write.words[1:2]) if stream.chance(0.3) else Transaction(calls)
+
+        def client(name: str) -> list[Step]:
+            keys = [f"{prefix}_listed{name}{number}" for number in range(3)]
+            removal = command("FLUSHDB") if not prefix and stream.chance(0.3) else command("DEL", *keys)
+            return [*(step(command("SET", key, 1)) for key in keys), step(removal)]
+
+        return self._sessions(client("a"), client("b"))
+
+    def short_lived_keys(self) -> list[Session]:
+        """A client watches a missing key, which another creates and deletes again. A counter shows when."""
+        key, counter = (f"{self._features.prefixes[0]}_brief{number}" for number in range(2))
+        read = command("GET", counter)
+        life = command("SET", key, 1), command("INCR", counter), command("DEL", key)
+        return self._sessions(
+            [Transaction((read,), (key,), (read,))] * 3,
+            [self._together(life, (key, counter)) for _ in range(3)],
+        )
 
     def changing_ttls(self) -> list[Session]:
         """Clients give keys or fields a TTL, change or move it, and read them again after its old end."""

@@ -153,6 +153,18 @@ LONG_REQUEST_THRESHOLDS: dict[str, tuple[int, ...]] = {
 }
 """The thresholds from which a request leaves the log or runs in slices. They have their own random stream."""
 
+BACKEND_THRESHOLDS: dict[str, tuple[int, ...]] = {
+    "ReplicatedLimits.node_entries": (4,),
+    "store.values.balance.MAX_LEAF_BYTES": (64,),
+    "node.groups.external.executor.CHEAP_COLLECTION_BYTES": (0, 0, 20),
+    "node.groups.external.executor.MAX_LIKELY_NODES": (1, 3),
+    "protocols.engine.batches.CONFLICTS_BEFORE_HALVING": (0,),
+    "protocols.engine.contract.ANSWER_BYTES": (30, 500),
+    "protocols.engine.core.GATHER_NS": (0,),
+    "protocols.engine.core.MAX_SHARED_ROUNDS": (1, 2),
+}
+"""The thresholds of which a seed with an external backend shrinks most."""
+
 _MOVED = {
     "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (
         "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES"

@@ -80,7 +80,7 @@ class Environment(ABC):
         self.world = EventLoop()
         """The event loop, which keeps virtual time."""
         self.oracle = Oracle()
-        self.backend_link = BackendLink(self.world, case.seed)
+        self.backend_link = BackendLink(self.world, case.seed, case.settings.backend)
         """The link to the simulated external backend, for keyspaces stored there."""
         self.network = Network(self.world, case.settings, case.seed)
         self.network.check_sampled_frame = _check_round_trip

@@ -25,10 +25,16 @@ from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.units import MILLISECOND_NS
 
-FAULT_MODES = ("refused", "lost", "unanswered", "late", "slow", "down")
+FAULT_MODES = ("refused", "lost", "unanswered", "late", "slow", "down", "restart")
 """How a call can fail: it is refused, never arrives, executes but loses its response, executes long after it
-timed out, is slow in one direction, or finds the backend down for a while.
+timed out, is slow in one direction, or finds the backend down for a while. A restart breaks all calls in
+flight, before or after they have executed, and then the backend is down.
 """
+POSTGRESQL, ETCD, BASIC = "postgresql", "etcd", "basic"
+"""The kinds of backend: one that divides collections into rows, one with whole values and small transactions,
+and one whose driver has no transactions.
+"""
+URL = "simulated://engine"
 
 
 class SimulatedEngine:
@@ -151,23 +157,48 @@ def execute_call(engine: Engine, call: EngineCall) -> tuple[Callable[[Any], None
         return call.failed, error
 
 
-class BackendLink:
-    """The link from all nodes to the backend. The seed chooses its fault modes and their probability."""
+ABILITIES = {
+    POSTGRESQL: SimulatedEngine.abilities,
+    ETCD: SimulatedEngine.abilities._replace(transaction_rows=10, collection_bytes=0),
+    BASIC: SimulatedEngine.abilities._replace(transaction_rows=0, transaction_bytes=0, collection_bytes=0),
+}
 
-    def __init__(self, world: EventLoop, seed: int) -> None:
+
+class BackendLink:
+    """The link from all nodes to the backend."""
+
+    def __init__(self, world: EventLoop, seed: int, kind: str = "") -> None:
+        """With one of the kinds in `ABILITIES`, calls fail only after `disturb`. Otherwise the seed chooses
+        the fault modes and their probability.
+        """
         self.world, self.engine = world, SimulatedEngine()
+        self.engine.abilities = ABILITIES[kind or POSTGRESQL]
         stream = self.stream = SeededRng(seed, "engine")
         self.fault_modes = [way for way in FAULT_MODES if stream.chance(0.6)] or ["slow"]
-        self.fault_probability = stream.pick((0.003, 0.02, 0.06))
-        self._down_until_ns = 0
+        self.fault_probability = 0.0 if kind else stream.pick((0.003, 0.02, 0.06))
+        self._down_until_ns = self._restarts = 0
         self.late_until_ns = 0
         """The time by which all delayed calls have reached the backend."""
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the backend is up, no call is delayed, and none will fail."""
+        return not self.fault_probability and self.world.now_ns > max(self.late_until_ns, self._down_until_ns)
+
+    def disturb(self, modes: list[str], probability: float) -> Callable[[], None]:
+        """Let calls fail in these ways, and return the function that ends it."""
+        self.fault_modes, self.fault_probability = modes, probability
+        return lambda: setattr(self, "fault_probability", 0.0)
+
+    def _restart(self, duration_ns: int) -> None:
+        self._restarts += 1
+        self._down_until_ns = max(self._down_until_ns, self.world.now_ns + duration_ns)
 
     def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool) -> None:
         """Send a call to the backend, and pass its callback and result to `deliver`. Inject faults if
         `faulty`.
         """
-        stream, world = self.stream, self.world
+        stream, world, restarts = self.stream, self.world, self._restarts
         mode = stream.pick(self.fault_modes) if faulty and stream.chance(self.fault_probability) else ""
         request_ns, response_ns = (stream.between(100_000, 3 * MILLISECOND_NS) for _ in range(2))
         long_ns = stream.pick((20, 100, 400, 1500)) * MILLISECOND_NS
@@ -181,14 +212,16 @@ class BackendLink:
             self.late_until_ns = max(self.late_until_ns, world.now_ns + request_ns)
         elif mode == "slow":
             response_ns += long_ns
-        answered = mode in ("", "slow")
+        elif mode == "restart":
+            world.after(stream.below(request_ns + response_ns), self._restart, long_ns // 4)
+        answered, broken = mode in ("", "slow", "restart"), (call.failed, EngineError("the connection broke"))
 
         def arrive() -> None:
-            result = execute_call(self.engine, call)
+            result = execute_call(self.engine, call) if self._restarts == restarts else broken
             if answered:
-                world.after(response_ns, deliver, *result)
+                world.after(response_ns, lambda: deliver(*(result if self._restarts == restarts else broken)))
 
         if mode != "lost":
             world.after(request_ns, arrive)
         if not answered:
-            world.after(10 * MILLISECOND_NS, deliver, call.failed, EngineError("the connection broke"))
+            world.after(10 * MILLISECOND_NS, deliver, *broken)

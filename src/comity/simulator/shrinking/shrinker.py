@@ -148,7 +148,7 @@ class _Shrinker:
             before = self.case
             self._apply(rounds.fewer_rounds)
             self._minimise_list("faults")
-            if self.case.protocol in MODES:
+            if self.case.protocol in MODES and not self.case.settings.backend:
                 self._apply(rounds.fewer_sessions, rounds.fewer_steps)
             else:
                 self._apply(rounds.fewer_sessions, rounds.simpler_steps, rounds.less_setup)
