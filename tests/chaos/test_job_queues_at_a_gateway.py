@@ -3,38 +3,20 @@
 Jobs flow during each fault, and record their runs in files.
 """
 
-import re
-import shutil
-import sys
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
 import redis
-from tests.support.frameworks import INSTALLED, PROGRAMS, install_once
+from tests.support.job_queues import PATIENCE_S, JobQueues
 from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Loopback
-from comity.ops.processes import ServerProcess
 
 MEMBERS = 5
 LIBRARIES = ("celery", "rq", "bullmq")
-COMPLAINT = re.compile(r"Traceback|Error|ERROR|CRITICAL|WARNING|Could not connect")
-PATIENCE_S = 120
-
-
-@pytest.fixture(scope="module")
-def packages():
-    if shutil.which("npm") is None:
-        pytest.skip("needs `apt-get install npm`")
-    python, node = INSTALLED / "celery", INSTALLED / "bullmq"
-    install_once(
-        python, sys.executable, "-m", "pip", "install", "--quiet", "--target", python, "celery[redis]"
-    )
-    install_once(node, "npm", "install", "--prefix", node, "bullmq", "ioredis")
-    return python, node
 
 
 @pytest.fixture
@@ -57,85 +39,10 @@ def gateway(cluster):
         yield node
 
 
-class JobQueues:
-    """A worker and a producer for each library."""
-
-    def __init__(self, directory, url, python_packages, node_packages):
-        self.directory = directory
-        script = shutil.copy(PROGRAMS / "steady_jobs.mjs", node_packages)
-        environment = {"REDIS_URL": url, "PYTHONPATH": f"{PROGRAMS}:{python_packages}"}
-
-        def process(name, *command):
-            return ServerProcess(name, command, directory / f"{name}.log", directory, environment=environment)
-
-        produce = (sys.executable, "-c", "import steady_jobs, sys; steady_jobs.produce(sys.argv[1])")
-        self.workers = [
-            process("celery-worker", sys.executable, "-m", "celery", "-A", "steady_jobs", "worker"),
-            process("rq-worker", sys.executable, "-m", "rq.cli", "worker", "-u", url),
-            process("bullmq-worker", "node", script, "work"),
-        ]
-        self.producers = [
-            process("celery-producer", *produce, "celery"),
-            process("rq-producer", *produce, "rq"),
-            process("bullmq-producer", "node", script, "produce"),
-        ]
-        for library in LIBRARIES:
-            (directory / f"{library}.sent").touch()
-            (directory / f"{library}.ran").touch()
-        for worker in self.workers:
-            worker.start()
-
-    def jobs(self, state):
-        files = {library: self.directory / f"{library}.{state}" for library in LIBRARIES}
-        return Counter((library, job) for library, file in files.items() for job in file.read_text().split())
-
-    def wait(self, what, condition):
-        def holds():
-            for worker in self.workers:
-                worker.expect_running()
-            for producer in self.producers:
-                assert not producer.exit_code, producer.tail()
-            return condition()
-
-        until(what, holds, PATIENCE_S, pause_s=0.2)
-
-    def start_producers(self):
-        (self.directory / "stop").unlink(missing_ok=True)
-        for producer in self.producers:
-            producer.start()
-
-    def run_more(self, count):
-        before = self.jobs("ran")
-
-        def have_run():
-            new = Counter(library for library, _ in self.jobs("ran") - before)
-            return all(new[library] >= count for library in LIBRARIES)
-
-        self.wait(f"{count} more jobs of each library", have_run)
-
-    def drain(self):
-        (self.directory / "stop").touch()
-        self.wait("the producers end", lambda: all(each.exit_code == 0 for each in self.producers))
-        self.wait("every job has run", lambda: self.jobs("ran") >= self.jobs("sent"))
-
-    def complaints(self):
-        logs = {each.name: each.log.read_text() for each in (*self.workers, *self.producers)}
-        return {
-            name: text[found.start() :][:3000]
-            for name, text in logs.items()
-            if (found := COMPLAINT.search(text))
-        }
-
-    def close(self):
-        for process in (*self.workers, *self.producers):
-            process.terminate()
-        for process in (*self.workers, *self.producers):
-            process.wait_or_kill(15)
-
-
 @pytest.fixture
-def queues(packages, gateway, tmp_path):
-    with closing(JobQueues(tmp_path, f"redis://{gateway.endpoint.redis_address}/1", *packages)) as queues:
+def queues(gateway, tmp_path):
+    url = f"redis://{gateway.endpoint.redis_address}/1"
+    with closing(JobQueues(tmp_path, LIBRARIES, url, [url])) as queues:
         yield queues
 
 

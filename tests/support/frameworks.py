@@ -3,6 +3,7 @@
 They stay out of the development environment, because Celery pins other versions than the lock file.
 """
 
+import fcntl
 import subprocess
 from pathlib import Path
 
@@ -12,7 +13,9 @@ INSTALLED = Path(__file__).parents[2] / "build" / "applications"
 
 def install_once(directory, *command):
     marker, words = directory / "installed", [str(word) for word in command]
-    if not marker.exists() or marker.read_text() != repr(words):
-        directory.mkdir(parents=True, exist_ok=True)
-        subprocess.run(words, check=True, timeout=600)
-        marker.write_text(repr(words))
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Another test may be installing the same.
+        if not marker.exists() or marker.read_text() != repr(words):
+            subprocess.run(words, check=True, timeout=600)
+            marker.write_text(repr(words))

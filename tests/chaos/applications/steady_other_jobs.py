@@ -1,0 +1,16 @@
+"""A steady flow of Dramatiq or Huey jobs, which is used like `steady_jobs.py`."""
+
+from functools import partial
+
+import dramatiq
+from dramatiq.brokers.redis import RedisBroker
+from huey import RedisHuey
+from steady_flow import URL, run_job, send_jobs
+
+dramatiq.set_broker(RedisBroker(url=URL))
+huey = RedisHuey("steady", url=URL)
+SENDERS = {"dramatiq": dramatiq.actor(run_job).send, "huey": huey.task()(run_job)}
+
+
+def produce(library):
+    send_jobs(library, partial(SENDERS[library], library))

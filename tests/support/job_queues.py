@@ -1,0 +1,127 @@
+"""Runs the producers and workers of real job queues, with default settings, and follows their jobs."""
+
+import re
+import shutil
+import sys
+from collections import Counter
+
+import pytest
+from tests.support.frameworks import INSTALLED, PROGRAMS, install_once
+from tests.support.waiting import until
+
+from comity.ops.processes import ServerProcess
+
+COMPLAINT = re.compile(r"Traceback|Error|ERROR|CRITICAL|WARNING|Could not connect")
+PATIENCE_S = 120
+PYTHON_LIBRARIES = {
+    "celery": ("steady_jobs", "celery[redis]", "celery -A steady_jobs worker -n worker{number}"),
+    "rq": ("steady_jobs", "celery[redis]", "rq.cli worker -u {url}"),
+    "dramatiq": ("steady_other_jobs", "dramatiq huey", "dramatiq steady_other_jobs"),
+    "huey": ("steady_other_jobs", "dramatiq huey", "huey.bin.huey_consumer steady_other_jobs.huey"),
+    "django": ("steady_cache", "django --no-compile", ""),
+}
+"""Per library: its module in `PROGRAMS`, pip's arguments, and the worker's module with its arguments."""
+
+
+def python_path(library):
+    """Install what a library's program needs, and return its PYTHONPATH."""
+    module, requirements, _ = PYTHON_LIBRARIES[library]
+    folder = INSTALLED / module
+    pip = (sys.executable, "-m", "pip", "install", "--quiet", "--target", folder)
+    install_once(folder, *pip, *requirements.split())
+    return f"{PROGRAMS}:{folder}"
+
+
+def bullmq_folder():
+    if shutil.which("npm") is None:
+        pytest.skip("needs `apt-get install npm`")
+    folder = INSTALLED / "bullmq"
+    install_once(folder, "npm", "install", "--prefix", folder, "bullmq", "ioredis")
+    return folder
+
+
+class JobQueues:
+    """For each library, a producer, and a worker for each of `worker_urls`. See `steady_flow.py`."""
+
+    def __init__(self, directory, libraries, producer_url, worker_urls, backlog=0):
+        self.directory, self.libraries, self.backlog = directory, libraries, backlog
+        self.workers, self.producers = [], []
+        for library in libraries:
+            (directory / f"{library}.sent").touch()
+            (directory / f"{library}.ran").touch()
+            self._add(library, producer_url, worker_urls)
+        for worker in self.workers:
+            worker.start()
+
+    def _add(self, library, producer_url, worker_urls):
+        if library == "bullmq":
+            # Tests that run side by side must not write the same file.
+            (self.directory / "node_modules").symlink_to(bullmq_folder() / "node_modules")
+            script = shutil.copy(PROGRAMS / "steady_jobs.mjs", self.directory)
+            producer, worker = ["node", script, "produce"], ["node", script, "work"]
+        else:
+            module, _, words = PYTHON_LIBRARIES[library]
+            producer = [sys.executable, "-c", f"import {module}; {module}.produce('{library}')"]
+            worker = words and [sys.executable, "-m", *words.split()]
+        self.producers.append(self.process(library, "producer", producer_url, producer))
+        for number, url in enumerate(worker_urls if worker else ()):
+            command = [str(word).format(url=url, number=number) for word in worker]
+            self.workers.append(self.process(library, f"worker{number}", url, command))
+
+    def process(self, library, role, url, command):
+        name, environment = f"{library}-{role}", {"REDIS_URL": url, "BACKLOG": str(self.backlog)}
+        if library in PYTHON_LIBRARIES:
+            environment["PYTHONPATH"] = python_path(library)
+        log = self.directory / f"{name}.log"
+        return ServerProcess(name, command, log, self.directory, environment=environment, log_command=False)
+
+    def jobs(self, state):
+        files = {library: self.directory / f"{library}.{state}" for library in self.libraries}
+        return Counter((library, job) for library, file in files.items() for job in file.read_text().split())
+
+    def wait(self, what, condition):
+        def holds():
+            for worker in self.workers:
+                worker.expect_running()
+            for producer in self.producers:
+                assert not producer.exit_code, producer.tail()
+            return condition()
+
+        try:
+            until(what, holds, PATIENCE_S, pause_s=0.2)
+        except AssertionError as error:
+            error.add_note(f"not run: {list(self.jobs('sent') - self.jobs('ran'))}\n{self.complaints()}")
+            raise
+
+    def start_producers(self):
+        (self.directory / "stop").unlink(missing_ok=True)
+        for producer in self.producers:
+            producer.start()
+
+    def run_more(self, count):
+        before = self.jobs("ran")
+
+        def have_run():
+            new = Counter(library for library, _ in self.jobs("ran") - before)
+            return all(new[library] >= count for library in self.libraries)
+
+        self.wait(f"{count} more jobs of each library", have_run)
+
+    def drain(self):
+        (self.directory / "stop").touch()
+        self.wait("the producers end", lambda: all(each.exit_code == 0 for each in self.producers))
+        self.wait("every job has run", lambda: self.jobs("ran") >= self.jobs("sent"))
+
+    def complaints(self):
+        logs = {each.name: each.log.read_text() for each in (*self.workers, *self.producers) if each.starts}
+        return {
+            name: text[found.start() :][:3000]
+            for name, text in logs.items()
+            if (found := COMPLAINT.search(text))
+        }
+
+    def close(self):
+        for process in (*self.workers, *self.producers):
+            process.terminate()
+        for process in (*self.workers, *self.producers):
+            process.wait_or_kill(15)
