@@ -54,8 +54,10 @@ CONFLICTS_BEFORE_HOLD = 3
 """The number of conflicts after which a short script holds back the other writes to its group. A long script
 does so after the first.
 """
-MAX_TENTATIVE_CONFLICTS = 2
-"""The number of conflicts at which a combined pipeline gives up."""
+MAX_TENTATIVE_CONFLICTS, MAX_EXTERNAL_TENTATIVE_CONFLICTS = 2, 6
+"""The number of conflicts at which a combined pipeline gives up. In an external backend it takes no locks,
+and each of its scripts would then need several round trips.
+"""
 BACKOFF_NS = MILLISECOND_NS
 MAX_BACKOFF_NS = 32 * MILLISECOND_NS
 """The upper bound of the randomized backoff before an aborted two-phase commit is retried."""
@@ -208,7 +210,9 @@ class Retries:
                 again.append(txn)
         return again[::-1]
 
-    def after_abort(self, txn: Transaction, vote: bytes, can_reexecute: bool) -> bool:
+    def after_abort(
+        self, txn: Transaction, vote: bytes, can_reexecute: bool, is_external: bool = False
+    ) -> bool:
         """Return whether to retry a transaction that `vote` has aborted. If not, it has ended."""
         if vote == FORGOTTEN:
             self.order.send(txn, txn.unknown_reply or INDETERMINATE)
@@ -222,7 +226,8 @@ class Retries:
             self.fail(txn, vote)
         elif not self.gives_up(txn):
             txn.conflicts += 1
-            return not (txn.conflicts >= MAX_TENTATIVE_CONFLICTS and self.drops_pipeline(txn))
+            limit = MAX_EXTERNAL_TENTATIVE_CONFLICTS if is_external else MAX_TENTATIVE_CONFLICTS
+            return not (txn.conflicts >= limit and self.drops_pipeline(txn))
         return False
 
     def after_failed_read(self, txn: Transaction, error: bytes) -> bool:

@@ -122,6 +122,18 @@ def test_commit_checks_what_was_only_read(
     assert len(commits) == 3
 
 
+@NODES_WITH_AND_WITHOUT_REPLICA
+@pytest.mark.parametrize(("max_rows", "commit_count"), [(400, 1), (10, 20)])
+def test_pipelined_scripts_share_a_commit_if_it_fits(node: int, max_rows: int, commit_count: int) -> None:
+    cluster = started(transaction_rows=max_rows)
+    add_job = "local id = redis.call('INCR', KEYS[1]) redis.call('SET', 'far:job:' .. id, 1) return id"
+    assert pipe(cluster, ("EVAL", add_job, "1", "far:id"), node=node) == b":1\r\n"
+    commits = record_commits(cluster)
+    replies = pipe(cluster, *[("EVAL", add_job, "1", "far:id")] * 20, node=node)
+    assert replies.split() == [b":%d" % number for number in range(2, 22)]
+    assert len(commits) == commit_count
+
+
 @pytest.fixture
 def without_receipts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BackendExecutor, "new_token", lambda _: b"")

@@ -508,7 +508,12 @@ class TxnCoordinator(Stage):
     def retry(self, plan: CommitPlan, vote: bytes, voter: int) -> None:
         """Retry or fail the transactions of a plan that the group `voter` has rejected with `vote`."""
         is_local = all(number in self.router.replicas for number in plan.parts)
-        txns = [txn for txn in plan.unanswered if self.retries.after_abort(txn, vote, bool(plan.reexecute))]
+        is_external = any(part.group.is_external for part in plan.parts.values())
+        txns = [
+            txn
+            for txn in plan.unanswered
+            if self.retries.after_abort(txn, vote, bool(plan.reexecute), is_external)
+        ]
         retry_ns = self.retries.backoff_ns(plan.txn, is_local)
         for txn in txns:
             if plan.reexecute is None:

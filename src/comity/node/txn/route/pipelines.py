@@ -14,7 +14,7 @@ another step uses does not vote.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -67,13 +67,14 @@ class CombinedPipeline(msgspec.Struct, eq=False):
     keys: set[tuple[int, bytes]] = set()
     """The declared keys, with their database."""
     has_scripts: bool = False
-    cross_shard_scripts: int = 0
+    fetching_scripts: int = 0
+    """The number of scripts that run on fetched keys, because they use several groups or an external one."""
     has_publications: bool = False
 
     @property
     def takes_locks(self) -> bool:
-        """Whether the pipeline needs two-phase commit."""
-        is_remote = any(isinstance(group, RemoteGroup) for group in self.groups)
+        """Whether the pipeline needs the coordinator of two-phase commit."""
+        is_remote = any(group.is_external or isinstance(group, RemoteGroup) for group in self.groups)
         return len(self.groups) > 1 or (self.has_scripts and is_remote)
 
 
@@ -174,7 +175,7 @@ class PipelineCombiner(Commands):
                 break
             # Plain commands share a wait without being combined, and so do the scripts of one group.
             batch: object = "plain" if plain_run else None
-            if info.runs_script and len(groups) == 1 and not self.runner.awaits_lease(args):
+            if info.runs_script and _runs_on_replica(groups) and not self.runner.awaits_lease(args):
                 batch = groups
             pipeline.waits += bool(groups) and (batch is None or batch != last_batch)
             last_batch = batch
@@ -191,7 +192,7 @@ class PipelineCombiner(Commands):
         table = self.router.tables[connection.database]
         groups: dict[GroupHandle, None] = {}
         keys_of_step: list[bytes] = []
-        scripts = cross_shard_scripts = 0
+        scripts = fetching_scripts = 0
         for info, args in step:
             if info.name == "publish":
                 # It runs after the commit, so it would follow the messages of later writes and scripts.
@@ -206,13 +207,13 @@ class PipelineCombiner(Commands):
                 groups.update(dict.fromkeys(owners))
                 keys_of_step += keys
                 scripts += info.runs_script
-                cross_shard_scripts += info.runs_script and len(set(owners)) > 1
+                fetching_scripts += info.runs_script and not _runs_on_replica(set(owners))
         is_new = groups and groups != pipeline.groups
         if is_new and (pipeline.groups or not all(self._accepts(connection, group) for group in groups)):
             return None
         pipeline.keys.update([(connection.database, key) for key in keys_of_step])
         pipeline.has_scripts |= scripts > 0
-        pipeline.cross_shard_scripts += cross_shard_scripts
+        pipeline.fetching_scripts += fetching_scripts
         pipeline.steps.append(step)
         pipeline.count += len(step)
         pipeline.groups |= groups
@@ -241,7 +242,7 @@ class PipelineCombiner(Commands):
         """
         if not pipeline.takes_locks:
             return pipeline.waits >= MIN_WAITS
-        if pipeline.cross_shard_scripts > 1:  # They would lock anyway, and then share a commit.
+        if pipeline.fetching_scripts > 1:  # They would lock anyway, and then share a commit.
             return pipeline.waits > 1 and self._may_lock()
         return (
             pipeline.waits >= MIN_WAITS_WITH_LOCKS
@@ -298,6 +299,11 @@ class PipelineCombiner(Commands):
             for info, args in (step[1:-1] if len(step) > 1 else step)
         ]
         return resp.array(replies) if len(step) > 1 else replies[0]
+
+
+def _runs_on_replica(groups: Collection[GroupHandle]) -> bool:
+    """Return whether a script that uses these groups runs on a replica, and not on fetched keys."""
+    return len(groups) == 1 and not next(iter(groups)).is_external
 
 
 def _needs_group(info: CommandInfo) -> bool:
