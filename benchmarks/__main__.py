@@ -59,6 +59,7 @@ PARTS = (
     "seeing",
     "backup",
     "engines",
+    "engine-queues",
     "dashboard",
     "byzantine",
 )
@@ -163,6 +164,9 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     if "engines" in wanted:
         log("an etcd-backed keyspace, against etcd itself")
         document["engines"] = engines.run(chosen.rounds, chosen.seconds, log)
+    if "engine-queues" in wanted:
+        log("job queues in PostgreSQL, against a raft keyspace")
+        document["engine-queues"] = engines.run_queues(chosen.rounds, chosen.seconds, log)
     if "backup" in wanted:
         log("throughput cost of a backup")
         document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), log)

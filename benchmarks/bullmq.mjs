@@ -1,5 +1,5 @@
 // Adds jobs to a new BullMQ queue while workers process them, and prints the time and latencies as JSON.
-// Usage: node bullmq.mjs HOST PORT JOBS
+// Usage: node bullmq.mjs HOST PORT JOBS [DATABASE [WORKER_PORT...]]
 import { randomUUID } from "node:crypto";
 import { Queue, Worker } from "bullmq";
 
@@ -7,13 +7,13 @@ const WORKERS = 4;
 const CONCURRENCY = 16;
 const ADDS_IN_FLIGHT = 64;
 
-const connection = { host: process.argv[2], port: +process.argv[3], maxRetriesPerRequest: null };
-const jobs = +process.argv[4];
+const [port, jobs, db = 0, ...workerPorts] = process.argv.slice(3).map(Number);
+const connection = { host: process.argv[2], port, db, maxRetriesPerRequest: null };
 const queue = new Queue(`bench-${randomUUID()}`, { connection });
-const workers = Array.from(
-  { length: WORKERS },
-  () => new Worker(queue.name, async (job) => job.data.number, { connection, concurrency: CONCURRENCY }),
-);
+const workers = Array.from({ length: WORKERS }, (_, at) => {
+  const own = { ...connection, port: workerPorts[at % workerPorts.length] ?? port };
+  return new Worker(queue.name, async (job) => job.data.number, { connection: own, concurrency: CONCURRENCY });
+});
 
 function fail(error) {
   console.error(error);

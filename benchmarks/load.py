@@ -96,10 +96,13 @@ def _redis_benchmark(
     )
 
 
-def bullmq(address: Address, jobs: int) -> Load:
-    """Add and process jobs with BullMQ. A job's latency lasts from its `add` call until it has completed."""
+def bullmq(address: Address, jobs: int, database: int = 0, worker_ports: Iterable[int] = ()) -> Load:
+    """Add and process jobs with BullMQ. A job's latency lasts from its `add` call until it has completed.
+
+    The workers use `address` too, unless they are given ports of that host.
+    """
     program = shutil.copy(Path(__file__).parent / "bullmq.mjs", bullmq_folder())
-    command = ["node", program, address[0], str(address[1]), str(jobs)]
+    command = ["node", program, address[0], *map(str, [address[1], jobs, database, *worker_ports])]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
     if done.returncode:
         raise LoadFailed(f"BullMQ: exit code {done.returncode}: {done.stderr.strip()[:1000]}")

@@ -283,6 +283,12 @@ TARGETS = (
         )
         for mode in ("put", "get")
     ),
+    Target(
+        "PostgreSQL's WAL for a push and a pop, 100,000 / 1,000 elements",
+        "2 or less",
+        figure("engine-queues", "wal_ratio"),
+        partial(operator.ge, 2),
+    ),
     *(
         Target(
             f"longest outage among 64 clients when the leader is killed: {name}",

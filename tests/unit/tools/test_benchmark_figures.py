@@ -97,6 +97,7 @@ def test_every_target_reads_an_existing_measurement() -> None:
         "byzantine": {"byzantine": {"ratio": 0.5}},
         "joining": {"times": 1.0},
         "transactions": {"times": 1.0, "cpu": 1.0, "latency": 1.0},
+        "engine-queues": {"wal_ratio": 1.0},
         "engines": {"put": {"ratio": 1.0}, "get": {"ratio": 1.0}},
         "backup": {"set": 0.01, "age_s": 1.0},
         "seeing": {way: dict.fromkeys(("set", "get"), 0.01) for way in observability.LOSSES},
