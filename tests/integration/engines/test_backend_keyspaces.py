@@ -24,6 +24,8 @@ from comity.checkers import Recorder, Status, check_history
 
 pytestmark = [pytest.mark.slow, pytest.mark.stable_leader]
 Connection: Any = redis.Connection
+ROW_HEADER_BYTES = 17
+"""What a string's row holds besides the string. It counts toward etcd's limit of 1 MiB for a value."""
 
 SCRIPTS = {
     "strings": """GET @ > None; SET @ 5 > OK; SET @ 6 NX > None; SETNX @ 7 > 0; INCR @ > 6; INCRBY @ 4 > 10;
@@ -112,15 +114,37 @@ def test_keys_are_listed_and_expire(cluster: Cluster, name: str) -> None:
     assert execute(node, f"GET {name}:listed:brief") == ["None"]
 
 
-def test_key_is_renamed_for_all_nodes(cluster: Cluster, name: str) -> None:
-    assert execute(cluster.node(1), f"SET {name}:from v", f"RENAME {name}:from {name}:to") == ["OK", "OK"]
-    assert execute(cluster.node(2), f"MGET {name}:from {name}:to") == ["None v"]
+def test_transactions_scripts_and_commands_on_several_keys_work(cluster: Cluster, name: str) -> None:
+    a, b, c = (f"{name}:several:{letter}" for letter in "abc")
+    assert execute(cluster.node(1), f"MSET {a} 1 {b} 2", f"RENAME {b} {c}") == ["OK", "OK"]
+    with cluster.node(2).client(60) as client, client.pipeline() as pipe:
+        pipe.watch(a)
+        assert execute(cluster.node(3), "MULTI", f"INCR {a}", f"INCR {c}", "EXEC")[-1] == "2 3"
+        pipe.multi()
+        with pytest.raises(redis.WatchError):
+            pipe.delete(c).execute()
+        assert client.eval("return redis.call('INCRBY', ARGV[1], redis.call('GET', KEYS[1]))", 1, a, b) == 2
+    assert execute(cluster.node(1), f"MGET {a} {b} {c}") == ["2 2 3"]
 
 
-def test_oversized_value_is_rejected(cluster: Cluster, name: str) -> None:
-    large, absent = execute(cluster.node(1), f"SETRANGE {name}:a 9000000 x", f"EXISTS {name}:a")
-    assert "is too large: the limits are" in large
-    assert absent == "0"
+def test_only_etcd_refuses_a_command_on_200_keys_and_names_its_limit(cluster: Cluster, name: str) -> None:
+    pairs = " ".join(f"{name}:wide:{number} 1" for number in range(200))
+    reply, stored = execute(cluster.node(1), f"MSET {pairs}", f"KEYS {name}:wide:*")
+    if name == "etcd":
+        assert "more than the 126 rows" in reply
+        assert stored == ""
+    else:
+        assert (reply, len(stored.split())) == ("OK", 200)
+
+
+def test_value_of_a_mebibyte_is_stored_and_an_oversized_one_is_rejected(cluster: Cluster, name: str) -> None:
+    key, value = f"{name}:large", random.Random(1).randbytes((1 << 20) - ROW_HEADER_BYTES - 1)
+    with cluster.node(1).client(60) as writer, cluster.node(2).client(60) as reader:
+        assert writer.set(key, value)
+        assert writer.append(key, b"x") == len(value) + 1
+        with pytest.raises(redis.ResponseError, match="is too large: the limits are"):
+            writer.setrange(key, 9_000_000, "x")
+        assert reader.get(key) == value + b"x"
 
 
 @pytest.mark.parametrize(
