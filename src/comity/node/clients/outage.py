@@ -159,7 +159,7 @@ class Outage:
         if info is None or _is_ending(reply):
             return False
         if info.runs_script or info.kind == LOCAL:  # A script can return an error after it has written.
-            return reply in _REFUSALS
+            return reply in _REFUSALS or reply.startswith(errors.BACKEND_DOWN_PREFIX)
         return info.kind == READ or is_outage_error(reply)
 
     def _hold(self, connection: Connection, commands: list[list[bytes]], arrived_ns: int) -> None:

@@ -101,6 +101,19 @@ def test_any_write_awaits_its_outcome_with_outage_wait(cluster: CrashingCluster)
     assert cluster.recover(connection).endswith(b"*1\r\n$1\r\na\r\n")
 
 
+@pytest.mark.slow
+def test_transactions_and_scripts_outlast_an_outage_with_outage_wait(cluster: CrashingCluster) -> None:
+    assert cluster.ask("CONFIG SET comity-outage wait", 3) == b"+OK\r\n"
+    cluster.error, connections = Unavailable("connection refused"), [cluster.connect(3) for _ in range(3)]
+    requests = [POPS["transaction"], POPS["script"], [("WATCH", "far:w"), *POPS["transaction"]]]
+    for connection, commands in zip(connections, requests, strict=True):
+        cluster.send(3, connection, *commands)
+    cluster.run(7000)
+    cluster.error = None
+    cluster.run(3000)
+    assert sorted(cluster.received(3, each)[-3:] for each in connections) == [b"a\r\n", b"b\r\n", b"c\r\n"]
+
+
 def test_outcome_stays_unknown_if_the_receipt_cannot_tell(cluster: CrashingCluster) -> None:
     connection = cluster.crash_during(("INCR", "far:n"))
     assert cluster.apply_lost_commit()
