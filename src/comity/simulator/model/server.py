@@ -190,6 +190,8 @@ class _Execution:
         self._expired: list[Key] = []
         self._states: dict[Key, list[Change]] = {}
         self._reads_all = False
+        self._omits: dict[bool, bool] = {}
+        """Whether the listings inside scripts, and those outside, leave out a backend's keyspace."""
         self._in_script = False
 
     def run(self) -> Outcome:
@@ -310,7 +312,7 @@ class _Execution:
             return self._run_on_node(name, words)
         if name in LISTINGS or (name in SORTS and any(b"*" in word for word in words)):
             self._load_all(self._database)
-        if name in LISTINGS and self._may_omit_keyspaces(words) and self._choose():
+        if name in LISTINGS and self._omits_keyspaces(words):
             return self._list_default_keyspace(words)
         store = self._store(self._database)
         for word in words[1:]:
@@ -342,11 +344,15 @@ class _Execution:
                 self._note_change((self._database, word))
         return reply
 
-    def _may_omit_keyspaces(self, listing: Words) -> bool:
+    def _omits_keyspaces(self, listing: Words) -> bool:
         if allowed.BACKEND not in self._rules.causes:
-            return self._request.is_transaction and not self._in_script
+            return self._request.is_transaction and not self._in_script and self._choose()
         names_keyspace = any(is_spared((self._database, word), self._rules) for word in listing[1:])
-        return (self._request.is_transaction or self._in_script) and not names_keyspace
+        if self._database or names_keyspace or not (self._request.is_transaction or self._in_script):
+            return False
+        if self._in_script not in self._omits:  # A choice for each of many listings would take too long.
+            self._omits[self._in_script] = self._choose()
+        return self._omits[self._in_script]
 
     def _list_default_keyspace(self, words: Words) -> bytes:
         """Execute a listing that leaves out the named keyspaces, as it may."""
