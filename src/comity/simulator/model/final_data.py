@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from functools import cache
+from itertools import islice
 
 from comity.simulator.commands.differences import mismatch
 from comity.simulator.commands.forms import READS
 from comity.simulator.commands.replies import parse
 from comity.simulator.commands.steps import Words
+from comity.simulator.model.allowed import BACKEND
 from comity.simulator.model.data import LIBRARIES, RECEIPTS, Data, Key, Stored
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import Model, Request, Rules
@@ -43,9 +45,11 @@ class FinalData:
             return f"the library {key[1].decode()} differs at the end"
         model, after, rules = self._model, self._history.after, self._history.rules
         request = Request(_reads(model, key, after.get(key) or stored, rules), key[0], is_transaction=True)
-        got = next(model.outcomes(request, after, rules)).reply
+        # A backend may still store what has expired, even after a listing has left it out.
+        readings = islice(model.outcomes(request, after, rules), None if BACKEND in rules.causes else 1)
         found = [
-            mismatch([b"EXEC"], got, wanted.reply, request.commands, ordered=rules.keeps_order)
+            mismatch([b"EXEC"], got.reply, wanted.reply, request.commands, ordered=rules.keeps_order)
+            for got in readings
             for wanted in model.outcomes(request, {key: stored} if stored else {}, rules)
         ]
         return f"at the end, in database {key[0]}, {found[0]}" if all(found) else None
