@@ -310,8 +310,10 @@ class EngineCore(KeyedCore):
 
         if abilities.transaction_rows:
             self._call(batch, commit_all, on_committed)
-        else:
+        elif commit.rows:
             self._call(batch, lambda engine: engine.write(space, commit.rows), on_compared)
+        else:  # The batch has deleted all the keys that it has created.
+            on_compared(batch, [])
 
     def _with_receipt(self, batch: Batch, commit: Commit, abilities: Abilities) -> Commit:
         """Give a commit a receipt, if the batch has read that row and the backend has room for it."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Protocol
 
 import msgspec
@@ -24,23 +26,31 @@ class Snapshot:
         """The rows that the first read includes on the chance that they are needed."""
         self.rounds = 0
         """The number of reads so far."""
+        self.seed = 0
+        """Decides the random choices of all runs, so that a repeated run needs the same rows."""
         self.rows: dict[bytes, Row] = {}
         self.ranges: Sequence[Range] = ()
-        """The ranges whose rows are all in `rows`."""
+        """The ranges whose rows are all in `rows`, in order."""
 
     def fill(self, places: Sequence[bytes], ranges: Sequence[Range], found: list[Row]) -> None:
         """Replace the content by the result of reading `places` and `ranges`."""
         self.rows = {place: Row(place, None, ABSENT) for place in places}
         self.rows.update({row.place: row for row in found})
-        self.ranges, self.likely_places = ranges, []
+        self.ranges, self.likely_places = sorted(ranges), []
         self.rounds += 1
 
     def get(self, place: bytes) -> Row | None:
         """Return a row, which may be absent, or None if it has not been read."""
         row = self.rows.get(place)
-        if row is None and any(start <= place < end for start, end in self.ranges):
+        if row is None and covers(self.ranges, place):
             return Row(place, None, ABSENT)
         return row
+
+
+def covers(ranges: Sequence[Range], place: bytes) -> bool:
+    """Return whether a row key lies in one of `ranges`, which must be sorted and disjoint."""
+    count = bisect_right(ranges, place, key=itemgetter(0))
+    return count > 0 and place < ranges[count - 1].end
 
 
 class Run(msgspec.Struct):

@@ -9,12 +9,26 @@ from __future__ import annotations
 
 import pkgutil
 from importlib.metadata import EntryPoint, entry_points
+from typing import cast
 
 from comity.protocols.engine.contract import Engine, Rejected
 
 GROUP = "comity.engines"
 """The entry point group in which other packages register backend drivers."""
 ALIASES = {"postgres": "postgresql", "etcds": "etcd"}
+
+
+class _WithoutTransactions:
+    """A driver that has taken its `abilities` from one that it wraps, but has only `Engine`'s methods."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.abilities = engine.abilities._replace(
+            transaction_rows=0, transaction_bytes=0, collection_bytes=0
+        )
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._engine, name)
 
 
 def connect(url: str) -> Engine:
@@ -34,4 +48,6 @@ def connect(url: str) -> Engine:
     except (ValueError, OSError) as error:
         raise Rejected(str(error)) from error
     engine.abilities.check()
+    if engine.abilities.transaction_rows and not hasattr(engine, "commit"):
+        return cast("Engine", _WithoutTransactions(engine))
     return engine

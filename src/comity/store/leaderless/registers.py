@@ -153,7 +153,7 @@ class _NullCreatedKeys(CreatedKeys):
 class RegisterContext(CommandContext):
     """A context whose only key is the one in `dirty`."""
 
-    __slots__ = ("draws",)
+    __slots__ = ("_draws",)
 
     def __init__(self, encodings: Mapping[str, int], limits: ReplicatedLimits) -> None:
         engine = MemoryEngine()
@@ -163,7 +163,7 @@ class RegisterContext(CommandContext):
         self.execute, self.encoding_limits = execute_nested, encodings
         self.rows.set_inline_limit(0)
         self.index = 1
-        self.draws = 0
+        self._draws = 0
 
     def load(self, key: bytes) -> Cell:
         """Fail the command, because any other key would wrongly look absent."""
@@ -171,8 +171,8 @@ class RegisterContext(CommandContext):
 
     def random_word(self) -> int:
         """Return a new 64-bit pseudo-random number. Replicas need not agree: they receive the result."""
-        self.draws += 1
-        return xxh3_64_intdigest(b"%d %d" % (self.now_ms, self.draws))
+        self._draws += 1
+        return xxh3_64_intdigest(b"%d %d" % (self.now_ms, self._draws))
 
 
 class Registers:

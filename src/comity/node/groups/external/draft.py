@@ -10,11 +10,14 @@ import sys
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
+from heapq import merge
+from itertools import groupby
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
-from xxhash import xxh3_64_digest, xxh3_64_intdigest
+from xxhash import xxh3_64_digest
 
 from comity.formats import resp
 from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
@@ -79,7 +82,7 @@ class Surroundings(NamedTuple):
     format: int
     now_ms: int
     seed: int
-    """A random number of 64 bits, from which random choices and the IDs of new collections follow."""
+    """A random number of 64 bits, from which the IDs of new collections follow."""
     earlier_clients: EarlierClients
 
 
@@ -102,6 +105,7 @@ class _Nodes(Rows):
         self.leaf_entries, self.inner_entries = max(3, entries // 2), max(8, entries // 2)
 
     def load(self, number: int) -> Node:
+        self.step()
         if (node := self.dirty.get(number) or self.hot.get(number)) is not None:
             return node
         if (node := self._read(number)) is None:
@@ -174,6 +178,7 @@ class Draft(RegisterContext):
             stored = [place for place, row in snapshot.rows.items() if row.value is not None]
             self.listed = [place[PLACE_BYTES:] for place in stored if place.startswith(VALUES)]
         self.keys = UNKNOWN_KEY_COUNT if self.listed is None else len(self.listed)
+        self._has_walked = False
         self.versions: dict[bytes, int] = {}
         """The version of each row that the changes may depend on."""
         self.changed_ms: dict[bytes, int] = {}
@@ -194,14 +199,19 @@ class Draft(RegisterContext):
 
     # -- running
 
-    def run(self, protocol: int, args: list[bytes], keys: Sequence[bytes], overwrites: bool) -> bytes:
-        """Execute a command that names `keys`. If it `overwrites` its key, the snapshot need not have it."""
+    def run(
+        self, protocol: int, args: list[bytes], keys: Sequence[bytes], overwrites: bool, seed: int = 0
+    ) -> bytes:
+        """Execute a command that names `keys`. If it `overwrites` its key, the snapshot need not have it.
+        `seed` decides its random choices.
+        """
         self._name, self._overwrites = args[0], overwrites
         self.reset_work_counters()
+        self.random_counter, self.read_counters = seed, (seed, 0, 0)
         self.set_protocol(protocol)
 
         def apply(_: CommandContext, args: list[bytes]) -> bytes:
-            if overwrites and keys[0] not in self.dirty and self.snapshot.get(place_of(keys[0])) is None:
+            if overwrites and keys[0] not in self.dirty and not self._is_read(place_of(keys[0])):
                 self._assume_plain(keys[0])
             cells = [self.dirty.get(key) or self.load(key) for key in keys]
             self.now_ms = max([self.surroundings.now_ms, *(self.changed_ms.get(key, 0) for key in keys)])
@@ -252,7 +262,16 @@ class Draft(RegisterContext):
         """Whether there is anything to commit."""
         return bool(self.dirty or self.bookkeeping)
 
+    def forget_reads(self) -> None:
+        """Let the commit check nothing that was read so far, because no change depends on it."""
+        self.versions.clear()
+        self._has_walked = False
+
     # -- rows
+
+    def _is_read(self, place: bytes) -> bool:
+        """Return whether the snapshot has a row, or lacks it only because a read has ended early."""
+        return place in self.snapshot.wanted_places or self.snapshot.get(place) is not None
 
     def read(self, place: bytes) -> bytes | None:
         """Return the value of a row, and let the commit check that it is unchanged."""
@@ -339,8 +358,8 @@ class Draft(RegisterContext):
         return False
 
     def random_word(self) -> int:
-        self.draws += 1
-        return xxh3_64_intdigest(b"%d" % self.draws, self.surroundings.seed)
+        """Draw what a trial of the command on an overlay draws."""
+        return CommandContext.random_word(self)
 
     # -- all keys
 
@@ -348,11 +367,22 @@ class Draft(RegisterContext):
         if self.listed is None:
             self.snapshot.wanted_ranges[ALL_VALUES], self.lacks_rows = None, True
             return
-        places = sorted([xxh3_64_digest(key) + key for key in {*self.listed, *self.dirty}])
-        for place in places[bisect_left(places, position.to_bytes(HASH_BYTES)) :]:
+        self._has_walked, start, stored = True, position.to_bytes(HASH_BYTES), self._listed_places
+        written = sorted([place for key in self.dirty if (place := xxh3_64_digest(key) + key) >= start])
+        rest = map(stored.__getitem__, range(bisect_left(stored, start), len(stored)))
+        for place, _ in groupby(merge(rest, written)):
             key = place[HASH_BYTES:]
             if (cell := self.dirty.get(key) or self.load(key))[0] is not None:
                 yield place, cell
+
+    @cached_property
+    def _listed_places(self) -> list[bytes]:
+        return sorted([xxh3_64_digest(key) + key for key in self.listed or ()])
+
+    @property
+    def depends_on_listing(self) -> bool:
+        """Whether the changes may depend on which keys exist. DBSIZE does not walk if none is left."""
+        return self.listed is not None and (self._has_walked or len(self.listed) <= len(self.dirty))
 
     def walk_selected(
         self, start: int, end: int, select: Callable[[list[bytes]], list[bytes]]

@@ -33,10 +33,10 @@ from comity.protocols.engine.contract import (
     place_of,
 )
 from comity.protocols.engine.core import too_many_rows
-from comity.protocols.engine.execution import Run, Snapshot
+from comity.protocols.engine.execution import Run, Snapshot, covers
 from comity.store.commands.migration import EXPORT_KEY
 from comity.store.leaderless.registers import RegisterContext, encode_register, first_deadline, has_rows
-from comity.store.limits import StoreLimits
+from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.footprint import Footprint
 from comity.store.values.balance import MAX_LEAF_BYTES
 from comity.store.values.rows import ROW_BITS, engine_writes
@@ -51,6 +51,8 @@ MAX_REMEMBERED_KEYS = 1000
 MAX_LIKELY_NODES = 16
 CHEAP_COLLECTION_BYTES = 16 << 10
 """A collection of this size is read whole when a node of it is missing. Each read of a batch doubles that."""
+DRAW_BITS = 32
+"""Each command has its own range of this many bits for counting its random draws."""
 ENTRY_FRAMING_BYTES = 4
 """What an element adds to the stored size of its collection, beyond its content."""
 
@@ -90,12 +92,14 @@ class BackendExecutor:
         # No command is replayed here, so only the changes of format 9 and later wait for the upgrade.
         cluster_format = max(self.context.format, WITH_ENTRY_FORMATS)
         seed = int.from_bytes(self.context.random_bytes(8))
-        return Draft(
+        draft = Draft(
             snapshot,
             Surroundings(
                 abilities, self.limits, self.encodings, cluster_format, now_ms, seed, self._earlier_clients
             ),
         )
+        draft.nodes.on_progress = self.context.timeout_extension.on_progress
+        return draft
 
     def new_token(self) -> bytes:
         return self.context.random_bytes(12) if self.context.format >= WITH_BACKEND_TRANSACTIONS else b""
@@ -110,7 +114,9 @@ class BackendExecutor:
                 snapshot.likely_places += map(watch_place, command.keys)
             elif args[0] == b"CLIENT":
                 snapshot.wanted_places[place_of(args[2], CLIENTS)] = None
-        snapshot.wanted_places.update(dict.fromkeys(map(place_of, keys)))
+        # A read may return only the first rows, so those must be the ones that the first command needs.
+        in_order = [key for command in commands for key in command.keys if key in keys]
+        snapshot.wanted_places.update(dict.fromkeys(map(place_of, in_order)))
         for key in keys:
             snapshot.likely_places += map(node_place, self._recent_nodes.get(key, ()))
         return snapshot
@@ -118,11 +124,13 @@ class BackendExecutor:
     def run(
         self, commands: Sequence[Command], snapshot: Snapshot, abilities: Abilities, marks_keys: bool
     ) -> Run:
-        draft, run, reply_bytes = self.new_draft(snapshot, abilities, self.context.wall_ms), Run(), 0
+        draft, run, work_bytes = self.new_draft(snapshot, abilities, self.context.wall_ms), Run(), 0
+        snapshot.seed = snapshot.seed or draft.surroundings.seed
         for command in commands:
             protocol, (args,), _ = command.payload
-            reply = draft.run(protocol, args, command.keys, _overwrites(args))
-            reply_bytes += len(reply)
+            seed = snapshot.seed + (command.request << DRAW_BITS)
+            reply = draft.run(protocol, args, command.keys, _overwrites(args), seed)
+            work_bytes += len(reply) + _work_bytes(draft, command)
             if not draft.lacks_rows:  # Otherwise the other commands run only to show what they lack.
                 if draft.damage or draft.is_premature:
                     break
@@ -130,8 +138,8 @@ class BackendExecutor:
                 run.writers += [command] * draft.has_written
                 if not draft.is_changed:
                     run.settled = len(run.replies)
-                    draft.versions.clear()
-            if reply_bytes > ANSWER_BYTES:
+                    draft.forget_reads()
+            if work_bytes > ANSWER_BYTES:  # The other commands wait for a later turn.
                 break
         if draft.lacks_rows:
             run.lacks_rows = True
@@ -172,6 +180,13 @@ def _overwrites(args: list[bytes]) -> bool:
     return len(args) == 3 and args[0].upper() == b"SET"
 
 
+def _work_bytes(draft: Draft, command: Command) -> int:
+    """Estimate the work of the command that has just run. Changing a string copies it."""
+    values = [draft.dirty[key][0] for key in command.keys if command.writes and key in draft.dirty]
+    copied = sum([len(value) for value in values if isinstance(value, bytes)]) - command.size_bytes
+    return max(copied, draft.generated_bytes) + draft.scanned_count * REPLY_BYTES_PER_SCANNED_KEY
+
+
 def _put_recent(table: OrderedDict[bytes, Item], key: bytes, item: Item | None) -> None:
     table.pop(key, None)
     if item is not None:
@@ -195,12 +210,8 @@ def _want_nodes(draft: Draft, abilities: Abilities) -> None:
         size = _stored_bytes(draft.collections[number]) if number in draft.collections else 0
         if is_crowded or size <= max(CHEAP_COLLECTION_BYTES << snapshot.rounds, count * MAX_LEAF_BYTES // 4):
             snapshot.wanted_ranges[nodes_of(number)] = None
-    if ranges := snapshot.wanted_ranges:
-        snapshot.wanted_places = {
-            place: None
-            for place in snapshot.wanted_places
-            if not any(start <= place < end for start, end in ranges)
-        }
+    if ranges := sorted(snapshot.wanted_ranges):
+        snapshot.wanted_places = {each: None for each in snapshot.wanted_places if not covers(ranges, each)}
 
 
 def _commit_of(draft: Draft, abilities: Abilities, marks_keys: bool) -> Commit:
@@ -214,12 +225,10 @@ def _commit_of(draft: Draft, abilities: Abilities, marks_keys: bool) -> Commit:
     nodes = [Row(place, value, ANY) for place, value in engine_writes(NODES, draft.nodes.dirty, deleted)]
     if any(len(row.value or b"") > abilities.value_bytes for row in nodes):
         raise TooLarge(_too_large(b"an element", abilities))
-    versions = draft.versions
-    if draft.listed is not None:
-        versions |= {place_of(key): draft.snapshot.rows[place_of(key)].version for key in draft.listed}
-    commit = Commit(
-        versions, [ALL_VALUES] * (draft.listed is not None), [*map(nodes_of, deleted)], rows + nodes
-    )
+    versions, complete = draft.versions, [ALL_VALUES] * draft.depends_on_listing
+    if complete:
+        versions |= {place: draft.snapshot.rows[place].version for place in map(place_of, draft.listed or ())}
+    commit = Commit(versions, complete, [*map(nodes_of, deleted)], rows + nodes)
     _check_size(commit, abilities)
     return commit
 

@@ -12,8 +12,8 @@ from comity.node.txn.commit.plans import Parts
 from comity.node.txn.transaction import Transaction
 from comity.store.commands.transfers import DEPART
 from comity.store.scripts.database_overlay import DatabaseOverlay
-from comity.store.scripts.effects import Read, ignoring_deletions, with_format_check
-from comity.store.scripts.fetched_keys import FetchedDatabases, Outcome
+from comity.store.scripts.effects import ANY_DELETION, Read, ignoring_deletions, with_format_check
+from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome
 from comity.store.scripts.listings import as_read
 from comity.store.scripts.overlay import Overlay
 
@@ -43,6 +43,14 @@ def of_batch(overlay: Overlay, conflict_set: ConflictSet) -> list[Read]:
     return [*watches, *reads, *(overlay.listings or ())]
 
 
+def _read_for(watch: Read, fetched: FetchedKeys) -> Read:
+    """Return the read that validates a watched key. An external backend fetches a missing key without its
+    last deletion, so only the watch itself would notice one.
+    """
+    version, deleted = fetched.version(watch[0])
+    return watch if deleted == ANY_DELETION else (watch[0], version, deleted)
+
+
 def of_fetched_keys(
     router: KeyRouter,
     txn: Transaction,
@@ -56,8 +64,8 @@ def of_fetched_keys(
         parts.of(router.serving_handle(number)).commands.append([b"FLUSHDB"])
     # The watched keys are validated at the commit too, even if no command has read them.
     accesses = [
-        (database, key, (key, *fetched[database].version(key)), list[list[bytes]]())
-        for database, (key, _, _) in txn.watches
+        (database, watch[0], _read_for(watch, fetched[database]), list[list[bytes]]())
+        for database, watch in txn.watches
     ]
     accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
     needs_memory = overlay.needs_memory

@@ -1,0 +1,21 @@
+"""Loading the driver of an external backend."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from comity.protocols.engine.contract import Abilities
+from comity.server import external
+from comity.simulator.runtime.external_backend import SimulatedEngine
+
+
+def test_wrapper_with_only_the_released_methods_has_no_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
+    inner = SimulatedEngine()
+    drivers = {"whole://": inner, "wrapper://": SimpleNamespace(abilities=inner.abilities, read=inner.read)}
+    points = [SimpleNamespace(name=name, load=lambda: drivers.get) for name in ("whole", "wrapper")]
+    monkeypatch.setattr(external, "entry_points", lambda group: points)
+    assert external.connect("whole://") is inner
+    wrapper = external.connect("wrapper://")
+    assert (wrapper.abilities, wrapper.read) == (Abilities(*inner.abilities[:7]), inner.read)
