@@ -61,6 +61,8 @@ class Rules(NamedTuple):
     """The source of each script, by its SHA-1."""
     causes: frozenset[str] = frozenset()
     """The circumstances that allow an error or a difference; see `allowed`."""
+    lingering: tuple[Key, ...] = ()
+    """The keys of a backend whose TTL ends by `latest_ms`. A listing hides them without reclaiming them."""
 
     @property
     def keeps_order(self) -> bool:
@@ -325,7 +327,8 @@ class _Execution:
         reply = execute(store, words)
         store.now_ms = self._rules.earliest_ms
         if name == b"DBSIZE" and len(words) == 1:  # As in Redis, it counts keys until they are reclaimed.
-            gone = [key for key in self._expired if key[0] == self._database and key not in self._states]
+            expired = [*self._expired, *(key for key in self._rules.lingering if key not in self._data)]
+            gone = [key for key in expired if key[0] == self._database and key not in self._states]
             reply = resp.integer(int(reply[1:]) + sum(self._choose() for _ in gone))
         for word in dict.fromkeys(words[1:]):
             cell = store.cell(word)

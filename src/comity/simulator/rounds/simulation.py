@@ -188,6 +188,10 @@ class RoundsSimulation(Simulation):
         earliest_ms = allowed.earliest_ms(min(times_ms), before)
         latest_ms = max(*times_ms, observer.log_time_ms())
         rules = self._rules(earliest_ms, latest_ms)._replace(causes=frozenset(causes))
+        if allowed.BACKEND in causes:
+            stored = (*before.items(), *self._data.items())
+            lingering = {key for key, value in stored if 0 < value.expires_ms <= latest_ms}
+            rules = rules._replace(lingering=tuple(sorted(lingering)))
         shard_of = _either(routing, observer.routing())
         history = RoundHistory(plan.at_ms, connections, before, self._data, rules, shard_of)
         history.patience = self._patience()
