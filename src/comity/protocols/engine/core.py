@@ -363,8 +363,10 @@ class EngineCore(KeyedCore):
                 self._omits_receipts = True
             case TooLarge() | Full() if len(commands) > 1:
                 self._max_commands = len(commands) // 2
-            case Rejected():
-                self._refuse([each for each in commands if each.is_in_doubt] or commands, error)
+            case Rejected() if run is None:
+                self._refuse(commands, error)
+            case Rejected():  # Without a writer, the first command is the one that has needed the commit.
+                self._refuse([each for each in commands if each.is_in_doubt] or commands[:1], error)
             case Unavailable():
                 pass
             case _ if run is not None and run.commit is not None:

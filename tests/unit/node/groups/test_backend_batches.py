@@ -8,7 +8,7 @@ import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.node.groups.external.executor import BackendExecutor
-from comity.protocols.engine.contract import ANY, Abilities, Row, Space
+from comity.protocols.engine.contract import ANY, Abilities, Rejected, Row, Space
 
 pytestmark = pytest.mark.slow
 
@@ -137,3 +137,27 @@ def test_watch_of_a_missing_key_holds_until_a_script_commits() -> None:
         is_late = cluster.pipe("SET far:w 1", "DEL far:w", f"EXISTS far:{calls}", node=2).endswith(b":0\r\n")
         cluster.release_calls()
         assert cluster.received(3, connection).endswith(b"*-1\r\n" if is_late else b":1\r\n"), calls
+
+
+@pytest.mark.parametrize("read", ["XREADGROUP GROUP g %s BLOCK 0", "xreadgroup group g %s block 0"])
+def test_blocked_consumers_do_not_wake_each_other(read: str) -> None:
+    cluster = started()
+    cluster.pipe("XGROUP CREATE far:x g $ MKSTREAM")
+    version, cluster.delayed = cluster.foreign.version, []
+    for consumer in "ab":
+        cluster.send(3, cluster.connect(3), (*(read % consumer).split(), "STREAMS", "far:x", ">"))
+    for _ in range(30):
+        cluster.step_calls()
+    assert cluster.foreign.version - version in (1, 2)
+
+
+def test_read_only_backend_serves_a_read_beside_that_of_an_expired_key() -> None:
+    cluster = started()
+    cluster.pipe("SET far:live 1", "SET far:old 1 PX 20")
+
+    def refuse(*_: object) -> None:
+        raise Rejected("read-only")
+
+    cluster.foreign.commit = refuse
+    cluster.run(30)
+    assert in_one_batch(cluster, ["GET far:old"], ["GET far:live"])[1] == b"$1\r\n1\r\n"

@@ -205,7 +205,7 @@ class Draft(RegisterContext):
         """Execute a command that names `keys`. If it `overwrites` its key, the snapshot need not have it.
         `seed` decides its random choices.
         """
-        self._name, self._overwrites = args[0], overwrites
+        self._name, self._overwrites = args[0].upper(), overwrites
         self.reset_work_counters()
         self.random_counter, self.read_counters = seed, (seed, 0, 0)
         self.set_protocol(protocol)
@@ -218,7 +218,9 @@ class Draft(RegisterContext):
             for key, cell in zip(keys, cells, strict=True):
                 self._delete_expired_data(key, cell)
             self.has_written = False
-            return self._read_group(protocol, args, keys) if args[0] == b"XREADGROUP" else execute(self, args)
+            if self._name == b"XREADGROUP":
+                return self._read_group(protocol, args, keys)
+            return execute(self, args)
 
         reply = execute_guarded(self, args, apply)
         self.changed_ms.update({key: self.now_ms for key in keys if key in self.dirty})

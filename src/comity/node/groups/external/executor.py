@@ -112,7 +112,7 @@ class BackendExecutor:
                 keys.update(dict.fromkeys(command.keys))
             if args[0] == b"WATCH":
                 snapshot.likely_places += map(watch_place, command.keys)
-            elif args[0] == b"CLIENT":
+            elif args[0].upper() == b"CLIENT":
                 snapshot.wanted_places[place_of(args[2], CLIENTS)] = None
         # A read may return only the first rows, so those must be the ones that the first command needs.
         in_order = [key for command in commands for key in command.keys if key in keys]
