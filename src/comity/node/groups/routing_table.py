@@ -120,7 +120,7 @@ class RoutingTable:
         if route.is_range_command:
             return self.common_group([group for group, _, _ in self.split_range(args[1], args[2])])
         groups = self.route_keys(keys_of(route.command, args))
-        if route.reads_patterns and groups[0].has_log:
+        if route.reads_patterns and (groups[0].has_log or groups[0].is_external):
             for pattern in key_patterns(args):
                 groups += self.groups_of_prefix(pattern.partition(b"*")[0])
         return self.common_group(groups)

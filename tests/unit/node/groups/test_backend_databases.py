@@ -101,3 +101,16 @@ def test_explain_says_why_there_are_no_transactions(newest: int, reason: str) ->
     commands, text = explained(cluster)
     assert {"MULTI", "RENAME", "MSET", "INCR"} & set(commands) == {"INCR"}
     assert reason in text
+
+
+@pytest.mark.slow
+def test_sort_does_not_take_the_keys_of_other_groups_for_missing() -> None:
+    cluster = BackendCluster()
+    cluster.elect()
+    cluster.migrate(f"CREATE far {ENGINE} SHARDS 2")
+    cluster.pipe("RPUSH far:{a}l 1 2", "MSET far:{a}1 x far:{a}2 y")
+    for pattern in ("far:*", "near:*"):
+        for sort in (f"SORT far:{{a}}l GET {pattern}", f"SORT_RO far:{{a}}l BY {pattern}"):
+            assert cluster.pipe(sort).startswith(b"-CROSSSLOT")
+            assert b"-CROSSSLOT" in cluster.pipe("MULTI", sort, "EXEC")
+    assert cluster.pipe("SORT far:{a}l BY nosort GET far:{a}* GET #").split()[2::2] == b"x 1 y 2".split()
