@@ -80,8 +80,13 @@ def test_eventual_gossip_read_stays_behind_a_write_that_waits_for_its_session() 
     assert cluster.received(2, second) == OK * 3 + resp.bulk(b"2")
 
 
-def test_engine_writes_a_key_only_after_the_previous_one() -> None:
+@pytest.mark.parametrize("has_transactions", [True, False])
+def test_engine_writes_no_key_before_the_previous_one(has_transactions: bool) -> None:
     cluster, calls = cluster_with(ENGINE), []
+    if not has_transactions:
+        cluster.foreign.abilities = cluster.foreign.abilities._replace(transaction_rows=0, collection_bytes=0)
+        for host in cluster.hosts.values():
+            host.router.by_name[b"k"].core.abilities = None
     writer, reader, call_backend = Client(cluster), Client(cluster, 2), cluster.call_backend
     assert writer("GET k:0") is None
     cluster.call_backend = lambda node, call: calls.append(call) if node == 1 else call_backend(node, call)
@@ -91,7 +96,7 @@ def test_engine_writes_a_key_only_after_the_previous_one() -> None:
         call_backend(1, calls.pop())
         cluster.turn(1)
         seen.add(tuple(reader.pipeline("EXISTS k:0", "EXISTS k:1")))
-    assert seen == {(0, 0), (1, 0), (1, 1)}
+    assert seen == ({(0, 0), (1, 1)} if has_transactions else {(0, 0), (1, 0), (1, 1)})
 
 
 def with_distant_replica(mode: str, formats: Formats = SUPPORTED) -> Cluster:
