@@ -82,11 +82,10 @@ def test_eventual_gossip_read_stays_behind_a_write_that_waits_for_its_session() 
 
 @pytest.mark.parametrize("has_transactions", [True, False])
 def test_engine_writes_no_key_before_the_previous_one(has_transactions: bool) -> None:
-    cluster, calls = cluster_with(ENGINE), []
+    cluster, calls = settled_cluster(Cluster(3)), []
     if not has_transactions:
         cluster.foreign.abilities = cluster.foreign.abilities._replace(transaction_rows=0, collection_bytes=0)
-        for host in cluster.hosts.values():
-            host.router.by_name[b"k"].core.abilities = None
+    cluster_with(ENGINE, cluster)
     writer, reader, call_backend = Client(cluster), Client(cluster, 2), cluster.call_backend
     assert writer("GET k:0") is None
     cluster.call_backend = lambda node, call: calls.append(call) if node == 1 else call_backend(node, call)
