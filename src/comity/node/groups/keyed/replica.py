@@ -581,8 +581,10 @@ class KeyedReplica(KeyedReplicaBase):
             self._finish_operation(part, outcome.reply)
         elif isinstance(outcome, Refused):
             self._finish_operation(part, self._rejection_reply(outcome))
-        else:
+        elif isinstance(outcome, Unknown):
             self._finish_operation(part, self._unknown_reply(outcome))
+        else:
+            self._finish_operation(part, INDETERMINATE)
 
     def _unknown_reply(self, outcome: Unknown) -> bytes:
         """Return the error for an operation that may have taken effect."""
