@@ -229,7 +229,7 @@ class TxnCoordinator(Stage):
 
     def _prepare(self, batch: TxnBatch) -> None:
         first, groups = batch.plans[0], sorted(batch.plans_by_group)
-        if (group := first.parts[groups[0]].group).is_external:
+        if (group := next(iter(first.parts.values())).group).is_external:
             self._commit_in_one_phase(batch, group)
             return
         # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
