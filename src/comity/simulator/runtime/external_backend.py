@@ -157,10 +157,12 @@ def execute_call(engine: Engine, call: EngineCall) -> tuple[Callable[[Any], None
         return call.failed, error
 
 
+_WHOLE_VALUES = SimulatedEngine.abilities._replace(value_bytes=1 << 20, collection_bytes=0)
+"""A row must have room for the largest generated value, which is a Bloom filter of about 140 KB."""
 ABILITIES = {
     POSTGRESQL: SimulatedEngine.abilities,
-    ETCD: SimulatedEngine.abilities._replace(transaction_rows=10, collection_bytes=0),
-    BASIC: SimulatedEngine.abilities._replace(transaction_rows=0, transaction_bytes=0, collection_bytes=0),
+    ETCD: _WHOLE_VALUES._replace(transaction_rows=10, transaction_bytes=2 << 20),
+    BASIC: _WHOLE_VALUES._replace(transaction_rows=0, transaction_bytes=0),
 }
 
 
