@@ -147,6 +147,29 @@ def test_unexecuted_requests_do_not_exhaust_the_search(monkeypatch: pytest.Monke
     assert fits([[("SET a 1", OK, 0, 5)], [("SET a 2", OK, 1, 9)], *lost], {"a": "1"}, allowed.FAULTS)
 
 
+def fits_unanswered(monkeypatch: pytest.MonkeyPatch, texts: list[str], after: dict[str, str]) -> bool:
+    """Search at most 60 states for concurrent requests with unknown outcomes."""
+    monkeypatch.setattr(search, "MAX_STATES", 60)
+    monkeypatch.setattr(search, "RETRY_FACTOR", 1)
+    return fits([[(text, UNKNOWN, 0, 5)] for text in texts], after, allowed.FAULTS)
+
+
+@pytest.mark.parametrize("last", ["21", "22"])
+def test_unknown_writes_of_different_keys_do_not_multiply(monkeypatch: pytest.MonkeyPatch, last: str) -> None:
+    texts = [f"APPEND {key} {number}" for number in "123" for key in "abc"]
+    assert fits_unanswered(monkeypatch, texts, {"a": "31", "b": "2", "c": last}) == (last == "21")
+
+
+def test_final_value_guides_the_order_of_unknown_appends(monkeypatch: pytest.MonkeyPatch) -> None:
+    texts = [f"APPEND a {number}" for number in range(10)]
+    assert fits_unanswered(monkeypatch, texts, {"a": "9471386"})
+
+
+def test_unknown_write_may_reach_a_wrong_key_through_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    texts = ["RENAME b c", "RENAME a b", "SET a 1", "SET b 2", "SET d 3", "SET e 4"]
+    assert fits_unanswered(monkeypatch, texts, {"b": "2", "c": "1", "e": "4"})
+
+
 @pytest.mark.parametrize(("start_ms", "replies"), [(1000, [1]), (1950, [1, 0]), (3000, [0])])
 def test_hash_expires_with_its_last_field_during_or_before_a_round(start_ms: int, replies: list[int]) -> None:
     model, rules = Model(), Rules(1000, 1100, {}, False, frozenset(), {})

@@ -43,6 +43,7 @@ _ABORTED = b"-EXECABORT \r\n"
 _SUMMED = frozenset({b"DEL", b"UNLINK", b"EXISTS", b"TOUCH"})
 _GATHERED = frozenset({b"MGET", b"JSON.MGET"})
 _ON_ALL_KEYS = LISTINGS | FLUSHES | SORTS | {b"SWAPDB"}
+_ALL_LIBRARIES = b"FUNCTION"
 
 
 class WrongReply(Exception):
@@ -108,7 +109,12 @@ class Action:
         uses_functions = any(
             command[0].upper().startswith((b"FCALL", b"FUNCTION")) for command in self.commands
         )
-        return words & known | ({b"FUNCTION"} if uses_functions else set())
+        return words & known | ({_ALL_LIBRARIES} if uses_functions else set())
+
+
+def name_of_key(key: Key) -> bytes:
+    """Return the name that stands for a key in `Action.names`."""
+    return _ALL_LIBRARIES if key[0] == LIBRARIES else key[1]
 
 
 def _may_write(words: Words) -> bool:

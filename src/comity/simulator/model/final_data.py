@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cache
 from itertools import islice
 
@@ -32,13 +33,22 @@ class FinalData:
 
     def difference(self, data: Data) -> str | None:
         """Return how the model's `data` differs, or None if it does not."""
+        return next((self._compare(key, data.get(key)) for key in self.wrong_keys(data)), None)
+
+    def wrong_keys(self, data: Data) -> Iterator[Key]:
+        """Return the keys at which the model's `data` differs, in order."""
         after = self._history.after
         keys = [
             key
             for key in data.keys() | after.keys()
             if key[0] != RECEIPTS and data.get(key) != after.get(key)
         ]
-        return next(filter(None, (self._compare(key, data.get(key)) for key in sorted(keys))), None)
+        return (key for key in sorted(keys) if self._compare(key, data.get(key)))
+
+    def is_approached(self, key: Key, old: Data, new: Data) -> bool:
+        """Return whether a key has changed to its final value, or to a prefix of it."""
+        stored, final = new.get(key), self._history.after.get(key)
+        return bool(stored and final and stored != old.get(key) and final.content.startswith(stored.content))
 
     def _difference_at(self, key: Key, stored: Stored | None) -> str | None:
         if key[0] == LIBRARIES:

@@ -3,7 +3,8 @@ model the same replies, the same final data, and the changes that the change fee
 
 The search is depth-first and remembers the states that it has seen (Wing and Gong 1993, Lowe 2017). It tries
 the actions in the order of their replies, and reorders only those that share a key (stubborn sets, Valmari
-1990). Sets of actions are bit masks.
+1990). When only actions with unknown outcomes are left, it works on one wrong key at a time, so that the
+orders of independent keys add up and do not multiply. Sets of actions are bit masks.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import NamedTuple
 from comity.formats import resp
 from comity.simulator.commands.differences import mismatch
 from comity.simulator.model import allowed
-from comity.simulator.model.actions import Action, Kind, WrongReply, actions_of
+from comity.simulator.model.actions import Action, Kind, WrongReply, actions_of, name_of_key
 from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import EventMatcher, Progress
 from comity.simulator.model.explanation import describe_round
@@ -137,7 +138,7 @@ class _Search:
         self._known = (1 << sum(action.reply is not None for action in actions)) - 1
         known_names = {key[1] for key in (*history.before, *history.after)}
         known_names.update(key for action in actions for key in action.named_keys())
-        names = [action.names(known_names) for action in self._actions]
+        self._names = names = [action.names(known_names) for action in self._actions]
         self._writers = sum(action.may_write << number for number, action in enumerate(self._actions))
         self._earlier = [0] * len(actions)
         """For each action, the known actions that precede it."""
@@ -218,16 +219,34 @@ class _Search:
                 if fitting and not fitting[0].writes:
                     yield from islice(self._after(number, state), 1)
                     return
-        chosen = left if reorders_all else self._stubborn_set(enabled[0], left)
+        if not (reorders_all or left & self._known) and (wrong := [*self._final_data.wrong_keys(state.data)]):
+            yield from self._toward_final_data(wrong, state, left)
+            return
+        chosen = left if reorders_all else self._stubborn_set(1 << enabled[0], left)
         for number in enabled:
             if chosen >> number & 1:
                 yield from self._after(number, state)
         if not left & self._known:
             yield state._replace(done=state.done | 1 << enabled[0])
 
-    def _stubborn_set(self, first: int, left: int) -> int:
-        """Return actions of which one can come next in any order that fits."""
-        chosen, unexamined = 1 << first, [first]
+    def _toward_final_data(self, wrong: list[Key], state: _State, left: int) -> list[_State]:
+        """Return the next states when no action has to happen, except to change the `wrong` keys.
+
+        Any one of these keys will do. That with the fewest actions shows a dead end soonest.
+        """
+        key = min(wrong, key=lambda each: self._users(each, left).bit_count())
+        chosen = self._stubborn_set(self._users(key, left), left)
+        states = (after for number in _members(chosen) for after in self._after(number, state))
+        return sorted(states, key=lambda each: not self._final_data.is_approached(key, state.data, each.data))
+
+    def _users(self, key: Key, left: int) -> int:
+        """Return the actions in `left` that may use a key."""
+        name = name_of_key(key)
+        return sum(1 << at for at in _members(left) if (names := self._names[at]) is None or name in names)
+
+    def _stubborn_set(self, required: int, left: int) -> int:
+        """Return actions of which one can come next in any order that fits and has one of the `required`."""
+        chosen, unexamined = required, list(_members(required))
         while unexamined:
             number = unexamined.pop()
             if waits_for := self._earlier[number] & left:
