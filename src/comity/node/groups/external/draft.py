@@ -49,11 +49,11 @@ from comity.store.sessions.client_sessions import ClientRow, SessionTable, encod
 from comity.store.state.context import CommandContext
 from comity.store.state.deletions import Deletions
 from comity.store.types.streams.read_options import option_value
-from comity.store.types.streams.state import metadata_of
+from comity.store.types.streams.state import last_seen_ms
 from comity.store.values.balance import fits
 from comity.store.values.node import Node
 from comity.store.values.rows import ROW_BITS, Rows, decode, unpack_node
-from comity.store.values.value import STREAM, Value
+from comity.store.values.value import Value
 
 WATCH_LIFETIME_MS = 20 * 60_000
 """How long the row of a WATCH is kept. A WATCH renews one that has less than half of this left."""
@@ -233,7 +233,8 @@ class Draft(RegisterContext):
     def _read_group(self, protocol: int, args: list[bytes], keys: Sequence[bytes]) -> bytes:
         """Execute XREADGROUP. An empty attempt of a blocked client is safe to repeat, so it is no write."""
         since_ms = self.now_ms - SEEN_TIME_STEP_MS
-        fresh = [key for key in keys if key not in self.dirty and _seen_ms(self.load(key), args) > since_ms]
+        unchanged = [key for key in keys if key not in self.dirty]
+        fresh = [key for key in unchanged if last_seen_ms(self.load(key)[0], *args[2:4]) > since_ms]
         reply = execute(self, args)
         if reply == resp.null_array(protocol) and option_value(args, b"BLOCK") is not None:
             self.has_written = False
@@ -431,13 +432,3 @@ class Draft(RegisterContext):
     def _on_deleted(self, key: bytes) -> None:
         if self.surroundings.abilities.transaction_rows:
             self.bookkeeping[watch_place(key)] = None
-
-
-def _seen_ms(cell: Cell, args: list[bytes]) -> int:
-    """Return when a stream has last seen the consumer of an XREADGROUP, or 0."""
-    value = cell[0]
-    if not (isinstance(value, Value) and value.kind is STREAM):
-        return 0
-    group = metadata_of(value).groups.get(args[2])
-    consumer = group.consumers.get(args[3]) if group is not None else None
-    return 0 if consumer is None else consumer.seen_ms

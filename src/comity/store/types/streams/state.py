@@ -258,3 +258,12 @@ def in_whole_nodes(count: int, length: int, added: int) -> int:
     if 0 < count < length:
         count -= (added - length + count) % NODE_ENTRIES
     return count if count > 0 else 0  # noqa: FURB136 - `max` is slower
+
+
+def last_seen_ms(value: object, group_name: bytes, consumer_name: bytes) -> int:
+    """Return when a stream has last seen a consumer. Return 0 if it has not, or the value is no stream."""
+    if not (isinstance(value, Value) and value.kind is STREAM):
+        return 0
+    group = metadata_of(value).groups.get(group_name)
+    consumer = group.consumers.get(consumer_name) if group is not None else None
+    return 0 if consumer is None else consumer.seen_ms
