@@ -63,11 +63,11 @@ def test_full_collection_waits_a_while_for_large_requests(
 
 def test_caches_shrink_near_the_budget_and_grow_back(monkeypatch: pytest.MonkeyPatch) -> None:
     pool = CachePool(800, list)
-    governor = memory.CacheGovernor(1000, pool)
+    caches = memory.CacheGovernor(1000, pool)
     for used, limit in ((750, 800), (900, 100), (750, 100), (500, 800)):
         monkeypatch.setattr(memory, "anonymous_bytes", Mock(return_value=used))
         for _ in range(10):
-            governor.poll()
+            caches.poll()
         assert pool.limit_bytes == limit
 
 
@@ -83,20 +83,20 @@ def test_room_is_made_only_for_a_request_that_needs_it(
 
 
 def test_heap_is_trimmed_again_only_after_growth(monkeypatch: pytest.MonkeyPatch) -> None:
-    governor, trim = memory.CacheGovernor(1000, CachePool(800, list)), Mock()
+    caches, trim = memory.CacheGovernor(1000, CachePool(800, list)), Mock()
     monkeypatch.setattr(memory, "trim_heap", trim)
     for used, trims in ((790, 0), (810, 1), (820, 1), (850, 2)):
         monkeypatch.setattr(memory, "anonymous_bytes", Mock(return_value=used))
-        governor.on_long_turn()
+        caches.on_long_turn()
         assert trim.call_count == trims
 
 
 def test_freed_memory_is_trimmed_whenever_the_next_copies_need_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    governor, trim = memory.CacheGovernor(1000, CachePool(800, list)), Mock()
+    caches, trim = memory.CacheGovernor(1000, CachePool(800, list)), Mock()
     monkeypatch.setattr(memory, "trim_heap", trim)
     monkeypatch.setattr(memory, "anonymous_bytes", lambda: 700)
     for size, trims in ((30, 0), (40, 1), (40, 2)):
-        governor.on_freed(size)
+        caches.on_freed(size)
         assert trim.call_count == trims
 
 
@@ -104,12 +104,12 @@ def test_freed_memory_is_trimmed_whenever_the_next_copies_need_room(monkeypatch:
 def test_only_a_huge_request_asks_for_other_memory_and_once_per_poll(
     monkeypatch: pytest.MonkeyPatch, size: int, is_huge: bool
 ) -> None:
-    governor = memory.CacheGovernor(1000, CachePool(800, list))
+    caches = memory.CacheGovernor(1000, CachePool(800, list))
     monkeypatch.setattr(memory, "anonymous_bytes", lambda: 750)
     monkeypatch.setattr(memory, "trim_heap", Mock())
     for _ in range(2):
-        assert [governor.make_room(0, size), governor.make_room(0, size)] == [is_huge, False]
-        governor.poll()
+        assert [caches.make_room(0, size), caches.make_room(0, size)] == [is_huge, False]
+        caches.poll()
 
 
 @pytest.mark.parametrize(
