@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from benchmarks.cliffs.connection import Command, flat
 from benchmarks.cliffs.servers import Server
-from benchmarks.stalls.collection_rows import members
+from benchmarks.stalls.collection_rows import ARGUMENTS, members
 from benchmarks.stalls.rows import DataSet, Size, load, member, read, write
 from comity.node import NodeLimits
 
@@ -75,6 +75,7 @@ KEYS = DataSet(
         write("FUNCTION LOAD of 1 MB", lambda size: [("FUNCTION", "LOAD", "REPLACE", _library(size))]),
         read("FCALL last 0", before=_load_library),
         write("MSET of every key", lambda size: _mset(range(size.elements))),
+        write("MSET of 1,050,000 keys", lambda size: _mset(range(size.of(ARGUMENTS // 2)))),
         write("FLUSHDB"),
     ],
 )

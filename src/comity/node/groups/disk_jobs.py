@@ -457,6 +457,8 @@ class StorageJobs:
             job = group.machine.begin_flush(self.context.format)
             if job is not None:
                 flushes.append((group, job))
+        # The engine's thread has its own heap, so it cannot reuse what the commands have freed.
+        self.context.memory.note_freed(max(self._flushing_bytes, self._flushing_memory_bytes))
         logged = self.wal.bytes_written
         erasures: list[_QueuedJob] = []
         if sync and self._erasures and not self.replicas[0].installing_snapshot:

@@ -10,7 +10,7 @@ Only values are replicated. A payload stays on the node that received the reques
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from struct import Struct
 
@@ -28,8 +28,8 @@ from comity.store.payloads.reclaim import Reclaim
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.context import CommandContext
+from comity.store.state.created_keys import CreatedKeys
 from comity.store.state.expiry import ExpiryIndex
-from comity.store.state.write_back_cache import CreatedKeys
 from comity.store.types.write_options import READING_SET_OPTIONS
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms, last_expiry_ms
 from comity.store.values.records import KIND_STRING
@@ -146,7 +146,7 @@ class _NullCreatedKeys(CreatedKeys):
     def add(self, key: bytes) -> None:
         """Ignore the key."""
 
-    def add_all(self, keys: Sequence[bytes]) -> None:
+    def add_all(self, keys: Iterable[bytes], hashes: Iterable[bytes]) -> None:
         """Ignore the keys."""
 
 

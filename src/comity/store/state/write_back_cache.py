@@ -8,12 +8,10 @@ stale copy in hot or cold, so a write updates only one dict.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, filterfalse, groupby, islice, takewhile
-from operator import add, itemgetter, lt
+from operator import itemgetter, lt
 from typing import Any
 
 from xxhash import xxh3_64_digest
@@ -24,6 +22,7 @@ from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.staged import StagedEngine
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.state.change_feed import UNWATCHED
+from comity.store.state.created_keys import CreatedKeys
 from comity.store.state.key_filter import KeyFilter
 from comity.store.values.records import decode_cell, encode_cell
 from comity.store.values.rows import STEPS_PER_REPORT, Rows
@@ -32,76 +31,10 @@ LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
 """A record from the engine has an int object of its own for its log index. Written records share one."""
 COLLECTION_OVERHEAD_BYTES = 600
 """The memory of the Python objects of a collection and its trees, which `Value.size` leaves out."""
+MAX_PREFETCHED_KEYS = 250_000
+"""More keys would not stay in the cache, and loading them together takes about 200 bytes for each."""
 
 ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
-
-
-class CreatedKeys:
-    """Keys created since a flush, which scans must merge with the engine's keys.
-
-    They are bucketed by the first byte of their hash and sorted lazily, one bucket at a time, because sorting
-    them all at once would stall the event loop.
-    """
-
-    __slots__ = ("_buckets", "_sorted_lengths")
-
-    def __init__(self) -> None:
-        self._buckets: defaultdict[int, list[bytes]] = defaultdict(list)
-        self._sorted_lengths: dict[int, int] = {}
-        """The length of each bucket when it was sorted, so that the next page of a scan need not sort it."""
-
-    def add(self, key: bytes) -> None:
-        """Record a newly created key. Duplicates are allowed."""
-        place = xxh3_64_digest(key) + key
-        self._buckets[place[0]].append(place)
-
-    def add_hashed(self, places: Iterable[bytes]) -> None:
-        """Record newly created keys, each given as xxh3_64(key) || key."""
-        buckets = self._buckets
-        for place in places:
-            buckets[place[0]].append(place)
-
-    def discard(self, place: bytes) -> None:
-        """Forget a deleted key that `hashed_keys_from` has just yielded, so that later scans skip it."""
-        if part := self._buckets.get(place[0]):
-            at = bisect_left(part, place)
-            if part[at : at + 1] == [place]:
-                del part[at]
-                self._sorted_lengths.pop(place[0], None)
-            if not part:
-                del self._buckets[place[0]]
-
-    def __bool__(self) -> bool:
-        return bool(self._buckets)
-
-    def joined(self, other: CreatedKeys) -> CreatedKeys:
-        """Return an independent collection of the keys of both."""
-        both = CreatedKeys()
-        for number, part in chain(self._buckets.items(), other._buckets.items()):
-            both._buckets[number] += part
-        return both
-
-    def hashed_keys(self) -> Iterator[bytes]:
-        """Yield xxh3_64(key) || key in no particular order, possibly with duplicates."""
-        return chain.from_iterable(self._buckets.values())
-
-    def highest_hash(self) -> bytes:
-        """Return the highest hash of a key, or b"" if there is no key."""
-        buckets = self._buckets
-        return max(buckets[max(buckets)])[: layout.HASH_BYTES] if buckets else b""
-
-    def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
-        """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
-        return chain.from_iterable(self._sorted_buckets_from(start))
-
-    def _sorted_buckets_from(self, start: bytes) -> Iterator[list[bytes]]:
-        for number in range(start[0], 256):
-            part = self._buckets.get(number)
-            if part is not None:
-                if self._sorted_lengths.get(number) != len(part):
-                    part.sort()
-                    self._sorted_lengths[number] = len(part)
-                yield part[bisect_left(part, start) :]
 
 
 class WriteBackCache:
@@ -227,6 +160,8 @@ class WriteBackCache:
         """Load the records of the uncached `keys` together, if there are at least `min_count`."""
         if not self.highest_evicted_hash:
             return
+        if len(keys) > MAX_PREFETCHED_KEYS and not self.rows.reader.speed.is_slow():
+            keys = keys[:MAX_PREFETCHED_KEYS]
         wanted = list(filterfalse(self.dirty.__contains__, dict.fromkeys(keys)))
         if self.rows.reader.hold_counts:
             hot, cold = self.hot, self.cold
@@ -297,7 +232,7 @@ class WriteBackCache:
         self.dirty_bytes += size
         self.weight += weight + KEY_OVERHEAD_BYTES * len(keys)
         self.dirty.update(added)
-        self.created_keys.add_hashed(map(add, hashes, keys))
+        self.created_keys.add_all(keys, hashes)
         return True
 
     def stage_new(self, keys: Sequence[bytes], records: list[bytes], value_bytes: int) -> bool:
@@ -508,7 +443,8 @@ class WriteBackCache:
         self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
         self.dirty_bytes = 0
         self.rows.begin_flush()
-        self._note_stored(self.created_keys.hashed_keys(), self.created_keys.highest_hash())
+        highest_hash = self.created_keys.highest_hash()  # This sorts a bucket, so it comes first.
+        self._note_stored(self.created_keys.hashes(), highest_hash)
         self.flushing_created, self.created_keys = self.created_keys, CreatedKeys()
         return self.flushing
 

@@ -32,4 +32,4 @@ def test_scan_forgets_deleted_keys_and_finds_them_once_they_exist_again():
         assert client("MSET " + " ".join(f"{key} v" for key in keys)) == OK
         client("DEL " + " ".join(keys[kept:]))
         assert {place[8:].decode() for place, _ in state.walk()} == set(keys[:kept])
-        assert len([*state.created_keys.hashed_keys()]) == kept
+        assert len([*state.created_keys.hashes()]) == kept

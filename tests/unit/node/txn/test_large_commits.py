@@ -58,6 +58,14 @@ def test_log_entry_is_the_only_lasting_copy_of_a_prepare(client, monkeypatch, co
         tracemalloc.stop()
     assert held["encode_frame"] < 3.3
     assert held["prepare"] < 3.8  # The entry's decoded batch is alive too.
+    assert round(freed[0] / SIZE) == 1
+
+
+@pytest.mark.slow
+def test_large_flush_first_returns_the_memory_that_its_commands_have_freed(client):
+    host, freed = client.cluster.hosts[1], []
+    host.context.memory.free_listeners.append(freed.append)
+    host.jobs.sync()
     assert [round(size / SIZE) for size in freed] == [1]
 
 
