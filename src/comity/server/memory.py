@@ -68,6 +68,11 @@ def tune_allocator(budget_bytes: int) -> None:
     limit_malloc_arenas(max(MIN_ARENAS, min(MAX_ARENAS, budget_bytes // BUDGET_BYTES_PER_ARENA)))
 
 
+def has_room(budget_bytes: int, needed_bytes: int = 0) -> bool:
+    """Return whether the process could grow by `needed_bytes` and stay within `HIGH_WATER`."""
+    return anonymous_bytes() + needed_bytes <= HIGH_WATER * budget_bytes
+
+
 class CacheGovernor:
     """Shrinks the key caches while the process is close to its budget, whatever has taken the memory."""
 
@@ -97,7 +102,7 @@ class CacheGovernor:
         Return True if the request is so large that other memory should be freed too, at most once per `poll`.
         """
         needed_bytes = REQUEST_COPIES * size + ARGUMENT_OVERHEAD_BYTES * arguments
-        if self._has_room(needed_bytes):
+        if has_room(self._budget_bytes, needed_bytes):
             return False
         is_first = not self._trimmed_bytes
         self._resize(1)  # Even if they are small already, a flush may have refilled them.
@@ -115,11 +120,8 @@ class CacheGovernor:
         """Trim the heap if the further copies of a request need the room. They are too large to use the many
         small blocks that it has freed.
         """
-        if not self._has_room(REQUEST_COPIES * size):
+        if not has_room(self._budget_bytes, REQUEST_COPIES * size):
             self._trim()
-
-    def _has_room(self, needed_bytes: int) -> bool:
-        return anonymous_bytes() + needed_bytes <= HIGH_WATER * self._budget_bytes
 
     def _trim_if_grown(self) -> None:
         if anonymous_bytes() > self._trimmed_bytes + self._budget_bytes // TRIM_DIVISOR:
@@ -136,7 +138,7 @@ class CacheGovernor:
     @property
     def is_tight(self) -> bool:
         """Whether the process is above `HIGH_WATER`."""
-        return not self._has_room(0)
+        return not has_room(self._budget_bytes)
 
 
 class MemoryReclaimer:

@@ -37,7 +37,14 @@ from comity.server.export_processes import ExportProcesses
 from comity.server.headroom import Headroom
 from comity.server.joining import choose_cluster_key, remember_choice
 from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
-from comity.server.memory import RECLAIM_INTERVAL_S, CacheGovernor, MemoryReclaimer, tune_allocator, tune_gc
+from comity.server.memory import (
+    RECLAIM_INTERVAL_S,
+    CacheGovernor,
+    MemoryReclaimer,
+    has_room,
+    tune_allocator,
+    tune_gc,
+)
 from comity.server.memory_budget import BLOCK_CACHE_BYTES
 from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
@@ -421,11 +428,13 @@ class Node:
         from comity.store.engines.rocksdb import MEMORY_TABLE_FLUSH_BYTES, RocksEngine
 
         budget = self.settings.budget
+        total_bytes = budget.total_bytes
         return RocksEngine(
             path,
             budget.cache_bytes(self.settings.block_cache_bytes, BLOCK_CACHE_BYTES),
-            scaled_cache_bytes(MEMORY_TABLE_FLUSH_BYTES, budget.total_bytes),
+            scaled_cache_bytes(MEMORY_TABLE_FLUSH_BYTES, total_bytes),
             self._max_open_table_files,
+            lambda: not has_room(total_bytes),
         )
 
     def _encrypted(self, engine: Engine) -> Engine:

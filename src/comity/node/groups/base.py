@@ -86,6 +86,8 @@ class GroupHandle:
     """Whether this replica has ever had a request with a ticket."""
     has_locks = False
     """Whether cross-shard transactions hold locks on any of the group's keys."""
+    prepared_bytes = 0
+    """The size of the writes that those transactions will apply if they commit."""
 
     def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
         self.context = context

@@ -51,6 +51,11 @@ LARGE_FLUSH_BYTES, FLUSH_SLOTS = 1 << 20, 5
 into `FLUSH_SLOTS` wall-clock slots, and each node flushes in the slot that its ID selects. The other replicas
 can form a quorum meanwhile.
 """
+LARGE_VOTE_BYTES = 8 << 20
+"""A flush waits for the decision on prepared writes of this size. It would store them as one record, which
+the engine copies five times.
+"""
+DECISION_WAIT_NS, MAX_DECISION_WAITS = 100_000_000, 10
 FREE_DISK_DIVISOR = 4
 """Backlogs take at most the disk space that is free without them, divided by this."""
 MAX_JOINED_JOBS = 16
@@ -117,6 +122,8 @@ class StorageJobs:
     _flush_due_ns: int = NEVER
     _sync_is_wanted: bool = False
     """Whether the next flush must be synced."""
+    _decision_waits: int = 0
+    """How often the next flush has been postponed; see `LARGE_VOTE_BYTES`."""
     _flush_check_needed: bool = False
     """Whether the next `tick` must check if a flush or a sync is needed, even if none is due yet."""
     _applied_bytes: int = 0
@@ -417,7 +424,11 @@ class StorageJobs:
             else SCATTERED_FLUSH_FACTOR * bounds.flush_bytes
         )
         if sync or much or (late and dirty) or self.at_unflushed_limit:
-            self._flush(sync)
+            if self._awaits_decision():
+                self._decision_waits += 1
+                self._flush_due_ns = self.context.now_ns + DECISION_WAIT_NS
+            else:
+                self._flush(sync)
         elif late:
             self._flush_due_ns = NEVER
         elif dirty >= LARGE_FLUSH_BYTES:
@@ -425,6 +436,14 @@ class StorageJobs:
             own_ns = interval_ns * (2 * context.node % FLUSH_SLOTS) // FLUSH_SLOTS
             wait_ns = (own_ns - context.wall_ms * 1_000_000) % interval_ns
             self._flush_due_ns = min(self._flush_due_ns, context.now_ns + wait_ns)
+
+    def _awaits_decision(self) -> bool:
+        return (
+            self._applied_bytes >= LARGE_VOTE_BYTES
+            and self._decision_waits < MAX_DECISION_WAITS
+            and not self.at_unflushed_limit
+            and sum([group.prepared_bytes for group in self.replicas.values()]) >= LARGE_VOTE_BYTES
+        )
 
     def sync(self) -> None:
         """Start a flush and a sync of everything applied so far, unless a flush is in progress."""
@@ -445,7 +464,7 @@ class StorageJobs:
         """Queue a job that writes the dirty keys of all replicas, except those that are installing a
         snapshot. With `sync`, the job also makes them durable.
         """
-        self._flushing = True
+        self._flushing, self._decision_waits = True, 0
         self._sync_is_wanted &= not sync
         self._flush_due_ns, self._check_at_bytes = NEVER, 0
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
@@ -458,7 +477,7 @@ class StorageJobs:
             if job is not None:
                 flushes.append((group, job))
         # The engine's thread has its own heap, so it cannot reuse what the commands have freed.
-        self.context.memory.note_freed(max(self._flushing_bytes, self._flushing_memory_bytes))
+        self.context.memory.note_freed(size := max(self._flushing_bytes, self._flushing_memory_bytes))
         logged = self.wal.bytes_written
         erasures: list[_QueuedJob] = []
         if sync and self._erasures and not self.replicas[0].installing_snapshot:
@@ -479,6 +498,7 @@ class StorageJobs:
             for group, job in flushes:
                 group.machine.end_flush(job)
                 self.context.dirty_groups[group.key] = None  # It may have waited for this to apply more.
+            self.context.memory.note_freed(size)
             if sync:
                 self._wal_bytes_at_sync = logged
                 self._queued_jobs.extend(erasures)

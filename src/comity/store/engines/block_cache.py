@@ -49,6 +49,11 @@ class BlockCache:
             iterator.seek(table["start_key"] or b"")
         self.rebalance(database)
 
+    def clear(self) -> None:
+        """Evict all blocks that are not in use."""
+        self.cache.set_capacity(0)
+        self.cache.set_capacity(self._budget_bytes - self.reserved_bytes)
+
     def rebalance(self, database: Rdict) -> None:
         """Resize the cache, and choose the form of new tables. Call this when the tables may have changed."""
         budget = self._budget_bytes

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import cast
@@ -78,6 +78,9 @@ FLUSH_AT_ONCE_SLICE_BYTES = 1 << 20
 """A write with a slice this large is flushed at once, because keeping a replay copy would double
 its memory.
 """
+
+ROOM_CHECKS = 16
+"""How often a write that overfills the memtable asks whether memory is short."""
 
 MAX_OPENING_BYTES = 8 << 20
 """The most disk space that opening a database needs, apart from the replayed writes."""
@@ -168,8 +171,10 @@ class RocksEngine:
         block_cache_bytes: int | None = None,
         flush_bytes: int | None = None,
         open_tables: int = OPEN_TABLE_FILES,
+        is_memory_short: Callable[[], bool] = bool,
     ) -> None:
         self.path = path
+        self._is_memory_short = is_memory_short
         if block_cache_bytes is None:
             block_cache_bytes = scaled_cache_bytes(BLOCK_CACHE_BYTES)
         if flush_bytes is None:
@@ -269,6 +274,8 @@ class RocksEngine:
         piece: list[tuple[bytes, bytes | None]] = []
         while clear or (piece := list(islice(remaining, SLICE_PUTS))):
             size = _size_of(piece)
+            if written <= self._flush_bytes < written + size:
+                self._make_room()
             written += size
             flush_at_once = flush_at_once or size >= FLUSH_AT_ONCE_SLICE_BYTES or written >= self._flush_bytes
             if flush_at_once:
@@ -281,14 +288,22 @@ class RocksEngine:
         if self._written_bytes and self._written_bytes + written > self._flush_bytes:
             self._flush_memory_table()
         batches.reverse()
+        step = 1 + len(batches) // ROOM_CHECKS
         while batches:  # Pop each batch, to free its memory once it is in the memtable.
             self._write(batches.pop())
+            if written > self._flush_bytes and not len(batches) % step:
+                self._make_room()  # The memtable's blocks are too large to reuse the batches' memory.
             time.sleep(SLICE_PAUSE_SECONDS)
         self._written_bytes += written
         self._unsynced_writes += packed
         if flush_at_once:
             self._flush_memory_table()
         if only_clears:  # A group was erased, typically after a migration whose buffers are now free.
+            trim_heap()
+
+    def _make_room(self) -> None:
+        if self._is_memory_short():
+            self._block_cache.clear()
             trim_heap()
 
     def _flush_memory_table(self) -> None:

@@ -7,6 +7,7 @@ from tests.support import memory_cluster
 from tests.support.memory_client import OK, Client, started
 
 from comity.formats import wal
+from comity.node.groups import disk_jobs
 from comity.node.groups.log import batching, proposer
 from comity.node.runtime.errors import INDETERMINATE
 from comity.node.txn.commit.coordinator import TxnCoordinator
@@ -67,6 +68,19 @@ def test_large_flush_first_returns_the_memory_that_its_commands_have_freed(clien
     host.context.memory.free_listeners.append(freed.append)
     host.jobs.sync()
     assert [round(size / SIZE) for size in freed] == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("max_waits", "is_stored"), [(disk_jobs.MAX_DECISION_WAITS, False), (0, True)])
+def test_flush_waits_a_while_for_the_decision_on_a_large_vote(client, monkeypatch, max_waits, is_stored):
+    monkeypatch.setattr(disk_jobs, "LARGE_VOTE_BYTES", SIZE // 2)
+    monkeypatch.setattr(disk_jobs, "MAX_DECISION_WAITS", max_waits)
+    jobs, prepare, encode, sizes = client.cluster.hosts[1].jobs, TxnTable.prepare, TxnTable.encode, []
+    monkeypatch.setattr(TxnTable, "prepare", lambda *args: (prepare(*args), jobs.sync_soon()))
+    monkeypatch.setattr(TxnTable, "encode", lambda table: sizes.append(len(data := encode(table))) or data)
+    assert client("MOVE list 1") == 1
+    client.cluster.run(300)
+    assert (max(sizes) > SIZE) == is_stored
 
 
 @pytest.mark.slow

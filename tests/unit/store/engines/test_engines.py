@@ -7,7 +7,7 @@ import os
 import resource
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -190,6 +190,19 @@ def test_writes_survive_clean_close(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     assert engine.get(b"a") == b"1"
     engine.close()
+
+
+@pytest.mark.parametrize(
+    ("is_short", "count", "trims"), [(True, 2000, True), (False, 2000, False), (True, 9, False)]
+)
+def test_large_write_makes_room_only_if_memory_is_short(tmp_path, monkeypatch, is_short, count, trims):
+    trimmed, puts = [], [(b"%05d" % number, bytes(100)) for number in range(count)]
+    monkeypatch.setattr("comity.store.engines.rocksdb.trim_heap", lambda: trimmed.append(None))
+    with closing(RocksEngine(str(tmp_path), 1 << 20, 50_000, is_memory_short=lambda: is_short)) as engine:
+        engine.write(puts)
+        assert content(engine) == dict(puts)
+        assert engine.block_cache_bytes == 1 << 20
+    assert bool(trimmed) == trims
 
 
 def test_memtables_are_flushed_only_between_writes(tmp_path: Path) -> None:
