@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import hiredis
+
 from benchmarks.cost.counter import count_bytecodes
 from benchmarks.cost.virtual import virtual_environment
 from comity.server.config import ServerConfig
@@ -46,6 +48,8 @@ class Workload(NamedTuple):
     fill: Commands | None = None
     fill_count: int = ELEMENTS
     is_restricted: bool = False
+    is_transaction: bool = False
+    """Whether each command is sent twice, between MULTI and EXEC."""
 
 
 def _set(number: int) -> Sequence[bytes]:
@@ -101,6 +105,7 @@ WORKLOADS = {
     "zadd_64_clients": Workload(_zadd),
     "set_with_ttl_64_clients": Workload(_set_with_ttl),
     "mixed_64_clients": Workload(_mixed),
+    "transaction_64_clients": Workload(_set, is_transaction=True),
     "script_64_clients": Workload(_add_job, rounds=2, fill_count=128),
     "restricted_script_64_clients": Workload(_add_job, rounds=2, fill_count=128, is_restricted=True),
 }
@@ -113,14 +118,15 @@ class Client(asyncio.Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:
         self.transport = transport
 
-    def send(self, *args: bytes) -> asyncio.Future[bytes]:
+    def send(self, *args: bytes, is_transaction: bool = False) -> asyncio.Future[bytes]:
         self.reply = asyncio.get_running_loop().create_future()
-        bulks = b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
-        self.transport.write(b"*%d\r\n%s" % (len(args), bulks))
+        commands = [(b"MULTI",), args, args, (b"EXEC",)] if is_transaction else [args]
+        self.transport.write(b"".join(map(hiredis.pack_command, commands)))
         return self.reply
 
     def data_received(self, data: bytes) -> None:
-        self.reply.set_result(data)
+        if not data.endswith(b"+QUEUED\r\n"):
+            self.reply.set_result(data)
 
 
 def measure(seed: int = 0) -> dict[str, dict[str, float]]:
@@ -201,7 +207,10 @@ async def _run(workload: Workload, clients: list[Client], first_round: int = 0) 
     start_s = loop.time()
     for round_number in range(workload.rounds):
         numbered = enumerate(clients, (first_round + round_number) * len(clients))
-        for reply in [client.send(*workload.commands(number)) for number, client in numbered]:
+        for reply in [
+            client.send(*workload.commands(number), is_transaction=workload.is_transaction)
+            for number, client in numbered
+        ]:
             await _expect_success(reply)
         await asyncio.sleep(start_s + (round_number + 1) * workload.interval_s - loop.time())
     if workload.rounds < WARM_UP_ROUNDS:  # Unapplied entries would distort the count of a short run.

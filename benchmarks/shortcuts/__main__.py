@@ -81,6 +81,7 @@ MIGRATION = Row("splitting and merging 10,000 keys", plain_set)
 
 LOADS: dict[str, list[Row]] = {
     "direct dispatch": [_row("GET")],
+    "direct transactions": [_row("MULTI, 2 SETs")],
     "fast path": [_row("SET", 1)],
     "linger": [_row("SET")],
     "gathering": [_row("clients on all nodes: SET")],

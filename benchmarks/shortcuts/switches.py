@@ -17,6 +17,7 @@ def _decline_all(_: object, chunks: dict[int, bytes]) -> list[tuple[int, None]]:
 
 SWITCHES: dict[str, dict[str, object]] = {
     "direct dispatch": {"dispatch.direct.DirectDispatch.submit": _decline_all},
+    "direct transactions": {"txn.route.direct.DirectTransactions.submit": lambda _, __, declined: declined},
     "fast path": {"fast_path.entry.FastPath.connect": _nothing},
     "linger": {"groups.log.linger.BatchLinger.on_answered": _nothing},
     "gathering": {"groups.log.gathering.MIN_BUSY_COMMANDS": NEVER},

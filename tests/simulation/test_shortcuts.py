@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
+from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.batched_read_server import BatchedReadServer
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.direct import DirectDispatch
@@ -73,7 +74,7 @@ SHORTCUTS = {
     ),
     "direct dispatch of CLIENT ONCE": Shortcut("crowd", DirectDispatch, "_submit_once", always),
     "direct dispatch with an ACL denial": Shortcut(
-        "crowd", DirectDispatch, "_is_permitted", lambda is_permitted, *_: not is_permitted
+        "crowd", Admission, "is_permitted", lambda is_permitted, *_: not is_permitted
     ),
     "fast path of a forwarded batch": Shortcut("crowd", Leader, "on_forward"),
     "fast path with four voters": Shortcut("first", Leader, "_commit", has_members(4, 0)),

@@ -137,6 +137,7 @@ from comity.node.txn.reply.node_commands import NestedNodeCommands
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.retries import Retries
 from comity.node.txn.route.cross_shard import CrossShardRouter
+from comity.node.txn.route.direct import DirectTransactions
 from comity.node.txn.route.exec import ExecRouter
 from comity.node.txn.route.multi import MultiQueue
 from comity.node.txn.route.pipelines import PipelineCombiner
@@ -354,6 +355,8 @@ class Components:
         self.speculator = ReplicaExecutor(*stage, runner, fetcher, committer, self.blocked_clients)
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
+        views = ViewExecutor(*stage)
+        self.direct_transactions = DirectTransactions(*stage, views)
         execs = ExecRouter(
             *stage,
             databases,
@@ -362,7 +365,7 @@ class Components:
             self.speculator,
             committer,
             self.cross_shard,
-            ViewExecutor(*stage),
+            views,
         )
         self.pipelines = PipelineCombiner(
             *common, order, runner, upcalls.dispatch, lambda: bool(control.catalogue.feeds)
@@ -571,7 +574,13 @@ class Components:
         dispatcher = Dispatcher(self.admission, self.router, executors, gate)
         blocked = self.blocked_clients.waiters, self.feed_readers.readers
         self.client_input = ClientInput(
-            self.context, self.clients, self.access, dispatcher, self.traffic, blocked
+            self.context,
+            self.clients,
+            self.access,
+            dispatcher,
+            self.traffic,
+            blocked,
+            self.direct_transactions.submit,
         )
         proxy_server = ProxyServer(
             *self._common_arguments, self.client_input.dispatch, self.client_input.direct, self.peers

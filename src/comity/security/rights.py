@@ -276,7 +276,7 @@ class Permissions:
         # These two commands wrap another command, which must be checked every time.
         if not whole or command.name in (b"CLIENT", b"COMITY.AT") or scope.databases is not None:
             return
-        if scope.all_keys and scope.all_channels:
+        if (scope.all_keys and scope.all_channels) or command.arity == 1:
             self._always_allowed.add(command.name)
         elif (command.first_key, command.last_key, command.numkeys_at) == (1, 1, 0) and not (
             command.flags & {"streams", "stores"}

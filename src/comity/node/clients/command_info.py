@@ -45,6 +45,7 @@ class CommandInfo:
         "command",
         "failed",
         "first_key",
+        "has_inspected_reply",
         "has_nested_replies",
         "is_direct",
         "is_flush",
@@ -112,6 +113,8 @@ class CommandInfo:
             and not (self.runs_script or self.is_range_command or command.name == b"MEMORY")
         )
         """Whether the command's keys count as hits or misses."""
+        self.has_inspected_reply = self.has_nested_replies or (self.looks_up_keys and self.name != "get")
+        """Whether the statistics need to know more of a reply than whether it is null."""
         self.node_subcommands = NODE_MEMORY_SUBCOMMANDS if command.name == b"MEMORY" else frozenset()
         """The subcommands that the node answers itself, although a group executes the command's others."""
         policies = [tip for tip in command.tips if tip.startswith("request_policy")]

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import product
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 import hiredis
 
@@ -31,7 +31,7 @@ _VARIABLE_LENGTH_COMMANDS = frozenset(
     {"mget", "json.mget", "hmget", "smismember", "zmscore", "geopos", "geohash"}
 )
 """The commands whose reply for a missing key grows with their arguments."""
-_first = itemgetter(0)
+_first, _looks_up_keys = itemgetter(0), attrgetter("looks_up_keys")
 
 
 def has_error(replies: Sequence[bytes]) -> bool:
@@ -134,7 +134,7 @@ class CommandStats:
         self, connection: Connection, queued: Sequence[tuple[CommandInfo, list[bytes]]], reply: bytes
     ) -> None:
         """Count the hits, misses and errors within the reply to EXEC."""
-        if b"\r\n-" not in reply and not any(info.looks_up_keys for info in set(map(_first, queued))):
+        if b"\r\n-" not in reply and not any(map(_looks_up_keys, map(_first, queued))):
             return
         results = _decode(reply)
         if not isinstance(results, list):

@@ -292,7 +292,6 @@ class Connection(msgspec.Struct, eq=False):
             or self.held_commands
             or self.multi.commands is not None
             or self.multi.size_bytes
-            or self.executing_commands
             or self.reply_filter
             or self.recording
             or self.subscriber.subscriptions
@@ -324,6 +323,26 @@ class Connection(msgspec.Struct, eq=False):
             and not (self.closed or self.original_command or self.requeued_count)
         ):
             self.is_plain, self.runs_alone = True, False
+
+    def may_skip_queueing(self) -> bool:
+        """Return whether a transaction would be this idle client's only state. If so, it becomes plain."""
+        multi = self.multi
+        # On the cluster port, the keys of queued commands must share a slot.
+        if self.outstanding or self.on_cluster_port or multi.watches or multi.unconfirmed_watch:
+            return False
+        return self.is_plain or self.become_plain()
+
+    def skip_queueing(
+        self, commands: Sequence[tuple[CommandInfo, list[bytes]]], replies: bytes, now_ns: int, size: int
+    ) -> None:
+        """Record a whole transaction of `size` bytes, just before its EXEC is submitted. The `replies` to
+        MULTI and to the `commands` are sent with the next output.
+        """
+        self.last_input_ns, self.last_command = now_ns, "exec"
+        self.received_bytes += size
+        self.answered_commands += 1 + len(commands)
+        self.output.append(replies)
+        self.executing_commands, self.runs_alone = commands, True
 
     def end_plain(self) -> None:
         """Send the next command and reply along the general path, because a feature may now apply to them."""
@@ -626,6 +645,11 @@ class Connection(msgspec.Struct, eq=False):
         if not self.outstanding:
             multi = None if self.multi.commands is None else copy(self.multi)
             self.checkpoint = Checkpoint(self.answered_commands, self.queue[0], multi)
+
+    def set_exec_checkpoint(self, command: list[bytes]) -> None:
+        """Like `set_checkpoint`, for the EXEC that is outstanding after `skip_queueing`."""
+        self.checkpoint = Checkpoint(self.answered_commands, command, Multi([*self.executing_commands]))
+        self.is_plain = False
 
     def first_unanswered(self) -> list[bytes] | None:
         """Return the command whose reply is due, as the client sent it, or None if it has no checkpoint."""
@@ -946,4 +970,15 @@ def answer_plain(request: Request, reply: bytes, output: list[tuple[int, bytes]]
     connection.answered_commands += 1
     connection.sent_bytes += len(reply)
     output.append((connection.number, reply))
+    return True
+
+
+def answer_plain_exec(request: Request, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
+    """Like `answer_plain`, after `Connection.skip_queueing`. An error in the reply may need rewording."""
+    connection = request.connection
+    if len(reply) > MAX_JOINED_BYTES or b"\r\n-" in reply:
+        return False
+    if not answer_plain(request, b"".join((*connection.output, reply)), output):
+        return False
+    connection.output, connection.runs_alone = [], False
     return True

@@ -11,24 +11,24 @@ from itertools import accumulate, chain, compress, groupby, repeat
 from operator import attrgetter, eq
 
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats
-from comity.node.clients.connection import answer_plain
+from comity.node.clients.connection import answer_plain, answer_plain_exec
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.runtime.context import NodeContext
 
 _name_and_arrival = attrgetter("info", "arrived_ns")
-_commands, _count = attrgetter("commands"), attrgetter("count")
+_commands, _connection, _count = attrgetter("commands"), attrgetter("connection"), attrgetter("count")
 
 
 def deliver_one(
     request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]], context: NodeContext, slow_ns: int
 ) -> bool:
-    """Answer and count a lone request, and return True, unless it is slow, has failed or needs
-    `count_lookups`.
+    """Answer and count a lone request, and return True, unless it is slow, has failed or
+    `has_inspected_reply`.
     """
     info, metrics, took_ns = request.info, context.metrics, context.now_ns - request.arrived_ns
-    if took_ns >= slow_ns or reply[:1] == b"-" or (info.looks_up_keys and info.name != "get"):
+    if took_ns >= slow_ns or reply[:1] == b"-" or info.has_inspected_reply:
         return False
     if not answer_plain(request, reply, output):
         return False
@@ -74,7 +74,9 @@ def deliver_plain(
         if (is_slow := now_ns - arrived_ns >= monitor.threshold_ns) and sampler.wants_slow():
             complete = False
             continue
-        answered = list(map(answer_plain, alike, sent, repeat(output)))
+        answered = list(
+            map(answer_plain_exec if info.has_nested_replies else answer_plain, alike, sent, repeat(output))
+        )
         if not all(answered):
             complete = False
             if not any(answered):
@@ -90,4 +92,7 @@ def deliver_plain(
         elif info.looks_up_keys:
             commands = list(chain.from_iterable(map(_commands, alike)))
             stats.count_lookups(alike[0].connection.database, commands, sent, False)
+        elif info.has_nested_replies:
+            for connection, reply in zip(map(_connection, alike), sent, strict=True):
+                stats.count_transaction(connection, connection.end_exec(), reply)
     return complete

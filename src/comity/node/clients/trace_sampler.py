@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import describe_command, describe_error, error_code
 from comity.node.clients.hot_keys import HotKeys
@@ -79,19 +81,38 @@ class TraceSampler:
             requests = requests[passed:]
         self.countdown -= len(requests)
 
+    def count_down_transactions(self, requests: list[ClientRequest], length: int) -> None:
+        """Like `count_down`, for the EXECs of whole transactions of `length` commands, including MULTI and
+        EXEC. A queued command may be sampled for its key, but a trace covers the transaction.
+        """
+        for request in requests:
+            if length < self.countdown:
+                self.countdown -= length
+                continue
+            queued = request.connection.executing_commands
+            steps = [replace(request, info=info, commands=[args]) for info, args in queued]
+            for step in (request, *steps, request):
+                self.countdown -= 1
+                if self.countdown <= 0:
+                    self._restart_countdown(step)
+            self.sample(request)
+
+    def _restart_countdown(self, request: ClientRequest) -> None:
+        passed, self.countdown = self._countdown_start - self.countdown, self._countdown_start
+        self._commands_since_trace += passed
+        self._commands_since_key_sample += passed
+        # Key sampling costs more than a trace, so a higher trace rate does not increase it.
+        if self._commands_since_key_sample >= KEY_SAMPLE_INTERVAL:
+            self._commands_since_key_sample %= KEY_SAMPLE_INTERVAL
+            self.hot_keys.sample(request)
+
     def sample(self, request: ClientRequest) -> None:
         """Before a request executes, count it for hot key detection if a sample is due, and start its span if
         it is to be traced.
         """
         connection = request.connection
         if self.countdown <= 0:
-            passed, self.countdown = self._countdown_start - self.countdown, self._countdown_start
-            self._commands_since_trace += passed
-            self._commands_since_key_sample += passed
-            # Key sampling costs more than a trace, so a higher trace rate does not increase it.
-            if self._commands_since_key_sample >= KEY_SAMPLE_INTERVAL:
-                self._commands_since_key_sample %= KEY_SAMPLE_INTERVAL
-                self.hot_keys.sample(request)
+            self._restart_countdown(request)
         # Internal connections inherit the span of their client.
         if connection.number < 0:
             return

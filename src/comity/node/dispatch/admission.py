@@ -65,6 +65,13 @@ class Admission:
             return None
         return info
 
+    def is_permitted(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether the ACLs let a command bypass the dispatcher. An exception counts as no."""
+        try:
+            return self.access.denial(connection, info, args) is None
+        except Exception:  # noqa: BLE001 - the general path reports the bug, and closes only this client
+            return False
+
     def command_rejection(
         self, group: GroupHandle, info: CommandInfo, level: str, args: list[bytes] | None = None
     ) -> bytes | None:

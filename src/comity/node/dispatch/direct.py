@@ -3,7 +3,7 @@
 Most input is one keyed command from a client that has nothing outstanding and uses no feature that changes
 how it is dispatched or answered (see `Connection.is_plain`). Such commands are collected into lists of
 similar ones (see `_Alike`), and each list is checked, counted and submitted once. Only ACLs are checked per
-command.
+command. A whole small transaction goes the same way; see `txn.route.direct`.
 
 This path never rejects a command and never makes one wait. It leaves every such decision to `Dispatcher`, by
 declining the command before it has changed anything.
@@ -12,7 +12,7 @@ declining the command before it has changed anything.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from operator import attrgetter, itemgetter
 
 from comity.formats.requests import SINGLE_BYTES, parse_single
@@ -22,13 +22,15 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.clients.own_traffic import note_request_id
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import Admission, is_client_once, request_id_error
-from comity.node.dispatch.reply_forecast import RETURNING_WRITES, ReplyForecast
+from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.replica import LINEARIZABLE
 
 Declined = list[tuple[int, list[bytes] | None]]
 """The connections whose input takes the general path, each with its command if that is already parsed."""
+SubmitTransactions = Callable[[Mapping[int, bytes], Declined], Declined]
+"""Submits the whole transactions among the declined input, and returns the rest."""
 
 _Alike = tuple[GroupHandle, bytes, int, int, str]
 """What commands share if they are checked together: the group, the name, the argument count, the RESP
@@ -45,7 +47,14 @@ _connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("
 class DirectDispatch:
     """Submits the commands of plain connections straight to their groups."""
 
-    def __init__(self, admission: Admission, router: KeyRouter, forecast: ReplyForecast) -> None:
+    def __init__(
+        self,
+        admission: Admission,
+        router: KeyRouter,
+        forecast: ReplyForecast,
+        submit_transactions: SubmitTransactions,
+    ) -> None:
+        self._submit_transactions = submit_transactions
         self.forecast = forecast
         self.admission = admission
         self.router = router
@@ -94,7 +103,7 @@ class DirectDispatch:
                 self._submit_once(info, length - _ONCE_WORDS, requested, arrivals, declined)
             else:
                 declined += [(connection.number, args) for connection, args, _ in arrivals]
-        return declined
+        return declined and self._submit_transactions(chunks, declined)
 
     def submit_proxied(self, connection: Connection, group: GroupHandle) -> bool:
         """Submit the commands that another node has proxied to a log, and return True, if they are small and
@@ -213,9 +222,7 @@ class DirectDispatch:
     def _may_need_room(self, info: CommandInfo, arrivals: list[_Arrival]) -> bool:
         """Return whether one of these writes of this node's clients may have a large reply."""
         connection, args, _ = arrivals[0]
-        if connection.number < 0 or not (
-            info.name in RETURNING_WRITES or (info.name == "set" and len(args) > 3)
-        ):
+        if connection.number < 0 or not may_return_values(info, len(args)):
             return False
         return not all(map(self.forecast.may_bypass, map(_connection, arrivals), map(_args, arrivals)))
 
@@ -226,7 +233,7 @@ class DirectDispatch:
         clients, now_ns, name, kind = self.clients, self.context.now_ns, info.label, info.kind or LOG
         requests = []
         for connection, args, size in arrivals:
-            if connection.login.needs_acl_check and not self._is_permitted(connection, info, args):
+            if connection.login.needs_acl_check and not self.admission.is_permitted(connection, info, args):
                 declined.append((connection.number, args))
                 continue
             connection.last_input_ns = now_ns
@@ -248,10 +255,3 @@ class DirectDispatch:
             for request in requests:
                 clients.audit.record_commands(request)
         group.submit_all(requests)
-
-    def _is_permitted(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
-        """Return whether the ACLs allow a command. An exception counts as no, so the command is declined."""
-        try:
-            return self.admission.access.denial(connection, info, args) is None
-        except Exception:  # noqa: BLE001 - the general path reports the bug, and closes only this client
-            return False

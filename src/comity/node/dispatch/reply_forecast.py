@@ -9,7 +9,7 @@ such command runs alone, to find that out.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, product
+from itertools import chain, product, starmap
 from operator import itemgetter
 
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo, without_once
@@ -81,12 +81,17 @@ class ReplyForecast:
         command = self._parse(args)
         if command is None or not _returns_values(*command):
             return True
+        return self._is_predictable(connection) and self._reply_bytes(connection, *command) <= SMALL_BYTES
+
+    def transaction_may_bypass(self, connection: Connection, commands: Sequence[_Command]) -> bool:
+        """Like `may_bypass`, for a whole transaction."""
+        if not any(starmap(_returns_values, commands)):
+            return True
+        return self._is_predictable(connection) and self._transaction(connection, commands)[1] <= SMALL_BYTES
+
+    def _is_predictable(self, connection: Connection) -> bool:
         _learn(connection)
-        return (
-            not self._room.is_full
-            and connection.forecast.reply_bytes is not None
-            and self._reply_bytes(connection, *command) <= SMALL_BYTES
-        )
+        return not self._room.is_full and connection.forecast.reply_bytes is not None
 
     def _reserve(self, connection: Connection, size: int) -> bool:
         needs_room = connection.number > 0 and (size > SMALL_BYTES or self._room.is_called(connection.number))
@@ -179,6 +184,11 @@ def _has_sender(connection: Connection) -> bool:
     """Return whether a connection has the whole requests of a client, of this node or of another."""
     is_proxied = connection.proxied_group != NO_GROUP
     return connection.number > 0 or (is_proxied and not (connection.is_subrequest or connection.is_internal))
+
+
+def may_return_values(info: CommandInfo, length: int) -> bool:
+    """Return False if no data command with this name and number of arguments returns stored data."""
+    return info.kind == READ or info.name in RETURNING_WRITES or (info.name == "set" and length > 3)
 
 
 def _returns_values(info: CommandInfo, args: list[bytes]) -> bool:

@@ -55,6 +55,10 @@ class RequestLimits:
         room = min(self._bounds.waiting_bytes, MAX_STORED_BYTES) - buffered_bytes
         return max(room, self.reply_room(buffered_bytes))
 
+    def allows_transaction(self, commands: int, size_bytes: int) -> bool:
+        """Return whether a transaction may queue this much."""
+        return commands <= self.transaction_commands and size_bytes <= self.transaction_bytes
+
     def apply_to(self, parser: RequestParser) -> None:
         """Give the parser of an authenticated connection these limits."""
         parser.set_limits(

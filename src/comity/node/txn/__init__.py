@@ -14,6 +14,7 @@ can are executed by the groups, during the commit. Groups also check the version
     Transaction                               execute      validate     commit
     MULTI in one group                        -            -            one_group
       the same, if it is long and only reads  on_view      -            -
+      the same, if it is small and whole      -            -            route/direct
     script in one group, or MULTI with one    replica      read_sets    one_group
       the same, if it writes nothing          replica      read_only    -
     MSET, or MULTI with a group per command   -            -            coordinator

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
-from comity.node.clients.connection import NO_GROUP
+from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.groups.base import GroupHandle
@@ -173,6 +173,11 @@ class Retries:
             return [convert(replies[0])]
         self.order.requeue(txn)
         return None
+
+    def after_direct_exec(self, connection: Connection, replies: list[bytes]) -> list[bytes] | None:
+        """Like `_on_reply`, for a transaction that has skipped the stages; see `route.direct`."""
+        txn = self.order.adopt(connection)
+        return self._on_reply(txn, bytes, replies)
 
     def catch_up(self, txn: Transaction, again: Callable[[], None]) -> None:
         """Call `again` once this node has the current databases and function libraries, and has recorded

@@ -74,13 +74,20 @@ class ViewExecutor(Stage):
         self._listings, self._slow_reads = named((b"KEYS", b"SCAN")), named(SLOW_READS)
         self.context.memory.track(Use.COMMANDS, lambda: self._backlog.size_bytes)
 
+    def may_begin(self, commands: QueuedCommands) -> bool:
+        """Return False if `begin` takes no transaction with these commands and argument counts."""
+        return self._may_be_long(commands) and all(map(_can_use_view, map(_info_of, commands)))
+
+    def _may_be_long(self, commands: QueuedCommands) -> bool:
+        return (
+            len(commands) >= MIN_COMMANDS
+            or not self._slow_reads.isdisjoint(map(_info_of, commands))
+            or max(map(len, map(_args_of, commands))) >= LARGE_ELEMENTS
+        )
+
     def begin(self, txn: Transaction, commands: QueuedCommands, size: int) -> bool:
         """Start an EXEC and return True, or return False if it needs another path."""
-        if not commands or (
-            len(commands) < MIN_COMMANDS
-            and self._slow_reads.isdisjoint(map(_info_of, commands))
-            and max(map(len, map(_args_of, commands))) < LARGE_ELEMENTS
-        ):
+        if not (commands and self._may_be_long(commands)):
             return False
         context, connection = self.context, txn.request.connection
         table, infos = self.router.tables[connection.database], set(map(_info_of, commands))

@@ -36,6 +36,13 @@ class ReplyOrder(Commands):
         request = ClientRequest(connection, NO_EXECUTOR, info, LOG, LINEARIZABLE, [], self.context.now_ns)
         return Transaction(request, command)
 
+    def adopt(self, connection: Connection) -> Transaction:
+        """Return the state of an outstanding EXEC that began with `Connection.skip_queueing`."""
+        txn = self.open(connection, self.admission.command_index.by_name[b"EXEC"], [b"EXEC"])
+        txn.multi, txn.is_outstanding = ([*connection.executing_commands], {}), True
+        connection.set_exec_checkpoint(txn.command)
+        return txn
+
     def accept(self, txn: Transaction, group_id: int = NO_GROUP) -> None:
         """Make the connection wait for a transaction that will be answered later."""
         txn.request.connection.move_to(group_id)

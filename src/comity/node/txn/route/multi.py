@@ -90,10 +90,7 @@ class MultiQueue(Commands):
         before = connection.multi.size_bytes
         connection.multi.size_bytes += size
         connection.release_bytes(size)
-        if (
-            len(queued) >= limits.transaction_commands
-            or connection.multi.size_bytes > limits.transaction_bytes
-        ):
+        if not limits.allows_transaction(len(queued) + 1, connection.multi.size_bytes):
             error = too_large_error(self.context)
         elif before >> 16 != connection.multi.size_bytes >> 16 and self.clients.exceeds_input_limit(
             connection

@@ -1,0 +1,145 @@
+"""Submits a whole `MULTI ... EXEC` that has arrived at once, as `DirectDispatch` does a single command.
+
+The connection ends up as if it had queued the commands, and as if `GroupCommitter.commit_exec` had submitted
+them. Only the replies to MULTI and to the queued commands stay in its output, and leave with that of EXEC.
+
+This path never rejects a transaction and never makes one wait. It declines before it has changed anything.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import repeat
+from operator import itemgetter
+
+from comity.formats import resp
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
+from comity.node.dispatch.direct import Declined
+from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
+from comity.node.groups.base import GroupHandle
+from comity.node.txn.execute.on_view import ViewExecutor
+from comity.node.txn.participants import one_group_rejection
+from comity.node.txn.reply.order import QUEUED
+from comity.node.txn.route.multi import ARGUMENT_OVERHEAD_BYTES
+from comity.node.txn.stage import Stage
+from comity.node.txn.transaction import QueuedCommands
+from comity.replica import LINEARIZABLE
+from comity.store.commands.transactions import encode_exec
+
+_Alike = tuple[int, int, tuple[bytes, ...], tuple[int, ...]]
+"""What transactions share if they are checked together: the database, the RESP version, and the name and the
+argument count of each command.
+"""
+_Arrival = tuple[Connection, list[list[bytes]], int]
+"""The commands of a transaction, with its connection and its size in bytes."""
+_name, _size = itemgetter(0), itemgetter(2)
+
+
+@dataclass(eq=False)
+class DirectTransactions(Stage):
+    """The route stage of small transactions whose commands `DirectDispatch` could submit to one local log."""
+
+    views: ViewExecutor
+
+    def __post_init__(self) -> None:
+        self._forecast = ReplyForecast(self.clients, self.router)
+
+    def submit(self, chunks: Mapping[int, bytes], others: Declined) -> Declined:
+        """Submit the transactions among the `others` that `DirectDispatch` has left, and return the rest."""
+        clients, connections = self.clients, self.clients.connections
+        if clients.monitor.monitors or clients.audit.audited_commands:
+            return others
+        declined: Declined = []
+        sorts: dict[_Alike, list[_Arrival]] = defaultdict(list)
+        for number, args in others:
+            connection = None if args else connections.get(number)
+            if (
+                connection is None
+                or not (commands := connection.input.parser.parse_transaction(data := chunks[number]))
+                or not connection.may_skip_queueing()
+            ):
+                declined.append((number, args))
+                continue
+            names, lengths = tuple(map(_name, commands)), tuple(map(len, commands))
+            alike = sorts[connection.database, connection.protocol, names, lengths]
+            alike.append((connection, commands, len(data)))
+        for arrivals in sorts.values():
+            infos = self._admitted_commands(arrivals)
+            for group, alike in self._by_group(infos, arrivals) if infos else [(None, arrivals)]:
+                if group is not None and self._admits(group, infos, len(alike)):
+                    self._submit_alike(group, infos, alike, declined)
+                else:
+                    declined += [(connection.number, None) for connection, _, _ in alike]
+        return declined
+
+    def _admitted_commands(self, arrivals: list[_Arrival]) -> list[CommandInfo]:
+        """Return the metadata of the commands if they could all be queued, and need only their group."""
+        index, limits = self.admission.command_index, self.context.request_limits
+        queued: QueuedCommands = []
+        size = max(map(_size, arrivals))
+        for args in arrivals[0][1]:
+            info = index.by_spelling.get(args[0]) or index.find(args[0])
+            if info is None or not (info.is_direct and info.min_args <= len(args) <= info.max_args):
+                return []
+            queued.append((info, args))
+            size += ARGUMENT_OVERHEAD_BYTES * len(args)
+        if not limits.allows_transaction(len(queued), size) or self.views.may_begin(queued):
+            return []
+        return [info for info, _ in queued]
+
+    def _by_group(
+        self, infos: list[CommandInfo], arrivals: list[_Arrival]
+    ) -> list[tuple[GroupHandle | None, list[_Arrival]]]:
+        table = self.router.tables[arrivals[0][0].database]
+        if table.sole_owner or not table.exists:
+            return [(table.sole_owner if table.exists else None, arrivals)]
+        found: dict[GroupHandle | None, list[_Arrival]] = defaultdict(list)
+        for arrival in arrivals:
+            found[table.common_group(map(table.route_in_transaction, infos, arrival[1]))].append(arrival)
+        return [*found.items()]
+
+    def _admits(self, group: GroupHandle, infos: list[CommandInfo], count: int) -> bool:
+        """Return whether `ExecRouter` would submit `count` such transactions to a local log now."""
+        return (
+            group.takes_direct_commands
+            and not (group.validates_commands or group.has_locks)
+            and one_group_rejection(self, group, write=True) is None
+            and not any(self.admission.command_rejection(group, info, group.level) for info in set(infos))
+            and (count == 1 or group.has_room_for(count))
+        )
+
+    def _submit_alike(
+        self, group: GroupHandle, infos: list[CommandInfo], arrivals: list[_Arrival], declined: Declined
+    ) -> None:
+        """Submit the admitted transactions that need not wait, and that their users may run."""
+        by_name, now_ns = self.admission.command_index.by_name, self.context.now_ns
+        exec_, is_permitted = by_name[b"EXEC"], self.admission.is_permitted
+        steps = (by_name[b"MULTI"], *infos, exec_)
+        replies, on_reply = resp.OK + QUEUED * len(infos), self.retries.after_direct_exec
+        may_need_room = self.context.memory.has_large_data and any(
+            map(may_return_values, infos, map(len, arrivals[0][1]))
+        )
+        requests = []
+        for connection, commands, size in arrivals:
+            queued = [*zip(infos, commands, strict=True)]
+            if (
+                connection.login.needs_acl_check
+                and not all(map(is_permitted, repeat(connection), steps, ([b"MULTI"], *commands, [b"EXEC"])))
+            ) or (may_need_room and not self._forecast.transaction_may_bypass(connection, queued)):
+                declined.append((connection.number, None))
+                continue
+            connection.skip_queueing(queued, replies, now_ns, size)
+            logged, finish = [encode_exec((), commands)], partial(on_reply, connection)
+            requests.append(
+                ClientRequest(connection, group, exec_, LOG, LINEARIZABLE, logged, now_ns, size, 1, finish)
+            )
+        if requests:
+            for info in steps:
+                info.calls += len(requests)
+            self.clients.sampler.count_down_transactions(requests, len(steps))
+            group.submit_all(requests)

@@ -1,0 +1,175 @@
+"""A whole small transaction skips the queue, and its client and the statistics cannot tell."""
+
+import random
+from itertools import permutations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import encode
+
+from comity.formats.requests import RequestParser
+from comity.node import NodeLimits
+from comity.node.txn.retries import Retries
+from comity.node.txn.route.direct import DirectTransactions
+
+QUEUED = b"QUEUED"
+DIRECT = (
+    "SET {} 7",
+    "set {} text",
+    "INCR {}",
+    "GET {}",
+    "DEL {} {}",
+    "LPUSH {}l a",
+    "RPOP {}l",
+    "HGET {}h f",
+)
+OTHERS = ("PING", "GET {} extra", "MULTI", "EXEC", "SELECT 0", "PUBLISH {} x", "LRANGE {}l 0 -1", "NOSUCH")
+BETWEEN = ("WATCH {}", "HELLO 3", "AUTH limited secret", "RESET", "CLIENT REPLY SKIP", "GET {}", "INCR {}")
+
+
+def chunk(*commands):
+    return b"".join(encode(each.split() if isinstance(each, str) else each) for each in commands)
+
+
+def is_direct(client, *commands):
+    """Send a transaction, and return whether it has skipped the queue."""
+    client.send("MULTI", *commands, "EXEC")
+    return client.cluster.hosts[client.node].clients.connections[client.connection].is_plain
+
+
+def run_clients(seed, keyspaces, node):
+    """Run a random workload. Return what can be observed, and how many transactions have skipped the queue."""
+    rng, cluster, skipped = random.Random(seed), started(keyspaces=keyspaces), 0
+    host = cluster.hosts[node]
+    assert Client(cluster)("ACL SETUSER limited on >secret ~k0* +@all") == OK
+    cluster.run(100)
+    clients = [cluster.connect(node) for _ in range(5)]
+    keys = [f"{prefix}k{n}" for prefix in ("", *(f"{name}:" for name in keyspaces[1:])) for n in (0, 1)]
+
+    def some(templates):
+        return rng.choice(templates).format(rng.choice(keys), rng.choice(keys))
+
+    for _ in range(120):
+        queued = [some(OTHERS if rng.random() < 0.1 else DIRECT) for _ in range(rng.choice((0, 1, 1, 2, 3)))]
+        data, client = chunk("MULTI", *queued, "exec"), rng.choice(clients)
+        for part in rng.choice(
+            ([data], [data], [data, data], [data[:20], data[20:]], [chunk(some(BETWEEN))])
+        ):
+            host.client_input.on_data(client, part)
+            connection = host.clients.connections[client]
+            skipped += connection.is_plain and bool(connection.executing_commands)
+        cluster.turn(node)
+        cluster.run(12)
+    metrics, connections = host.metrics, [*map(host.clients.connections.get, clients)]
+    return skipped, {
+        "replies": [cluster.received(node, client) for client in clients],
+        "data": [cluster.call(node, ("DUMP", key + end)) for key in keys for end in ("", "l")],
+        "calls": {n: (i.calls, i.rejected, i.failed) for n, i in host.clients.command_index.by_name.items()},
+        "latencies": {name: histogram.count for name, histogram in metrics.latency.items()},
+        "lookups": (metrics.keyspace_hits, metrics.keyspace_misses, metrics.errors),
+        "bytes": [(each.received_bytes, each.sent_bytes) for each in connections],
+        "commands": [(each.answered_commands, each.last_command) for each in connections],
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("keyspaces", "node"), [(("default",), 1), (("default", "other"), 2)])
+def test_random_clients_observe_the_same_on_both_paths(monkeypatch, keyspaces, node):
+    skipped, observed = run_clients(node, keyspaces, node)
+    assert skipped > 15
+    monkeypatch.setattr(DirectTransactions, "submit", lambda _, __, declined: declined)
+    assert run_clients(node, keyspaces, node) == (0, observed)
+
+
+def test_all_replies_of_a_restricted_user_leave_together():
+    cluster = started()
+    assert Client(cluster)("ACL SETUSER app on >secret ~app.* +@all -@dangerous") == OK
+    client = Client(cluster, cluster.elect())
+    cluster.run(20)
+    assert client("AUTH app secret") == OK
+    assert is_direct(client, "SET app.a 1", "INCR app.a")
+    assert client.receive() == [OK, QUEUED, QUEUED, [OK, 2]]
+
+
+@pytest.mark.parametrize("rule", ["-multi", "-exec", "-incr", "resetkeys ~a"])
+def test_transaction_needs_every_permission(rule):
+    cluster = started(1)
+    client = Client(cluster)
+    assert client(f"ACL SETUSER app on >secret ~* +@all {rule}") == client("AUTH app secret") == OK
+    assert not is_direct(client, "GET a", "INCR b")
+    assert any("NOPERM" in str(reply) for reply in client.receive(4))
+
+
+@pytest.mark.parametrize("key", [b"k", b""])
+def test_watched_key_is_checked(key):
+    cluster = started(1)
+    client = Client(cluster)
+    assert client([b"WATCH", key]) == Client(cluster)([b"SET", key, 1]) == OK
+    assert client.pipeline("MULTI", "SET other 1", "EXEC") == [OK, QUEUED, None]
+
+
+def test_limit_on_queued_commands_applies():
+    client = Client(started(1, bounds=NodeLimits(transaction_commands=2)))
+    assert client("SET k 0") == OK
+    assert client.pipeline("MULTI", *["INCR k"] * 2, "EXEC")[-1] == [1, 2]
+    assert client.pipeline("MULTI", *["INCR k"] * 3, "EXEC")[-1].startswith("EXECABORT")
+
+
+def test_keys_of_queued_commands_are_sampled_alike():
+    cluster = started(1)
+    client, hot_keys = Client(cluster), cluster.hosts[1].clients.sampler.hot_keys
+    assert client("SET k 0") == OK
+    for _ in range(251):
+        assert client.pipeline("MULTI", "INCR a", "INCR b", "EXEC")[0] == OK
+    assert {key for _, key in hot_keys._counts} >= {b"a", b"b"}
+
+
+@pytest.mark.slow
+def test_transaction_that_has_missed_a_migration_runs_once(monkeypatch):
+    outcomes, after_exec = [], Retries.after_direct_exec
+    monkeypatch.setattr(
+        Retries, "after_direct_exec", lambda *args: outcomes.append(found := after_exec(*args)) or found
+    )
+    cluster = started()
+    admin, client = Client(cluster, leader := cluster.elect()), Client(cluster, leader % 3 + 1)
+    assert admin("KEYSPACE CREATE k") == client("SET k:count 0") == OK
+    cluster.cut = {pair for pair in permutations(cluster.hosts, 2) if client.node in pair}
+    assert is_direct(client, "INCR k:count")
+    admin.send("KEYSPACE ALTER k SHARDS 2")
+    cluster.run(1500)
+    cluster.cut = set()
+    assert client.receive(3) == [OK, QUEUED, [1]]
+    assert client("GET k:count") == b"1"
+    assert outcomes == [None], "the transaction was not routed again"
+
+
+@pytest.mark.slow
+def test_transaction_waits_for_the_end_of_an_outage():
+    cluster = started(bounds=NodeLimits(request_deadline_ns=500_000_000))
+    client = Client(cluster, cluster.elect() % 3 + 1)
+    assert client("CONFIG SET comity-outage wait") == client("SET k 0") == OK
+    cluster.run(100)
+    cluster.cut = set(permutations(cluster.hosts, 2))
+    cluster.run(2500)
+    assert is_direct(client, "INCR k")
+    cluster.run(1500)
+    cluster.cut = set()
+    assert client.receive(3, within_ms=8000) == [OK, QUEUED, [1]]
+    assert client("GET k") == b"1"
+
+
+def test_transaction_is_parsed_as_by_the_parser_or_not_at_all():
+    rng, accepted, parser = random.Random(0), 0, RequestParser()
+    for _ in range(3000):
+        commands = [
+            [bytes(rng.choices(b"ab+$*1\r\n", k=rng.randrange(4))) for _ in range(rng.randrange(3))]
+            for _ in range(rng.randrange(3))
+        ]
+        data = bytearray(chunk("MULTI", *commands, "EXEC"))
+        if rng.random() < 0.5:
+            data[rng.randrange(len(data))] = rng.choice(b"ab+$*1\r\n")
+        if queued := parser.parse_transaction(bytes(data)):
+            accepted += 1
+            assert parser.feed(bytes(data)) == [[b"MULTI"], *queued, [b"EXEC"]]
+        assert parser.accepts_single
+    assert accepted > 300
