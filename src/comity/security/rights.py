@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.security.databases import denied_database
-from comity.security.names import name_of
+from comity.security.names import SUBCOMMANDS, name_of
 from comity.security.users import READ_WRITE, READS, WRITES, Selector, User
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
@@ -33,6 +33,11 @@ _ALL_KEY_COMMANDS = {
 """Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""
 _KEY_LISTING_COMMANDS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 """Commands that list key names, and so must stay within the user's key patterns."""
+_SORT_COMMANDS = (b"SORT", b"SORT_RO")
+_IMPLICIT_KEY_COMMANDS = frozenset(
+    {*_ALL_KEY_COMMANDS, *_KEY_LISTING_COMMANDS, *_SORT_COMMANDS, b"KEYSPACE", b"COMITY.CHANGES"}
+)
+"""Commands that may read or change keys without naming them."""
 _DATABASE_DENIED = "NOPERM No permissions to access database"
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _GLOB_CHARACTERS = b"*?[\\"
@@ -73,6 +78,9 @@ class _CompiledSelector:
         self._key_matchers: list[tuple[int, Callable[[bytes], object | None]]] = [
             (may, matcher(pattern)) for may, pattern in selector.keys
         ]
+        full = [pattern for may, pattern in selector.keys if may == READ_WRITE]
+        self.open_prefixes = tuple([each[:-1] for each in full if each == _literal_prefix(each) + b"*"])
+        """The prefixes of the keys that may be both read and written."""
 
     def denial(
         self, command: Command, name: str, args: list[bytes], touched: KeyAccesses, database: int
@@ -92,9 +100,11 @@ class _CompiledSelector:
             for key, does in touched:
                 if not self.allows_key(key, does):
                     return Denial(KEY, key)
-            if problem := self._implicit_key_denial(command, args):
+            if command.name in _IMPLICIT_KEY_COMMANDS and (
+                problem := self._implicit_key_denial(command, args)
+            ):
                 return problem
-        if not self.all_channels:
+        if not self.all_channels and _names_channels(command):
             return self._channel_denial(command, args)
         return None
 
@@ -105,7 +115,7 @@ class _CompiledSelector:
         return any((may & does) == does and matches(key) for may, matches in self._key_matchers)
 
     def _implicit_key_denial(self, command: Command, args: list[bytes]) -> Denial | None:
-        """Return the denial, if any, for a command that reads or changes keys without naming them."""
+        """Return the denial, if any, for one of the `_IMPLICIT_KEY_COMMANDS`."""
         name = command.name
         if name in _ALL_KEY_COMMANDS and not self.allows_all_keys(_ALL_KEY_COMMANDS[name]):
             return Denial(KEY, b"*")
@@ -125,7 +135,7 @@ class _CompiledSelector:
                 _pattern_of(args),
                 "NOPERM this command could list keys outside your ACL key patterns; use a narrower pattern",
             )
-        if name in (b"SORT", b"SORT_RO") and not self.allows_all_keys(READS):
+        if name in _SORT_COMMANDS and not self.allows_all_keys(READS):
             for word, value in pairwise(args[2:]):
                 option = word.upper()
                 if option == b"GET" or (option == b"BY" and b"*" in value):
@@ -158,10 +168,8 @@ class _CompiledSelector:
         """Return a denial for the first channel of the command that this selector does not allow."""
         if "publishes" in command.flags:
             channels, as_written = args[1:2], False
-        elif command.name in _SUBSCRIBE_COMMANDS:
-            channels, as_written = args[1:], _SUBSCRIBE_COMMANDS[command.name]
         else:
-            return None
+            channels, as_written = args[1:], _SUBSCRIBE_COMMANDS[command.name]
         for channel in channels:
             if not self.allows_channel(channel, as_written):
                 return Denial(CHANNEL, channel)
@@ -185,6 +193,7 @@ class Permissions:
     __slots__ = (
         "_allowed_prefixes",
         "_always_allowed",
+        "_prefixes_of_all_keys",
         "_selectors",
         "name",
         "reads_all_keys",
@@ -209,6 +218,17 @@ class Permissions:
         """A cache of the commands that the user may run with any arguments."""
         self._allowed_prefixes: dict[bytes, tuple[bytes, ...]] = {}
         """A cache of the key prefixes for which each single-key command is allowed."""
+        self._prefixes_of_all_keys: dict[bytes, tuple[bytes, ...]] = {}
+        """The same for the other commands, each of whose keys must have one of the prefixes."""
+
+    def is_cached_as_allowed(self, args: list[bytes]) -> bool:
+        """Return True if `denial` is known to allow a command, which need not be a valid one. False means
+        only that it has to be asked.
+        """
+        name = args[0].upper()
+        if (prefixes := self._allowed_prefixes.get(name)) is None:
+            return name in self._always_allowed
+        return len(args) > 1 and args[1].startswith(prefixes)
 
     def denial(self, command: Command, args: list[bytes], database: int = 0) -> Denial | None:
         """Return why the user may not run a command in the selected `database`, or None if it is allowed."""
@@ -217,6 +237,9 @@ class Permissions:
             return None
         prefixes = self._allowed_prefixes.get(name)
         if prefixes is not None and args[1].startswith(prefixes):
+            return None
+        prefixes = self._prefixes_of_all_keys.get(name)
+        if prefixes and all(key.startswith(prefixes) for key in _named_keys(command, args)):
             return None
         return self._evaluate(command, args, database)
 
@@ -278,15 +301,14 @@ class Permissions:
             return
         if (scope.all_keys and scope.all_channels) or command.arity == 1:
             self._always_allowed.add(command.name)
-        elif (command.first_key, command.last_key, command.numkeys_at) == (1, 1, 0) and not (
-            command.flags & {"streams", "stores"}
-        ):
-            full = [pattern for may, pattern in scope.keys if may == READ_WRITE]
-            prefixes = [
-                _literal_prefix(pattern) for pattern in full if pattern == _literal_prefix(pattern) + b"*"
-            ]
-            if prefixes and command.name not in (b"SORT", b"SORT_RO", b"COMITY.RANGE"):
-                self._allowed_prefixes[command.name] = tuple(prefixes)
+        elif _needs_only_named_keys(command):
+            has_one_key = (command.first_key, command.last_key, command.numkeys_at) == (1, 1, 0)
+            if scope.all_keys or not command.first_key:
+                self._always_allowed.add(command.name)
+            elif has_one_key and not command.flags & {"streams", "stores"}:
+                self._allowed_prefixes[command.name] = scope.open_prefixes
+            else:
+                self._prefixes_of_all_keys[command.name] = scope.open_prefixes
 
     def allows_channel(self, channel: bytes, as_written: bool) -> bool:
         """Return True if the user may subscribe to `channel`, which is a pattern if `as_written` is set."""
@@ -333,9 +355,23 @@ def _denial_rank(denied: Denial, args: list[bytes]) -> tuple[int, int]:
     return (DATABASE, COMMAND, KEY, CHANNEL).index(denied.missing), place
 
 
+def _names_channels(command: Command) -> bool:
+    return "publishes" in command.flags or command.name in _SUBSCRIBE_COMMANDS
+
+
+def _needs_only_named_keys(command: Command) -> bool:
+    """Return whether no argument but the keys decides if a selector that has the command allows it."""
+    has_subcommands = command.name.decode().lower() in SUBCOMMANDS
+    return not (has_subcommands or command.name in _IMPLICIT_KEY_COMMANDS or _names_channels(command))
+
+
+def _named_keys(command: Command, args: list[bytes]) -> list[bytes]:
+    return keys_of(command, args) if len(args) >= abs(command.arity) else []
+
+
 def key_accesses_of(command: Command, args: list[bytes]) -> KeyAccesses:
     """Return the keys that a command names, each with the access that it needs."""
-    keys = keys_of(command, args) if len(args) >= abs(command.arity) else []
+    keys = _named_keys(command, args)
     if not keys:
         return []
     if "variable_flags" in command.key_access[0]:

@@ -229,7 +229,8 @@ class ScriptRunner(Commands):
             if (rejection := oom_check.start_rejection(program, script_call.keys)) is not None:
                 return rejection
         only = table.sole_owner
-        guarded = connection.login.permissions is not None and not connection.login.permissions.unrestricted
+        rights = connection.login.permissions
+        guarded = rights is not None and not rights.unrestricted
         times: dict[int, bytes] = {}  # Within a script, TIME changes only with the node's clock.
 
         def call(words: list[bytes]) -> bytes:
@@ -326,8 +327,14 @@ class ScriptRunner(Commands):
         gate = self.admission.access.gate
         if (gate.state.since or connection.login.follower) and (reason := gate.reason(connection)):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
-        if guarded or connection.subscriber.tracking is not None or self.clients.monitor.monitors:
-            run_command = partial(self._call_with_checks, run_command, connection, overlay, database)
+        is_observed = connection.subscriber.tracking is not None or self.clients.monitor.monitors
+        if guarded or is_observed:
+            checked = partial(self._call_with_checks, run_command, connection, overlay, database)
+            # Monitors and permissions may change while a long script is suspended.
+            if is_observed or long_script is not None or rights is None:
+                run_command = checked
+            else:
+                run_command = _skipping_cached_checks(rights.is_cached_as_allowed, run_command, checked)
         after_run = None
         if program.is_function and long_script is None:  # A long one has its own copy of the library.
             if overlay.is_scouting:
@@ -425,6 +432,11 @@ class ScriptRunner(Commands):
         except ScriptError as error:
             return replies.error(error.text)
         return overlay.count_reply(self.evaluate(group, connection, script_call, overlay))
+
+
+def _skipping_cached_checks(is_allowed: Callable[[list[bytes]], bool], call: Call, checked: Call) -> Call:
+    """Return a function that passes the commands that are known to be allowed to `call`, not `checked`."""
+    return lambda words: call(words) if is_allowed(words) else checked(words)
 
 
 def _call_or_stop(call: Call, overlay: Overlay, words: list[bytes]) -> Reply:
