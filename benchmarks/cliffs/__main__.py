@@ -10,7 +10,8 @@ Each figure is the median of the rounds. Columns:
   busiest    the same for the busiest node; a million divided by it bounds the rate on separate machines
   x Kvrocks  CPU as a multiple of Kvrocks's in the same round
   x before   CPU as a multiple of that of --before in the same round
-  goal       the most that this may be if --before is release b195f65a
+  busiest x  the same for the busiest node
+  goal       the most that this may be, with 32 clients and release 109c340b as --before
 
 Use an idle machine: other load makes batches smaller and fsyncs slower.
 The exit code is 1 if comity gave an error or a wrong reply, or if a row is 15 % slower than before.

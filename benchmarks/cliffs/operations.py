@@ -46,6 +46,8 @@ def single(command: Callable[[Server], Command], length: int | None = None) -> O
 plain_set = single(lambda server: ("SET", server.key(), VALUE))
 plain_get = single(lambda server: ("GET", server.key()))
 mget = single(lambda _: ("MGET", *[f"key:{n}" for n in random.sample(range(KEYS), 100)]), 100)
+hset = single(lambda _: ("HSET", f"h:{random.randrange(2000)}", f"f{random.randrange(10)}", next(serial)))
+limiter = single(lambda server: ("EVALSHA", LIMITER_SHA, 1, "limit:" + server.key()))
 hot_limiter = single(lambda _: ("EVALSHA", LIMITER_SHA, 1, "limit"))
 
 

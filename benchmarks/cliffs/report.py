@@ -13,22 +13,27 @@ Rounds = Sequence[Mapping[str, Sample]]
 
 HEADING = (
     *("Row", "CPU", "range", "busiest", "per s"),
-    *("Kvrocks", "x Kvrocks", "Valkey", "its per s", "x before", "goal"),
+    *("Kvrocks", "x Kvrocks", "Valkey", "its per s", "x before", "busiest x", "goal"),
 )
 
 
-def ratio(rounds: Rounds, other: str) -> float | None:
-    """Return comity's CPU time as a multiple of another system's: the median of the ratios of the rounds."""
+def ratio(rounds: Rounds, other: str, field: str = "cpu_us") -> float | None:
+    """Return comity's figure as a multiple of another system's: the median of the ratios of the rounds."""
     both = [each for each in rounds if "comity" in each and other in each]
-    return median(each["comity"].cpu_us / each[other].cpu_us for each in both) if both else None
+    ratios: list[float] = [getattr(each["comity"], field) / getattr(each[other], field) for each in both]
+    return median(ratios) if ratios else None
 
 
 def misses(row: Row, rounds: Rounds, *, with_goal: bool = False) -> list[str]:
-    """Describe a regression or a missed goal. Without an earlier build, nothing is judged."""
-    found, limit = ratio(rounds, "before"), row.goal if with_goal and row.goal else MAX_REGRESSION
-    if found is None or found <= limit:
-        return []
-    return [f"{row.title}: {found:.2f} times the CPU time of before; the goal is {limit:g}"]
+    """Describe a regression and a missed goal. Without an earlier build, nothing is judged."""
+    limits = [("all nodes", "cpu_us", MAX_REGRESSION)]
+    if with_goal:
+        limits.append(("the busiest node", "busiest_us", row.goal))
+    return [
+        f"{row.title}: {found:.2f} times the CPU time of before on {nodes}; the goal is {limit:g}"
+        for nodes, field, limit in limits
+        if (found := ratio(rounds, "before", field)) and found > limit
+    ]
 
 
 def _cells(row: Row, rounds: Rounds) -> list[str]:
@@ -38,8 +43,8 @@ def _cells(row: Row, rounds: Rounds) -> list[str]:
     def middle(system: str, field: str = "cpu_us") -> str:
         return f"{median(found):,.0f}" if (found := values(system, field)) else "-"
 
-    def times(other: str) -> str:
-        return "-" if (found := ratio(rounds, other)) is None else f"{found:.2f}"
+    def times(other: str, field: str = "cpu_us") -> str:
+        return "-" if (found := ratio(rounds, other, field)) is None else f"{found:.2f}"
 
     own = values("comity")
     return [
@@ -53,7 +58,8 @@ def _cells(row: Row, rounds: Rounds) -> list[str]:
         middle("valkey"),
         middle("valkey", "per_second"),
         times("before"),
-        f"{row.goal:g}" if row.goal else "",
+        times("before", "busiest_us"),
+        f"{row.goal:g}",
     ]
 
 

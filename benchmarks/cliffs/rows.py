@@ -8,16 +8,16 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.cliffs import operations, settings
+from benchmarks.cliffs import job_queue, operations, settings
 from benchmarks.cliffs.connection import flat
-from benchmarks.cliffs.operations import LIMITER_SHA, Operation, serial, single
+from benchmarks.cliffs.operations import Operation, serial, single
 from benchmarks.cliffs.servers import VALUE, Program, Server, comity, production, sharded
 from benchmarks.cliffs.settings import Setting, listeners, prepared
 
 LARGE_VALUE = random.Random(0).randbytes(100_000)
 HUNDRED = [f"element-{n:08}" for n in range(100)]
 MAX_REGRESSION = 1.15
-"""The most CPU time that any row may take, as a multiple of the earlier build's."""
+"""The most CPU time that all nodes together may take in any row, as a multiple of the earlier build's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,48 +34,45 @@ class Row:
     """The nodes that the clients connect to; 0 is the leader."""
     clients: int = 0
     """The number of clients, or 0 for that of --clients."""
-    goal: float | None = None
-    """The most CPU time that all nodes together may take, as a share of release b195f65a's."""
+    goal: float = MAX_REGRESSION
+    """The most CPU time that the busiest node may take, as a multiple of release 109c340b's."""
     runs_last: bool = False
     """Whether other rows would pay for this one's compactions."""
 
 
-def _set_and_get(title: str, set_goal: float | None = None, **options: Any) -> list[Row]:
+def _set_and_get(title: str, **options: Any) -> list[Row]:
     return [
-        Row(f"{title}: SET", operations.plain_set, peers_as="SET", goal=set_goal, **options),
+        Row(f"{title}: SET", operations.plain_set, peers_as="SET", **options),
         Row(f"{title}: GET", operations.plain_get, peers_as="GET", **options),
     ]
+
+
+def _few_clients(title: str, operation: Operation, **options: Any) -> Row:
+    return Row(f"4 clients on all nodes: {title}", operation, nodes=(0, 1, 2), clients=4, **options)
 
 
 _with_limiter = prepared(("SCRIPT", "LOAD", operations.LIMITER))
 ROWS = (
     Row("SET", operations.plain_set),
     Row("GET", operations.plain_get),
-    *_set_and_get("production", 0.8, cluster=production),
+    *_set_and_get("production", cluster=production),
     Row(
         "production: connect, AUTH, GET",
         operations.connect_and_get,
         cluster=production,
         peers_as="connect, GET",
         clients=4,
-        goal=0.5,
     ),
+    Row("production: MULTI, 2 SETs", operations.transaction, cluster=production, peers_as="MULTI, 2 SETs"),
     Row("production: web mix", operations.web_mix, cluster=production),
-    *_set_and_get("16 shards", 0.6, cluster=sharded),
+    *_set_and_get("16 shards", cluster=sharded),
     Row("16 shards: MGET 100", operations.mget, cluster=sharded, peers_as="MGET 100"),
-    Row(
-        "16 shards: MULTI, 2 SETs",
-        operations.transaction,
-        cluster=sharded,
-        peers_as="MULTI, 2 SETs",
-        goal=0.7,
-    ),
+    Row("16 shards: MULTI, 2 SETs", operations.transaction, cluster=sharded, peers_as="MULTI, 2 SETs"),
     Row(
         "eviction: SET of a new key",
         single(lambda _: ("SET", f"pages:new{next(serial)}", VALUE)),
         settings.eviction,
         peers_as="SET",
-        goal=0.7,
     ),
     Row("eviction: GET", operations.plain_get, settings.eviction, peers_as="GET"),
     *_set_and_get("database 1", setting=settings.database_1),
@@ -86,13 +83,10 @@ ROWS = (
     *_set_and_get("clients on all nodes", nodes=(0, 1, 2)),
     Row("comity.Client: CLIENT ONCE SET", operations.set_once, peers_as="SET"),
     Row("SET EX", single(lambda server: ("SET", "ttl:" + server.key(), VALUE, "EX", 3600))),
-    Row("MULTI, 2 SETs", operations.transaction),
+    Row("HSET", operations.hset),
+    Row("MULTI, 2 SETs", operations.transaction, goal=0.6),
     Row("WATCH, GET, MULTI, SET", operations.check_and_set),
-    Row(
-        "limiter, many keys",
-        single(lambda server: ("EVALSHA", LIMITER_SHA, 1, "limit:" + server.key())),
-        _with_limiter,
-    ),
+    Row("limiter, many keys", operations.limiter, _with_limiter),
     Row("limiter, one key", operations.hot_limiter, _with_limiter),
     Row(
         "limiter, one key, all nodes",
@@ -113,7 +107,7 @@ ROWS = (
         operations.stream_job,
         prepared(("DEL", "stream"), ("XGROUP", "CREATE", "stream", "workers", "$", "MKSTREAM")),
     ),
-    Row("Laravel job, 1 worker", operations.laravel_job, settings.waiting_jobs, clients=1, goal=0.7),
+    Row("Laravel job, 1 worker", operations.laravel_job, settings.waiting_jobs, clients=1),
     Row("Laravel job, 16 workers", operations.laravel_job, settings.waiting_jobs, clients=16),
     Row(
         "Laravel job, 16 on two nodes",
@@ -122,8 +116,12 @@ ROWS = (
         peers_as="Laravel job, 16 workers",
         nodes=(0, 1),
         clients=16,
-        goal=0.7,
     ),
+    Row("queue job", job_queue.job, job_queue.with_scripts),
+    _few_clients("MULTI, 2 SETs", operations.transaction),
+    _few_clients("web mix", operations.web_mix),
+    _few_clients("limiter", operations.limiter, setting=_with_limiter),
+    _few_clients("queue job", job_queue.job, setting=job_queue.with_scripts),
     Row("MGET 100", operations.mget),
     Row(
         "HGETALL 100",

@@ -29,17 +29,26 @@ def test_ratio_compares_samples_of_the_same_round() -> None:
 
 def test_row_misses_only_the_goals_that_it_exceeds() -> None:
     assert report.misses(ZRANGE, [round_of(comity=250, kvrocks=100, before=220)]) == []
-    sharded, rounds = BY_TITLE["16 shards: SET"], [round_of(comity=70, before=100)]
-    assert report.misses(sharded, rounds) == []
-    (slow,) = report.misses(sharded, rounds, with_goal=True)
-    assert "0.70 times the CPU time of before; the goal is 0.6" in slow
     (worse,) = report.misses(BY_TITLE["SET"], [round_of(comity=120, kvrocks=1, before=100)])
     assert "1.20 times the CPU time of before" in worse
 
 
+def test_goal_limits_the_busiest_node() -> None:
+    def misses(title: str, cpu_us: float, busiest_us: float, with_goal: bool = True) -> list[str]:
+        rounds = [{"comity": Sample(cpu_us, busiest_us, 1000), "before": Sample(200, 100, 1000)}]
+        return report.misses(BY_TITLE[title], rounds, with_goal=with_goal)
+
+    assert misses("MULTI, 2 SETs", 200, 60) == misses("MULTI, 2 SETs", 100, 70, with_goal=False) == []
+    (slow,) = misses("MULTI, 2 SETs", 100, 70)
+    assert "0.70 times the CPU time of before on the busiest node; the goal is 0.6" in slow
+    (shifted,) = misses("MULTI, 2 SETs", 240, 50)
+    assert "1.20 times the CPU time of before on all nodes" in shifted
+    assert (len(misses("HSET", 200, 110)), len(misses("HSET", 200, 120))) == (0, 1)
+
+
 def test_table_marks_systems_that_did_not_run() -> None:
     last = report.table({ZRANGE: [round_of(comity=200, kvrocks=100)]}).splitlines()[-1]
-    assert [cell.strip() for cell in last.split("|")[-6:-1]] == ["2.00", "-", "-", "-", ""]
+    assert [cell.strip() for cell in last.split("|")[-7:-1]] == ["2.00", "-", "-", "-", "-", "1.15"]
 
 
 def test_peers_run_only_rows_of_their_plain_configuration() -> None:
