@@ -15,7 +15,7 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, Config, Url
 from comity.node import NodeLimits
 from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
-from comity.ops.doctor import cluster, machine
+from comity.ops.doctor import cluster, layout, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members, query_reports
@@ -153,6 +153,7 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
         checks += [
             ("nodes", cluster.check_verdict(reports)),
             ("alerts", cluster.check_alerts(reports)),
+            ("layout", layout.check_layout(reports)),
             ("scrub", cluster.check_scrub(seen)),
             ("ports", cluster.check_this_machine(seen, reports)),
         ]

@@ -353,6 +353,7 @@ class ClusterStatus:
                 "stage": migration.stage if migration is not None else "",
                 "trouble": progress.describe_cancellation(catalogue, name),
                 "partition": shards.partition,
+                "requested_shards": catalogue.requested_shards.get(name, 1),
                 "shards": [
                     {
                         "number": number,
