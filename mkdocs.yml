@@ -72,6 +72,7 @@ nav:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md
       - Sizing: operating/sizing.md
+      - Performance: operating/performance.md
       - Security and threat model: operating/security.md
       - TLS and mTLS: operating/tls.md
       - Users and ACLs: operating/access-control.md

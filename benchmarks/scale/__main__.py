@@ -4,6 +4,7 @@
   nodes-32, nodes-256   nine nodes against three, with this many clients on each. The gain compares the work
                         per CPU second of the busiest node, which estimates what separate machines deliver
   shards                256 shards against 16
+  choices               what pipelines, the leader, shards, lease_reads, chain and cluster clients gain
   bulk-strings          import, export, backup, restore and resharding, per key; needs valkey-server
   bulk-mixed            the same with collections, TTLs, TLS and encryption
   expiry, channels, fairness, overload   beside Valkey
@@ -28,7 +29,7 @@ from pathlib import Path
 
 from benchmarks.cliffs.options import argument_parser, build
 from benchmarks.cliffs.servers import PEERS
-from benchmarks.scale import bulk, nodes, pressure, report
+from benchmarks.scale import bulk, choices, nodes, pressure, report
 from benchmarks.scale.load import Experiment, System
 
 PORTS_PER_SYSTEM = 20
@@ -36,6 +37,7 @@ EXPERIMENTS: dict[str, tuple[Experiment, str]] = {
     "nodes-32": (partial(nodes.nine_nodes, clients_per_node=32), ""),
     "nodes-256": (partial(nodes.nine_nodes, clients_per_node=256), ""),
     "shards": (nodes.many_shards, ""),
+    "choices": (choices.with_and_without, ""),
     "bulk-strings": (partial(bulk.whole_data_set, is_mixed=False), ""),
     "bulk-mixed": (partial(bulk.whole_data_set, is_mixed=True), ""),
     "expiry": (pressure.on_new_server(pressure.expiry), "valkey"),

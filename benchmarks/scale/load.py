@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import selectors
 import time
 from collections import Counter
@@ -11,8 +12,16 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 import hiredis
 
 from benchmarks.cliffs.connection import Command, Connection
-from benchmarks.cliffs.servers import Program, Server
+from benchmarks.cliffs.load import Sample
+from benchmarks.cliffs.servers import VALUE, Program, Server, settle
+from comity.placement.slots import slot_of
 
+KEYS = [b"key:%d" % number for number in range(5000)]
+CLUSTER_PORT_OFFSET = 300
+WARM_UP_SHARE = 0.2
+"""The length of the warm-up, as a share of the run's."""
+
+KeysByPort = dict[int, list[bytes]]
 Figures = dict[str, float]
 """The figures of one round, by title."""
 Round = Callable[[], Figures]
@@ -63,6 +72,35 @@ def successes(outcomes: Counter[str]) -> int:
     """Return the number of commands, all of which must have succeeded."""
     assert outcomes.keys() == {"ok"}, outcomes
     return outcomes["ok"]
+
+
+def by_slot(server: Server) -> KeysByPort:
+    """Divide `KEYS` among the cluster ports, as a cluster client does."""
+    owned: KeysByPort = {}
+    with closing(Connection(server.ports[0] + CLUSTER_PORT_OFFSET)) as connection:
+        for first, last, (_, port, *_), *_ in connection("CLUSTER", "SLOTS"):
+            owned.setdefault(port, []).extend(key for key in KEYS if first <= slot_of(key) <= last)
+    return owned
+
+
+def sample(
+    server: Server, keys: KeysByPort, clients_per_node: int, command: str, depth: int = 1, run_s: float = 1
+) -> Sample:
+    """Measure SET or GET, which the clients of each port send for its keys in pipelines of `depth`."""
+    ports, value = [*keys] * clients_per_node, [VALUE] * (command == "SET")
+    with connected(ports) as connections:
+        keys_of = {connection: keys[port] for connection, port in zip(connections, ports, strict=True)}
+
+        def pipeline(connection: Connection) -> list[Command]:
+            return [(command, key, *value) for key in random.choices(keys_of[connection], k=depth)]
+
+        drive(connections, pipeline, WARM_UP_SHARE * run_s)
+        before, began_s = server.cpu_us(), time.monotonic()
+        done = successes(drive(connections, pipeline, run_s))
+        seconds = time.monotonic() - began_s
+        used = [after - earlier for after, earlier in zip(server.cpu_us(), before, strict=True)]
+    settle(server, 0.3)
+    return Sample(sum(used) / done, max(used) / done, done / seconds)
 
 
 def cpu_us_of(server: Server, work: Callable[[], object]) -> float:

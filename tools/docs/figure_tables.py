@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from statistics import median
 from typing import Any, NamedTuple
 
 from benchmarks.rows import BY_NAME
+from benchmarks.scale.choices import PAIRS
 from benchmarks.workloads import MODE_ROWS
 
 Cell = str | float | list[float]
@@ -13,7 +15,14 @@ Cell = str | float | list[float]
 Rows = Iterator[list[Cell]]
 """The heading, and then the rows."""
 MIB = 1 << 20
-APPLICATIONS = "production", "16 shards", "clients on", "eviction: SET", "limiter", "Laravel"
+APPLICATIONS = "production", "16 shards", "clients on", "eviction: SET", "MULTI", "limiter", "Laravel"
+
+
+def text_of(cell: Cell) -> str:
+    """Format a figure with three significant digits, and those of several rounds as "median (range)"."""
+    if isinstance(cell, list):
+        return f"{text_of(median(cell))} ({text_of(min(cell))} to {text_of(max(cell))})"
+    return cell if isinstance(cell, str) else f"{round(float(f'{cell:.3g}'), 2):,.10g}"
 
 
 def _rates(cell: Any) -> list[float]:
@@ -62,6 +71,17 @@ def _shards(output: Any) -> Rows:
     yield ["Command", *columns]
     for command in ("GET", "SET"):
         yield [command, *(_rounds(output, "shards", f"{command}, {each}") for each in columns)]
+
+
+def _choices(output: Any) -> Rows:
+    def change(title: str, figure: str) -> str:
+        sides = (_rounds(output, "choices", f"{title}, {side}{figure}") for side in ("without", "with"))
+        return " → ".join(text_of(median(rounds)) for rounds in sides)
+
+    yield ["Choice", "CPU (µs)", "Busiest (µs)", "Per second", "Gain"]
+    for title in PAIRS:
+        changes = (change(title, figure) for figure in (" (µs)", ", busiest (µs)", ", per second"))
+        yield [title, *changes, _rounds(output, "choices", f"{title}, gain")]
 
 
 def _bulk(output: Any) -> Rows:
@@ -125,6 +145,7 @@ TABLES = {
     "modes": Table(f"benchmarks --only modes --systems comity {_ROUNDS}", _FOLDER, _modes),
     "nodes": Table("benchmarks.scale --only nodes", _FILE, _nodes),
     "shards": Table("benchmarks.scale --only shards", _FILE, _shards),
+    "choices": Table("benchmarks.scale --only choices --rounds 15", _FILE, _choices),
     "bulk": Table("benchmarks.scale --only bulk", _FILE, _bulk),
     "failover": Table("benchmarks --only failover", _FOLDER, _failover),
     "sustained": Table("benchmarks.sustained", "--output={}/result.json", _sustained),

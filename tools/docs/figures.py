@@ -17,13 +17,12 @@ import sys
 from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
-from statistics import median
 from typing import Any
 
-from tools.docs.figure_tables import TABLES, Cell
+from tools.docs.figure_tables import TABLES, text_of
 from tools.provenance import FIGURES, is_current, stamp
 
-PAGES = (Path("README.md"), Path("docs/reference/benchmarks.md"))
+PAGES = (Path("README.md"), Path("docs/operating/performance.md"), Path("docs/reference/benchmarks.md"))
 HEADLINE_SYSTEMS = {
     "comity": "comity, three nodes",
     "etcd": "etcd, three nodes",
@@ -31,13 +30,6 @@ HEADLINE_SYSTEMS = {
     "kvrocks": "Kvrocks, one node",
 }
 BLOCK = re.compile(r"(<!-- make figures: (\w+) -->\n).*?(<!-- end of \2 -->)", re.DOTALL)
-
-
-def text_of(cell: Cell) -> str:
-    """Format a figure with three significant digits, and those of several rounds as "median (range)"."""
-    if isinstance(cell, list):
-        return f"{text_of(median(cell))} ({text_of(min(cell))} to {text_of(max(cell))})"
-    return cell if isinstance(cell, str) else f"{round(float(f'{cell:.3g}'), 2):,.10g}"
 
 
 def _table(result: dict[str, Any]) -> str:
