@@ -338,7 +338,7 @@ class Connection(msgspec.Struct, eq=False):
         """Record a whole transaction of `size` bytes, just before its EXEC is submitted. The `replies` to
         MULTI and to the `commands` are sent with the next output.
         """
-        self.last_input_ns, self.last_command = now_ns, "exec"
+        self.last_input_ns, self.last_command, self.has_waited = now_ns, "exec", False
         self.received_bytes += size
         self.answered_commands += 1 + len(commands)
         self.output.append(replies)

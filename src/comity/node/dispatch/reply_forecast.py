@@ -84,10 +84,17 @@ class ReplyForecast:
         return self._is_predictable(connection) and self._reply_bytes(connection, *command) <= SMALL_BYTES
 
     def transaction_may_bypass(self, connection: Connection, commands: Sequence[_Command]) -> bool:
-        """Like `may_bypass`, for a whole transaction."""
+        """Like `may_bypass`, for a whole transaction. If so, it must start, and its reply is measured."""
         if not any(starmap(_returns_values, commands)):
             return True
-        return self._is_predictable(connection) and self._transaction(connection, commands)[1] <= SMALL_BYTES
+        if not self._is_predictable(connection):
+            return False
+        values, size = self._transaction(connection, commands)
+        if size > SMALL_BYTES:
+            return False
+        forecast = connection.forecast
+        forecast.values, forecast.end = values, connection.position + len(commands) + 2
+        return True
 
     def _is_predictable(self, connection: Connection) -> bool:
         _learn(connection)

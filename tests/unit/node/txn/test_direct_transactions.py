@@ -9,6 +9,7 @@ from tests.support.memory_cluster import encode
 
 from comity.formats.requests import RequestParser
 from comity.node import NodeLimits
+from comity.node.runtime.request_memory import SMALL_BYTES
 from comity.node.txn.retries import Retries
 from comity.node.txn.route.direct import DirectTransactions
 
@@ -38,7 +39,7 @@ def is_direct(client, *commands):
 
 
 def run_clients(seed, keyspaces, node):
-    """Run a random workload. Return what can be observed, and how many transactions have skipped the queue."""
+    """Run a random workload. Return how many transactions have skipped the queue, and what can be seen."""
     rng, cluster, skipped = random.Random(seed), started(keyspaces=keyspaces), 0
     host = cluster.hosts[node]
     assert Client(cluster)("ACL SETUSER limited on >secret ~k0* +@all") == OK
@@ -173,3 +174,22 @@ def test_transaction_is_parsed_as_by_the_parser_or_not_at_all():
             assert parser.feed(bytes(data)) == [[b"MULTI"], *queued, [b"EXEC"]]
         assert parser.accepts_single
     assert accepted > 300
+
+
+def test_forecast_learns_from_the_replies():
+    cluster = started(1)
+    client = Client(cluster)
+    assert client("HSET small f a") == client(["HSET", "large", "f", b"x" * 2 * SMALL_BYTES]) == 1
+    assert client.pipeline("MULTI", "HGET small f", "EXEC")[-1] == [b"a"]
+    assert is_direct(client, "HGET large f")
+    assert len(client.receive(3)) == 3
+    assert not is_direct(client, "HGET large f"), "no room is reserved for the large reply"
+
+
+def test_transaction_begins_a_new_pipeline():
+    cluster = started(1)
+    client = Client(cluster)
+    assert client("SET k 0") == OK
+    (connection := cluster.hosts[1].clients.connections[client.connection]).on_waited()
+    assert is_direct(client, "INCR k")
+    assert not connection.has_waited, "the commands behind it would not wait for a stalled group"
