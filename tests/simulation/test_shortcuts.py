@@ -27,7 +27,9 @@ from comity.node.groups.log.waves import Wave
 from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.relay_pool import RelayPool
 from comity.node.groups.relay_queues import RelayQueue
-from comity.node.runtime.errors import MOVED
+from comity.node.runtime.errors import INDETERMINATE, MOVED
+from comity.node.txn.retries import MISROUTED, Retries
+from comity.node.txn.route.direct import DirectTransactions
 from comity.simulator.campaign import Plan, hunt
 from comity.simulator.coverage import catching_seeds
 from comity.simulator.errors import Violation
@@ -52,9 +54,26 @@ def succeeds(result, *_):
     return result
 
 
+def denies_set(has_tag):
+    """In a crowd, only the keys of transactions have a hash tag."""
+
+    def fits(is_permitted, _, __, info, args):
+        return not is_permitted and info.name == "set" and (b"{" in args[1]) == has_tag
+
+    return fits
+
+
 def has_members(voters, learners):
     def fits(_, leader, *__):
         return (len(leader.core.members.voters), len(leader.core.members.learners)) == (voters, learners)
+
+    return fits
+
+
+def has_submitted(minimum, is_restricted=False):
+    def fits(_, __, ___, ____, arrivals, _____):
+        sent = [each for each, *_ in arrivals if each.outstanding]
+        return sum(each.login.needs_acl_check >= is_restricted for each in sent) >= minimum
 
     return fits
 
@@ -74,7 +93,28 @@ SHORTCUTS = {
     ),
     "direct dispatch of CLIENT ONCE": Shortcut("crowd", DirectDispatch, "_submit_once", always),
     "direct dispatch with an ACL denial": Shortcut(
-        "crowd", Admission, "is_permitted", lambda is_permitted, *_: not is_permitted
+        "crowd", Admission, "is_permitted", denies_set(has_tag=False)
+    ),
+    "direct transactions of several clients": Shortcut(
+        "crowd", DirectTransactions, "_submit_alike", has_submitted(2)
+    ),
+    "direct transaction of a restricted user": Shortcut(
+        "crowd", DirectTransactions, "_submit_alike", has_submitted(1, is_restricted=True)
+    ),
+    "direct transaction with an ACL denial": Shortcut(
+        "crowd", Admission, "is_permitted", denies_set(has_tag=True)
+    ),
+    "direct transaction with input behind it": Shortcut(
+        "crowd", Retries, "after_direct_exec", lambda replies, _, connection, __: replies and connection.queue
+    ),
+    "direct transaction with an error inside": Shortcut(
+        "crowd", Retries, "after_direct_exec", lambda *call: b"\r\n-ERR" in call[3][0]
+    ),
+    "direct transaction that is misrouted": Shortcut(
+        "crowd", Retries, "after_direct_exec", lambda *call: call[3][0] in MISROUTED
+    ),
+    "direct transaction that times out": Shortcut(
+        "crowd", Retries, "after_direct_exec", lambda *call: call[3] == [INDETERMINATE]
     ),
     "fast path of a forwarded batch": Shortcut("crowd", Leader, "on_forward"),
     "fast path with four voters": Shortcut("first", Leader, "_commit", has_members(4, 0)),

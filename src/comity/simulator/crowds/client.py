@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
-from comity.simulator.errors import ViolationFound
-from comity.simulator.settings import Operation
-from comity.simulator.workloads.clients import Request, SimulatedClient, encode_command
+import hiredis
+from msgspec.structs import replace
 
+from comity.simulator.crowds import ledger
+from comity.simulator.errors import ViolationFound
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.settings import Client, Operation
+from comity.simulator.sim_profiles import NAME
+from comity.simulator.workloads.clients import Request, SimulatedClient, encode_command
+from comity.simulator.workloads.collections import CollectionChecker
+from comity.units import MICROSECOND_NS
+
+CLIENT_KEYS, STORED_KEYS = f"{NAME}:live.", f"{NAME}:stored."
+"""The prefixes of the keys that clients use, and of those that they leave alone."""
 FORBIDDEN = "forbidden"
 """The operation kind of a SET that the client's user may not run."""
+_FOLLOWING_READ = "following read"
 _RESP3_NULL = b"_\r\n"
 
 
@@ -43,3 +54,65 @@ class CrowdClient(SimulatedClient):
         if operation.kind == "login" and not is_ok:
             self.close()
         super()._on_complete(request)
+
+
+class TransactionClient(CrowdClient):
+    """A client of `crowds.transactions`. It connects only when its first operation is due."""
+
+    def __init__(
+        self, cluster: Cluster, plan: Client, checker: CollectionChecker, pairs: ledger.PairLedger
+    ) -> None:
+        super().__init__(cluster, plan, checker)
+        self._pairs = pairs
+        self._has_begun = False
+
+    def connect(self) -> None:
+        if self._has_begun:
+            super().connect()
+
+    def submit(self, operation: Operation) -> None:
+        if not self._has_begun:
+            self._has_begun = True
+            self.connect()
+        super().submit(operation)
+
+    def _start(self, operation: Operation) -> None:
+        if operation.kind not in ledger.KINDS:
+            super()._start(operation)
+            return
+        commands = ledger.commands_of(operation, operation.key.replace(CLIENT_KEYS, STORED_KEYS))
+        encoded = [encode_command(*words) for words in commands]
+        self._pairs.on_sent(operation)
+        self.send(request := Request(operation, self.cluster.new_history_process(), encoded))
+        if operation.amount:
+            self.world.after(operation.amount * MICROSECOND_NS, self._read_behind, request)
+
+    def _read_behind(self, earlier: Request) -> None:
+        """Send a read of its pair behind a transaction, if that is still unanswered."""
+        if earlier in self.in_flight:
+            operation = replace(earlier.operation, kind=_FOLLOWING_READ)
+            command = encode_command("GET", ledger.strings_of(operation.key)[1])
+            request = Request(operation, self.cluster.new_history_process(), [command])
+            request.context = earlier.operation
+            self.send(request)
+
+    def _errors(self, request: Request) -> list[str]:
+        """Leave out the errors that a transaction is meant to cause. It has failed only if EXEC has."""
+        operation, replies = request.operation, request.replies
+        if operation.kind not in ledger.KINDS:
+            return super()._errors(request)
+        if not isinstance(replies[-1], hiredis.ReplyError):
+            return []
+        if operation.kind == ledger.DENIED:
+            request.replies = [each for each in replies if not str(each).startswith("NOPERM")]
+        return super()._errors(request) or [str(replies[-1])]
+
+    def finish_request(self, request: Request, outcome: str) -> None:
+        operation = request.operation
+        if operation.kind in ledger.KINDS and outcome == "ok":
+            self._pairs.on_committed(operation, request.replies)
+        elif operation.kind in ledger.KINDS and outcome == "fail":
+            self._pairs.on_refused(operation)
+        elif operation.kind == _FOLLOWING_READ and outcome == "ok":
+            self._pairs.on_read(request.context, str(request.replies[0] or ""))
+        super().finish_request(request, outcome)

@@ -13,12 +13,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
-from comity.simulator.crowds.client import FORBIDDEN
+from comity.simulator.crowds.client import CLIENT_KEYS, FORBIDDEN, STORED_KEYS
+from comity.simulator.crowds.transactions import with_transactions
 from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import random_fault
 from comity.simulator.faults.storage_swarm import settings_for_faults
 from comity.simulator.settings import Case, Client, Crowd, Fault, Operation, Settings
-from comity.simulator.sim_profiles import NAME
 from comity.units import MILLISECOND_NS
 
 
@@ -50,8 +50,6 @@ LAYOUTS = (
 )
 """Seeds take these in turn, so that a short campaign has each."""
 CLIENTS, KEYS = 20, 8
-CLIENT_KEYS, STORED_KEYS = f"{NAME}:live.", f"{NAME}:stored."
-"""The prefixes of the keys that clients use, and of those that they leave alone."""
 _TEXTS, _COUNTERS = (tuple(f"{name}{number}" for number in range(KEYS)) for name in ("text", "counter"))
 QUEUE = Subject(("queue",), "popped", ("pushed",))
 SUBJECTS = (
@@ -123,7 +121,7 @@ def crowd_case(seed: int, protocol: str = "raft", duration_ms: int = 8_000) -> C
     for kinds in islice(cycle(order), max(1, duration_ms // EPISODE_MS)):
         planner.add_episode(stream.pick(kinds))
     settings = _with_small_stores(SeededRng(seed, "crowd stores"), _settings(stream, protocol, layout))
-    return Case(
+    case = Case(
         seed=seed,
         protocol="raft-keyspace" if protocol == "raft" else protocol,
         nodes=layout.voters + layout.gateways,
@@ -134,6 +132,7 @@ def crowd_case(seed: int, protocol: str = "raft", duration_ms: int = 8_000) -> C
         operations=tuple(sorted(planner.operations, key=lambda operation: operation.at_ms)),
         crowd=Crowd(shards=layout.shards, stored_keys=stream.pick((20, 60))),
     )
+    return with_transactions(case)
 
 
 def _settings(stream: SeededRng, protocol: str, layout: Layout) -> Settings:

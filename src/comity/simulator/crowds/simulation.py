@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import msgspec
 
 from comity.replica import SeededRng
-from comity.simulator.crowds.client import CrowdClient
-from comity.simulator.crowds.plan import CLIENT_KEYS, STORED_KEYS
+from comity.simulator.crowds import ledger
+from comity.simulator.crowds.client import CLIENT_KEYS, STORED_KEYS, CrowdClient, TransactionClient
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.load.commands import Request
 from comity.simulator.model.data import Data
@@ -27,12 +27,16 @@ class CrowdSimulation(OperatedSimulation):
     """Runs a case that has a `crowd`."""
 
     def __init__(self, case: Case) -> None:
+        self._pairs = ledger.PairLedger()
+        self._transacting = {each.client for each in case.operations if each.kind in (*ledger.KINDS, "cas")}
         super().__init__(case)
         assert case.crowd is not None
         self._crowd = case.crowd
         self._stored: Data = {}
 
     def client(self, plan: Client) -> CrowdClient:
+        if plan.number in self._transacting:
+            return TransactionClient(self.cluster, plan, self.collection_checker, self._pairs)
         return CrowdClient(self.cluster, plan, self.collection_checker)
 
     def _prepare(self) -> None:
@@ -83,6 +87,7 @@ class CrowdSimulation(OperatedSimulation):
         for key in sorted(found.keys() | self._stored.keys()):
             if (before := self._stored.get(key)) != (after := found.get(key)):
                 raise ViolationFound("data", f"no client wrote {key[1]!r}, but {before} has become {after}")
+        self._pairs.check(self.observer.data())
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         return super()._result(violation and msgspec.structs.replace(violation, is_crowd=True), unknown)

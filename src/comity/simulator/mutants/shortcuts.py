@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
+from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
-from comity.node.dispatch.direct import DirectDispatch
+from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.direct import Declined, DirectDispatch
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.relay_pool import RelayPool
+from comity.node.runtime.errors import HELD, INDETERMINATE
+from comity.node.txn.retries import MISROUTED, Retries
+from comity.node.txn.route.direct import DirectTransactions
 from comity.replica import NodeId
-from comity.simulator.mutants.mutation import Mutant
+from comity.simulator.mutants.mutation import Mutant, always, patched_attributes
 from comity.store.bulk import loading
 from comity.store.state.context import CommandContext
 
@@ -23,6 +28,8 @@ mutant = partial(Mutant, crowd=True)
 
 _submit_admitted, _on_report = DirectDispatch.submit_admitted, Confirmations.on_report
 _deliver = RelayPool.deliver
+_submit_transactions, _after_direct_exec = DirectTransactions.submit, Retries.after_direct_exec
+_may_skip_queueing = Connection.may_skip_queueing
 _on_settled, _count_new = GroupProxy._on_settled, loading._count_new  # noqa: SLF001 - the mutants wrap them
 
 
@@ -65,6 +72,32 @@ def count_without_staged_ttls(ctx: CommandContext, keys: Sequence[bytes], times:
     _count_new(ctx, keys, [each * (key in ctx.dirty) for key, each in zip(keys, times, strict=True)])
 
 
+def submit_without_permissions(
+    self: DirectTransactions, chunks: Mapping[int, bytes], others: Declined
+) -> Declined:
+    """Let every user run every command of a whole transaction."""
+    with patched_attributes(((Admission, "is_permitted", always(True)),)):
+        return _submit_transactions(self, chunks, others)
+
+
+def skip_queueing_without_watches(self: Connection) -> bool:
+    """Drop the watched keys that keep a transaction from skipping the queue."""
+    self.multi.unwatch()
+    return _may_skip_queueing(self)
+
+
+def reroute_first_command(self: Retries, connection: Connection, replies: list[bytes]) -> list[bytes] | None:
+    """Remember too little of a transaction for its second attempt."""
+    if replies[0] in MISROUTED:
+        connection.begin_exec(connection.executing_commands[:1])
+    return _after_direct_exec(self, connection, replies)
+
+
+def reroute_after_timeout(self: Retries, connection: Connection, replies: list[bytes]) -> list[bytes] | None:
+    """Treat a transaction with an unknown outcome as misrouted."""
+    return _after_direct_exec(self, connection, [HELD] if replies == [INDETERMINATE] else replies)
+
+
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
         name="batched-reads-unconfirmed",
@@ -95,5 +128,29 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="the clients that share a request do not get its session token",
         rule="a session reads its own writes (Terry et al. 1994)",
         replacements=((RelayPool, "deliver", deliver_without_tokens),),
+    ),
+    mutant(
+        name="direct-exec-skips-permissions",
+        wrong="the commands of a transaction that arrives whole are not checked against the ACLs",
+        rule="a transaction with a forbidden command has no effect",
+        replacements=((DirectTransactions, "submit", submit_without_permissions),),
+    ),
+    mutant(
+        name="direct-exec-ignores-watch",
+        wrong="a transaction that arrives whole is submitted without its client's watched keys",
+        rule="EXEC fails if a watched key has changed",
+        replacements=((Connection, "may_skip_queueing", skip_queueing_without_watches),),
+    ),
+    mutant(
+        name="direct-exec-rerouted-in-part",
+        wrong="a transaction that has skipped the queue loses commands when it is routed again",
+        rule="a transaction applies all of its writes or none",
+        replacements=((Retries, "after_direct_exec", reroute_first_command),),
+    ),
+    mutant(
+        name="direct-exec-repeated",
+        wrong="a transaction that has skipped the queue is routed again, although it may have committed",
+        rule="only an attempt that certainly had no effect is repeated",
+        replacements=((Retries, "after_direct_exec", reroute_after_timeout),),
     ),
 )
