@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 
 import msgspec
 
@@ -55,7 +56,7 @@ from comity.node.dispatch.local import (
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import KeyspaceConfig
 from comity.node.runtime.errors import HELD
-from comity.placement import RANGE, WHOLE, Layout
+from comity.placement import HASH, RANGE, WHOLE, Layout
 from comity.replica import LINEARIZABLE
 from comity.units import SECOND_NS
 
@@ -92,6 +93,8 @@ _SYNTAX = (
     "name [REPLICATION protocol] [CONSISTENCY level] [REPLICAS count] [PARTITION hash|range] [SHARDS count] "
     "[NODES node,...|any] [OPTION name value]..."
 )
+
+_placement = attrgetter("level", "replicas", "allowed_nodes")
 
 
 @dataclass(eq=False)
@@ -360,6 +363,10 @@ class KeyspaceCommands(Commands):
             allowed_nodes=allowed_nodes,
             force="FORCE" in words,
         )
+        is_in_metadata_group = name == definition.DEFAULT and not self.metadata.catalogue.groups_of(name)
+        if is_in_metadata_group and after.partition == WHOLE and _placement(after) != _placement(before):
+            # That group has a fixed level and is on every voter, so the keys need a shard of their own.
+            after = msgspec.structs.replace(after, partition=HASH)
         as_it_is = msgspec.structs.replace(
             after,
             level=before.level,

@@ -6,7 +6,6 @@ import math
 import shlex
 from collections.abc import Iterator, Sequence
 
-from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.status.survey import Json, Report, Survey
 from comity.ops.doctor.findings import WARNING, Finding
 from comity.replica import LINEARIZABLE
@@ -57,9 +56,7 @@ def _check_replicas(keyspace: Json) -> Iterator[Finding]:
     needs_leader = keyspace["replication"] in _READS_AT_THE_LEADER and keyspace["level"] == LINEARIZABLE
     if needs_leader and replicas > MAX_USEFUL_REPLICAS:
         text = f"keyspace {name} has {replicas} replicas, and its leader sends every write to all of them"
-        # The metadata group is on every voter, so keys that it stores must move to a shard of their own.
-        partition = " --partition hash" * (keyspace["shards"][0]["number"] in METADATA_SHARDS.groups)
-        command = _alter(name, f"--replicas {MAX_USEFUL_REPLICAS}{partition}")
+        command = _alter(name, f"--replicas {MAX_USEFUL_REPLICAS}")
         remedy = f"run {command}; five replicas survive two failures, and three survive one"
         yield Finding(WARNING, "layout", text, remedy)
 
