@@ -1,18 +1,21 @@
-// Adds jobs to a new BullMQ queue while workers process them, and prints the time and latencies as JSON.
-// Usage: node bullmq.mjs HOST PORT JOBS [DATABASE [WORKER_PORT...]]
-import { randomUUID } from "node:crypto";
+// Adds jobs to a new BullMQ queue while workers process them. Each line of input is a number of jobs, and is
+// answered with their time and latencies as JSON.
+// Usage: node bullmq.mjs QUEUE PRODUCER_URL[,...] WORKER_URL[,...]
+import { createInterface } from "node:readline";
 import { Queue, Worker } from "bullmq";
 
 const WORKERS = 4;
 const CONCURRENCY = 16;
 const ADDS_IN_FLIGHT = 64;
+const TIMEOUT_MS = 120_000;
 
-const [port, jobs, db = 0, ...workerPorts] = process.argv.slice(3).map(Number);
-const connection = { host: process.argv[2], port, db, maxRetriesPerRequest: null };
-const queue = new Queue(`bench-${randomUUID()}`, { connection });
+const name = process.argv[2];
+const [producerUrls, workerUrls] = process.argv.slice(3).map((urls) => urls.split(","));
+const connectionTo = (url) => ({ url, maxRetriesPerRequest: null });
+const queues = producerUrls.map((url) => new Queue(name, { connection: connectionTo(url) }));
 const workers = Array.from({ length: WORKERS }, (_, at) => {
-  const own = { ...connection, port: workerPorts[at % workerPorts.length] ?? port };
-  return new Worker(queue.name, async (job) => job.data.number, { connection: own, concurrency: CONCURRENCY });
+  const connection = connectionTo(workerUrls[at % workerUrls.length]);
+  return new Worker(name, async (job) => job.data.number, { connection, concurrency: CONCURRENCY });
 });
 
 function fail(error) {
@@ -20,33 +23,44 @@ function fail(error) {
   process.exit(1);
 }
 
-const addedAt = [];
-const latencies = new Map();
-const allCompleted = new Promise((resolve) => {
-  for (const worker of workers) {
-    worker.on("error", fail);
-    worker.on("failed", (_, error) => fail(error));
-    worker.on("completed", (_, number) => {
-      if (latencies.has(number)) fail(`job ${number} completed twice`);
-      latencies.set(number, performance.now() - addedAt[number]);
-      if (latencies.size === jobs) resolve();
-    });
-  }
-});
+const addedAt = new Map();
+const stalled = setTimeout(() => (addedAt.size ? fail(`${addedAt.size} jobs have not run`) : 0), TIMEOUT_MS);
+let added = 0;
+let onCompleted;
+for (const worker of workers) {
+  worker.on("error", fail);
+  worker.on("failed", (_, error) => fail(error));
+  worker.on("completed", (_, number) => {
+    const latency = performance.now() - addedAt.get(number);
+    if (!addedAt.delete(number)) fail(`job ${number} completed twice`);
+    stalled.refresh();
+    onCompleted(latency);
+  });
+}
 
-async function produce() {
-  while (addedAt.length < jobs) {
-    const number = addedAt.push(performance.now()) - 1;
+async function produce(queue, total) {
+  while (added < total) {
+    const number = added++;
+    addedAt.set(number, performance.now());
     await queue.add("job", { number });
   }
 }
 
-await Promise.all([queue, ...workers].map((each) => each.waitUntilReady()));
-const began = performance.now();
-await Promise.all([allCompleted, ...Array.from({ length: ADDS_IN_FLIGHT }, produce)]);
-const seconds = (performance.now() - began) / 1000;
+async function runRound(jobs) {
+  const [total, latencies, began] = [added + jobs, [], performance.now()];
+  stalled.refresh();
+  const allCompleted = new Promise((resolve) => {
+    onCompleted = (latency) => latencies.push(latency) === jobs && resolve();
+  });
+  const producers = Array.from({ length: ADDS_IN_FLIGHT }, (_, at) => produce(queues[at % queues.length], total));
+  await Promise.all([allCompleted, ...producers]);
+  const seconds = (performance.now() - began) / 1000;
+  const stored = await queues[0].getCompletedCount();
+  if (stored !== total) fail(`the server has ${stored} completed jobs, not ${total}`);
+  console.log(JSON.stringify({ seconds, latencies_ms: latencies }));
+}
 
-const stored = await queue.getCompletedCount();
-if (stored !== jobs) fail(`the server has ${stored} completed jobs, not ${jobs}`);
-console.log(JSON.stringify({ seconds, latencies_ms: [...latencies.values()] }));
-await Promise.all([...workers, queue].map((each) => each.close()));
+await Promise.all([...queues, ...workers].map((each) => each.waitUntilReady()));
+for await (const line of createInterface({ input: process.stdin })) await runRound(Number(line));
+clearTimeout(stalled);
+await Promise.all([...workers, ...queues].map((each) => each.close()));

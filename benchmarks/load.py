@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import csv
+import hashlib
 import io
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from uuid import uuid4
 
 from benchmarks.programs import bullmq_folder, conda_program, etcdload_program
 
@@ -96,14 +97,25 @@ def _redis_benchmark(
     )
 
 
+def bullmq_command(queue: str, producer_urls: Iterable[str], worker_urls: Iterable[str]) -> list[str]:
+    """Return the command that runs bullmq.mjs on a new queue."""
+    folder, source = bullmq_folder(), Path(__file__).with_name("bullmq.mjs").read_bytes()
+    # Checkouts share the folder, and a copy that is running must not be rewritten.
+    if not (program := folder / f"bullmq-{hashlib.sha256(source).hexdigest()[:12]}.mjs").exists():
+        program.write_bytes(source)
+    return ["node", str(program), queue, ",".join(producer_urls), ",".join(worker_urls)]
+
+
 def bullmq(address: Address, jobs: int, database: int = 0, worker_ports: Iterable[int] = ()) -> Load:
     """Add and process jobs with BullMQ. A job's latency lasts from its `add` call until it has completed.
 
     The workers use `address` too, unless they are given ports of that host.
     """
-    program = shutil.copy(Path(__file__).parent / "bullmq.mjs", bullmq_folder())
-    command = ["node", program, address[0], *map(str, [address[1], jobs, database, *worker_ports])]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
+    own, *others = (f"redis://{address[0]}:{port}/{database}" for port in (address[1], *worker_ports))
+    command = bullmq_command(f"bench-{uuid4()}", [own], others or [own])
+    done = subprocess.run(
+        command, input=f"{jobs}\n", capture_output=True, text=True, check=False, timeout=TIMEOUT_S
+    )
     if done.returncode:
         raise LoadFailed(f"BullMQ: exit code {done.returncode}: {done.stderr.strip()[:1000]}")
     return Load.from_latencies(**json.loads(done.stdout))

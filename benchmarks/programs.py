@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,7 +17,8 @@ ETCDLOAD_SOURCE = Path(__file__).parent / "etcdload" / "main.go"
 DEBIAN_GO_LIBRARIES = Path("/usr/share/gocode")
 CONDA_CLIENTS = ("micromamba", "mamba", "conda")
 BULLMQ_PACKAGES = ("bullmq@6", "ioredis@6")
-PIP_INSTALL = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps")
+PYTHON_FRAMEWORKS = ("celery[redis]==5.6.*", "django==5.2.*")
+PIP_INSTALL = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
 
 
 class NotInstalled(RuntimeError):
@@ -67,7 +69,19 @@ def python_package(requirement: str) -> Path:
     """Return a folder for PYTHONPATH with one pinned package, without its dependencies."""
     return cached(
         requirement.replace("==", "-"),
-        lambda folder: _run(f"{requirement} (PyPI)", *PIP_INSTALL, "--target", folder, requirement),
+        lambda folder: _run(
+            f"{requirement} (PyPI)", *PIP_INSTALL, "--no-deps", "--target", folder, requirement
+        ),
+    )
+
+
+def python_frameworks() -> Path:
+    """Return a folder for PYTHONPATH with Celery, Django and their dependencies."""
+    return cached(
+        re.sub(r"\W+", "-", " ".join((*PYTHON_FRAMEWORKS, sys.implementation.cache_tag))),
+        lambda folder: _run(
+            "Celery and Django (PyPI)", *PIP_INSTALL, "--no-compile", "--target", folder, *PYTHON_FRAMEWORKS
+        ),
     )
 
 
@@ -95,7 +109,8 @@ def commit_folder(commit: str) -> Path:
         archive = _run(what, "git", "-C", ROOT, "archive", full, "src", "requirements.lock")
         folder.mkdir()
         _run(what, "tar", "-x", "-C", folder, stdin=archive)
-        _run(what, *PIP_INSTALL, "--target", folder / "packages", "-r", folder / "requirements.lock")
+        lock = folder / "requirements.lock"
+        _run(what, *PIP_INSTALL, "--no-deps", "--target", folder / "packages", "-r", lock)
 
     return cached(f"comity-{full}-{sys.implementation.cache_tag}", install)
 

@@ -52,6 +52,14 @@ def _applications(output: Any) -> Rows:
             yield [title, [*rates], [*cpu_us], [rate for _, _, rate in (each["valkey"] for each in rounds)]]
 
 
+def _frameworks(output: Any) -> Rows:
+    yield ["Application", "Per second", "CPU (µs)", "One Valkey node, per second", "Its CPU (µs)"]
+    for title, rounds in output.items():
+        cpu_us, _, rates = zip(*(each["comity"] for each in rounds), strict=True)
+        valkey_us, _, valkey_rates = zip(*(each["valkey"] for each in rounds), strict=True)
+        yield [title, [*rates], [*cpu_us], [*valkey_rates], [*valkey_us]]
+
+
 def _rounds(output: Any, experiment: str, title: str) -> list[float]:
     return [each[title] for each in output[experiment]["comity"]]
 
@@ -142,6 +150,7 @@ TABLES = {
         f"benchmarks --only compare ycsb --systems comity etcd valkey kvrocks {_ROUNDS}", _FOLDER, _throughput
     ),
     "applications": Table(f"benchmarks.cliffs --only '^({'|'.join(APPLICATIONS)})'", _FILE, _applications),
+    "frameworks": Table("benchmarks.applications", _FILE, _frameworks),
     "modes": Table(f"benchmarks --only modes --systems comity {_ROUNDS}", _FOLDER, _modes),
     "nodes": Table("benchmarks.scale --only nodes", _FILE, _nodes),
     "shards": Table("benchmarks.scale --only shards", _FILE, _shards),
