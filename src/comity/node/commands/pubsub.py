@@ -54,6 +54,7 @@ NOT_ALLOWED_WHILE_SUBSCRIBED = (
     b"-ERR Can't execute '%b': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in "
     b"this context\r\n"
 )
+SWITCH_MASTER_CHANNEL = b"+switch-master"
 MAX_CHANNEL_BYTES = 4096
 CHANNEL_NAME_TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % MAX_CHANNEL_BYTES
 MAX_SUBSCRIPTIONS = 100_000
@@ -195,7 +196,6 @@ class PubSub(Commands):
             if error := _subscription_error(connection, args[1:]):
                 return error
             connection.call_on_close(self.unsubscribe_all)
-            self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
             confirmations = []
             for channel in args[1:]:
                 self._subscribe(connection, kind, subscribers, channel)
@@ -237,7 +237,7 @@ class PubSub(Commands):
         if channel not in subscribers:
             if kind == PATTERN:
                 self._pattern_index.add(channel)
-            self.events.count_subscription(kind, channel, 1)
+            self._count_name(kind, channel, 1)
         subscribers.setdefault(channel, {})[connection.number] = connection
         connection.subscriber.subscriptions[kind, channel] = subscribers
         connection.subscriber.counts[kind] = connection.subscriber.counts.get(kind, 0) + 1
@@ -252,10 +252,16 @@ class PubSub(Commands):
         del subscribers[channel][connection.number]
         if not subscribers[channel]:
             del subscribers[channel]
-            self.events.count_subscription(kind, channel, -1)
+            self._count_name(kind, channel, -1)
             if subscribers is self.patterns:
                 self._pattern_index.remove(channel)
         return True
+
+    def _count_name(self, kind: str, name: bytes, change: int) -> None:
+        """Report that a channel or pattern gets its first subscriber (1), or loses its last (-1)."""
+        self.events.count_subscription(kind, name, change)
+        if kind == PATTERN or name == SWITCH_MASTER_CHANNEL:
+            self.context.timers.invalidate(TimerId.SENTINEL)
 
     def unsubscribe_all(self, connection: Connection) -> None:
         """Remove all subscriptions of a connection. If it is closed, most of many end in later turns."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from comity.formats import resp
 from comity.keyspaces.catalogue import DEFAULT
 from comity.node.clients.connection import REPLICA, SENTINEL, Connection
-from comity.node.commands.pubsub import PubSub
+from comity.node.commands.pubsub import SWITCH_MASTER_CHANNEL, PubSub
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import HostPort, NodeLocator
@@ -33,7 +33,6 @@ from comity.units import MILLISECOND_NS
 
 USUAL_MASTER_NAME = "mymaster"
 """Another name for `default`, unless a keyspace has this name."""
-SWITCH_MASTER_CHANNEL = b"+switch-master"
 POLL_INTERVAL_NS = 50 * MILLISECOND_NS
 """The interval between checks for leader changes, while a client subscribes to them."""
 GROUPS_PER_INTERVAL = 50
@@ -50,7 +49,7 @@ class SentinelCommands(Commands):
     slots: SlotMap
     pubsub: PubSub
     ports: SentinelPortDirectory
-    _polled_ns: int = 0
+    _next_poll_ns: int = POLL_INTERVAL_NS
     _leader_addresses: dict[str, HostPort] = field(default_factory=dict)
     """The address of each master at the last poll."""
 
@@ -230,15 +229,13 @@ class SentinelCommands(Commands):
         """Return when to check for new leaders; `NEVER` if no client subscribes to `+switch-master` or to any
         pattern.
         """
-        if SWITCH_MASTER_CHANNEL not in self.pubsub.channels and not self.pubsub.patterns:
-            return NEVER
-        # Neither an unsubscribe nor a change in the number of groups is reported.
-        self.context.timers.invalidate(TimerId.SENTINEL)
-        return self._polled_ns + POLL_INTERVAL_NS * (1 + self.locator.group_count // GROUPS_PER_INTERVAL)
+        is_awaited = SWITCH_MASTER_CHANNEL in self.pubsub.channels or self.pubsub.patterns
+        return self._next_poll_ns if is_awaited else NEVER
 
     def on_timer(self) -> None:
         """Publish `+switch-master` for each keyspace whose leader has changed since the last poll."""
-        self._polled_ns = self.context.now_ns
+        intervals = 1 + self.locator.group_count // GROUPS_PER_INTERVAL
+        self._next_poll_ns = self.context.now_ns + intervals * POLL_INTERVAL_NS
         before = self._leader_addresses
         self._leader_addresses = {name: self._master_address(name) for name in self.master_names()}
         for name, address in self._leader_addresses.items():

@@ -46,6 +46,16 @@ def test_renewal_of_the_acl_lease_leaves_the_fast_path():
     assert len(calls_during_ten_writes(cluster, Leader, "_append")) >= 8
 
 
+@pytest.mark.parametrize("name", ["SUBSCRIBE news", "SUBSCRIBE +switch-master", "PSUBSCRIBE news.*"])
+def test_writes_need_no_turn_beside_an_idle_subscriber(name):
+    cluster = SteppedCluster()
+    host, subscriber = cluster.hosts[cluster.leader], cluster.connect(cluster.leader)
+    for command in (name, name.replace("SUB", "UNSUB")):
+        cluster.submit(cluster.leader, {subscriber: encode(command.split())})
+        cluster.advance(5)
+        assert len(calls_during_ten_writes(cluster, host, "turn")) < 8
+
+
 def test_only_a_rejected_member_keeps_a_group_off_the_fast_path():
     cluster = SteppedCluster()
     host = cluster.hosts[cluster.leader]
