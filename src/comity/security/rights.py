@@ -299,7 +299,8 @@ class Permissions:
         # These two commands wrap another command, which must be checked every time.
         if not whole or command.name in (b"CLIENT", b"COMITY.AT") or scope.databases is not None:
             return
-        if (scope.all_keys and scope.all_channels) or command.arity == 1:
+        has_only_channels = _names_channels(command) and not command.first_key
+        if ((scope.all_keys or has_only_channels) and scope.all_channels) or command.arity == 1:
             self._always_allowed.add(command.name)
         elif _needs_only_named_keys(command):
             has_one_key = (command.first_key, command.last_key, command.numkeys_at) == (1, 1, 0)

@@ -31,6 +31,7 @@ def random_arguments(draw, command):
         b"+@all allkeys resetchannels &a:*",
         b"+@all ~a:* (+@all ~b:* &b:*)",
         b"+@all %W~a:*",
+        b"+@all ~a:* allchannels",
     ],
 )
 def test_cached_decisions_equal_those_without_a_cache(monkeypatch, rules):
@@ -50,10 +51,19 @@ def test_cached_decisions_equal_those_without_a_cache(monkeypatch, rules):
 
 
 @pytest.mark.parametrize(
-    "words", [b"EVALSHA sha 2 a:1 a:2 other", b"RPOPLPUSH a:1 a:2", b"exists a:1", b"BZPOPMIN a:1 5", b"PING"]
+    "words",
+    [
+        b"EVALSHA sha 2 a:1 a:2 other",
+        b"RPOPLPUSH a:1 a:2",
+        b"exists a:1",
+        b"BZPOPMIN a:1 5",
+        b"PING",
+        b"PUBLISH b c",
+        b"SUBSCRIBE b",
+    ],
 )
 def test_command_within_the_prefixes_is_evaluated_once(monkeypatch, words):
-    rights, args = Permissions(b"app", apply_rules(User(), [b"on", b"+@all", b"~a:*"])), words.split()
+    rights, args = Permissions(b"app", apply_rules(User(), b"on +@all ~a:* &*".split())), words.split()
     assert rights.denial(find(args[0]), args) is None
     monkeypatch.delattr(Permissions, "_evaluate")
     assert rights.denial(find(args[0]), args) is None
