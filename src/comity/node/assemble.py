@@ -356,7 +356,7 @@ class Components:
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
         views = ViewExecutor(*stage)
-        self.direct_transactions = DirectTransactions(*stage, views)
+        self.direct_transactions = DirectTransactions(*stage, views, nested)
         execs = ExecRouter(
             *stage,
             databases,

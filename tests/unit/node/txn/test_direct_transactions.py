@@ -23,8 +23,9 @@ DIRECT = (
     "LPUSH {}l a",
     "RPOP {}l",
     "HGET {}h f",
+    "PUBLISH {} x",
 )
-OTHERS = ("PING", "GET {} extra", "MULTI", "EXEC", "SELECT 0", "PUBLISH {} x", "LRANGE {}l 0 -1", "NOSUCH")
+OTHERS = ("PING", "GET {} extra", "MULTI", "EXEC", "SELECT 0", "SPUBLISH {} x", "LRANGE {}l 0 -1", "NOSUCH")
 BETWEEN = ("WATCH {}", "HELLO 3", "AUTH limited secret", "RESET", "CLIENT REPLY SKIP", "GET {}", "INCR {}")
 
 
@@ -42,9 +43,11 @@ def run_clients(seed, keyspaces, node):
     """Run a random workload. Return how many transactions have skipped the queue, and what can be seen."""
     rng, cluster, skipped = random.Random(seed), started(keyspaces=keyspaces), 0
     host = cluster.hosts[node]
-    assert Client(cluster)("ACL SETUSER limited on >secret ~k0* +@all") == OK
+    assert Client(cluster)("ACL SETUSER limited on >secret ~k0* &k0 +@all") == OK
     cluster.run(100)
     clients = [cluster.connect(node) for _ in range(5)]
+    listener = Client(cluster, 3)
+    listener("PSUBSCRIBE *")
     keys = [f"{prefix}k{n}" for prefix in ("", *(f"{name}:" for name in keyspaces[1:])) for n in (0, 1)]
 
     def some(templates):
@@ -64,6 +67,7 @@ def run_clients(seed, keyspaces, node):
     metrics, connections = host.metrics, [*map(host.clients.connections.get, clients)]
     return skipped, {
         "replies": [cluster.received(node, client) for client in clients],
+        "messages": cluster.received(3, listener.connection),
         "data": [cluster.call(node, ("DUMP", key + end)) for key in keys for end in ("", "l")],
         "calls": {n: (i.calls, i.rejected, i.failed) for n, i in host.clients.command_index.by_name.items()},
         "latencies": {name: histogram.count for name, histogram in metrics.latency.items()},
@@ -92,13 +96,28 @@ def test_all_replies_of_a_restricted_user_leave_together():
     assert client.receive() == [OK, QUEUED, QUEUED, [OK, 2]]
 
 
-@pytest.mark.parametrize("rule", ["-multi", "-exec", "-incr", "resetkeys ~a"])
+def test_message_is_published_after_the_commit():
+    cluster = started(keyspaces=("default", "other"))
+    client, listener = Client(cluster, cluster.elect()), Client(cluster, cluster.elect())
+    assert client("SET other:k 0") == OK
+    listener("SUBSCRIBE done")
+    cluster.cut = set(permutations(cluster.hosts, 2))
+    client.send("MULTI", "PUBLISH done 1", "INCR other:k", "EXEC")
+    cluster.run(20)
+    assert not cluster.received(client.node, client.connection), "the commands were queued one by one"
+    assert not cluster.received(listener.node, listener.connection)
+    cluster.cut = set()
+    assert client.receive() == [OK, QUEUED, QUEUED, [1, 1]]
+    assert listener.receive() == [[b"message", b"done", b"1"]]
+
+
+@pytest.mark.parametrize("rule", ["-multi", "-exec", "-incr", "resetkeys ~a", "-publish", "resetchannels &d"])
 def test_transaction_needs_every_permission(rule):
     cluster = started(1)
     client = Client(cluster)
-    assert client(f"ACL SETUSER app on >secret ~* +@all {rule}") == client("AUTH app secret") == OK
-    assert not is_direct(client, "GET a", "INCR b")
-    assert any("NOPERM" in str(reply) for reply in client.receive(4))
+    assert client(f"ACL SETUSER app on >secret ~* &* +@all {rule}") == client("AUTH app secret") == OK
+    assert not is_direct(client, "GET a", "INCR b", "PUBLISH c x")
+    assert any("NOPERM" in str(reply) for reply in client.receive(5))
 
 
 @pytest.mark.parametrize("key", [b"k", b""])
@@ -126,7 +145,8 @@ def test_keys_of_queued_commands_are_sampled_alike():
 
 
 @pytest.mark.slow
-def test_transaction_that_has_missed_a_migration_runs_once(monkeypatch):
+@pytest.mark.parametrize("publications", [0, 1])
+def test_transaction_that_has_missed_a_migration_runs_once(monkeypatch, publications):
     outcomes, after_exec = [], Retries.after_direct_exec
     monkeypatch.setattr(
         Retries, "after_direct_exec", lambda *args: outcomes.append(found := after_exec(*args)) or found
@@ -135,12 +155,15 @@ def test_transaction_that_has_missed_a_migration_runs_once(monkeypatch):
     admin, client = Client(cluster, leader := cluster.elect()), Client(cluster, leader % 3 + 1)
     assert admin("KEYSPACE CREATE k") == client("SET k:count 0") == OK
     cluster.cut = {pair for pair in permutations(cluster.hosts, 2) if client.node in pair}
-    assert is_direct(client, "INCR k:count")
+    listener = Client(cluster, client.node)
+    listener("SUBSCRIBE done")
+    client.send("MULTI", "INCR k:count", *["PUBLISH done 1"] * publications, "EXEC")
     admin.send("KEYSPACE ALTER k SHARDS 2")
     cluster.run(1500)
     cluster.cut = set()
-    assert client.receive(3) == [OK, QUEUED, [1]]
+    assert client.receive(3 + publications) == [OK, *[QUEUED] * (1 + publications), [1] * (1 + publications)]
     assert client("GET k:count") == b"1"
+    assert cluster.received(listener.node, listener.connection).count(b"message") == publications
     assert outcomes == [None], "the transaction was not routed again"
 
 

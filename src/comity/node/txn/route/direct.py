@@ -2,6 +2,7 @@
 
 The connection ends up as if it had queued the commands, and as if `GroupCommitter.commit_exec` had submitted
 them. Only the replies to MULTI and to the queued commands stay in its output, and leave with that of EXEC.
+The transaction may also publish messages, which `NestedNodeCommands` does after the commit as usual.
 
 This path never rejects a transaction and never makes one wait. It declines before it has changed anything.
 """
@@ -9,11 +10,11 @@ This path never rejects a transaction and never makes one wait. It declines befo
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import repeat
-from operator import itemgetter
+from itertools import compress, repeat
+from operator import attrgetter, itemgetter
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, CommandInfo
@@ -24,6 +25,7 @@ from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
 from comity.node.groups.base import GroupHandle
 from comity.node.txn.execute.on_view import ViewExecutor
 from comity.node.txn.participants import one_group_rejection
+from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.reply.order import QUEUED
 from comity.node.txn.route.multi import ARGUMENT_OVERHEAD_BYTES
 from comity.node.txn.stage import Stage
@@ -37,7 +39,7 @@ argument count of each command.
 """
 _Arrival = tuple[Connection, list[list[bytes]], int]
 """The commands of a transaction, with its connection and its size in bytes."""
-_name, _size = itemgetter(0), itemgetter(2)
+_name, _size, _is_direct = itemgetter(0), itemgetter(2), attrgetter("is_direct")
 
 
 @dataclass(eq=False)
@@ -45,6 +47,7 @@ class DirectTransactions(Stage):
     """The route stage of small transactions whose commands `DirectDispatch` could submit to one local log."""
 
     views: ViewExecutor
+    node_commands: NestedNodeCommands
 
     def __post_init__(self) -> None:
         self._forecast = ReplyForecast(self.clients, self.router)
@@ -78,19 +81,22 @@ class DirectTransactions(Stage):
         return declined
 
     def _admitted_commands(self, arrivals: list[_Arrival]) -> list[CommandInfo]:
-        """Return the metadata of the commands if they could all be queued, and need only their group."""
+        """Return the metadata of the commands if all could be queued, and publish or need only a group."""
         index, limits = self.admission.command_index, self.context.request_limits
         queued: QueuedCommands = []
         size = max(map(_size, arrivals))
         for args in arrivals[0][1]:
             info = index.by_spelling.get(args[0]) or index.find(args[0])
-            if info is None or not (info.is_direct and info.min_args <= len(args) <= info.max_args):
+            if info is None or not info.min_args <= len(args) <= info.max_args:
+                return []
+            if not (info.is_direct or info.command.name in PUBLISH_COMMANDS):
                 return []
             queued.append((info, args))
             size += ARGUMENT_OVERHEAD_BYTES * len(args)
         if not limits.allows_transaction(len(queued), size) or self.views.may_begin(queued):
             return []
-        return [info for info, _ in queued]
+        infos = [info for info, _ in queued]
+        return infos if any(map(_is_direct, infos)) else []
 
     def _by_group(
         self, infos: list[CommandInfo], arrivals: list[_Arrival]
@@ -99,8 +105,10 @@ class DirectTransactions(Stage):
         if table.sole_owner or not table.exists:
             return [(table.sole_owner if table.exists else None, arrivals)]
         found: dict[GroupHandle | None, list[_Arrival]] = defaultdict(list)
+        needs_group = [*map(_is_direct, infos)]
         for arrival in arrivals:
-            found[table.common_group(map(table.route_in_transaction, infos, arrival[1]))].append(arrival)
+            routed = compress(infos, needs_group), compress(arrival[1], needs_group)
+            found[table.common_group(map(table.route_in_transaction, *routed))].append(arrival)
         return [*found.items()]
 
     def _admits(self, group: GroupHandle, infos: list[CommandInfo], count: int) -> bool:
@@ -109,7 +117,10 @@ class DirectTransactions(Stage):
             group.takes_direct_commands
             and not (group.validates_commands or group.has_locks)
             and one_group_rejection(self, group, write=True) is None
-            and not any(self.admission.command_rejection(group, info, group.level) for info in set(infos))
+            and not any(
+                self.admission.command_rejection(group, info, group.level)
+                for info in set(filter(_is_direct, infos))
+            )
             and (count == 1 or group.has_room_for(count))
         )
 
@@ -124,7 +135,7 @@ class DirectTransactions(Stage):
         may_need_room = self.context.memory.has_large_data and any(
             map(may_return_values, infos, map(len, arrivals[0][1]))
         )
-        requests = []
+        publishes, requests = not all(map(_is_direct, infos)), []
         for connection, commands, size in arrivals:
             queued = [*zip(infos, commands, strict=True)]
             if (
@@ -134,7 +145,11 @@ class DirectTransactions(Stage):
                 declined.append((connection.number, None))
                 continue
             connection.skip_queueing(queued, replies, now_ns, size)
-            logged, finish = [encode_exec((), commands)], partial(on_reply, connection)
+            resolved: Sequence[list[bytes] | bytes] = commands
+            if publishes:
+                self.node_commands.run_after_commit(connection, queued)
+                resolved = [args if info.is_direct else resp.OK for info, args in queued]
+            logged, finish = [encode_exec((), resolved)], partial(on_reply, connection)
             requests.append(
                 ClientRequest(connection, group, exec_, LOG, LINEARIZABLE, logged, now_ns, size, 1, finish)
             )
