@@ -79,9 +79,7 @@ def python_frameworks() -> Path:
     """Return a folder for PYTHONPATH with Celery, Django and their dependencies."""
     return cached(
         re.sub(r"\W+", "-", " ".join((*PYTHON_FRAMEWORKS, sys.implementation.cache_tag))),
-        lambda folder: _run(
-            "Celery and Django (PyPI)", *PIP_INSTALL, "--no-compile", "--target", folder, *PYTHON_FRAMEWORKS
-        ),
+        lambda folder: _run("Celery and Django (PyPI)", *PIP_INSTALL, "--target", folder, *PYTHON_FRAMEWORKS),
     )
 
 

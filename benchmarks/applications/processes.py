@@ -25,7 +25,7 @@ class Application(NamedTuple):
 
     name: str
     operations: int
-    """The jobs or requests of one round, which takes about half a second."""
+    """The jobs or requests of one round."""
     rules: tuple[str, ...]
     """The keys, channels and further commands that its user needs."""
     start: Callable[[Processes], None]
@@ -120,7 +120,7 @@ def _start_django(processes: Processes) -> None:
 
 
 APPLICATIONS = (
-    Application("Celery", 60, ("~celery*", "~_kombu.*", "~unacked*", "~*.pidbox*", "&*"), _start_celery),
-    Application("BullMQ", 200, ("~bull:*", "+info"), _start_bullmq),
-    Application("Django", 240, ("~:1:*",), _start_django),
+    Application("Celery", 48, ("~celery*", "~_kombu.*", "~unacked*", "~*.pidbox*", "&*"), _start_celery),
+    Application("BullMQ", 128, ("~bull:*", "+info"), _start_bullmq),
+    Application("Django", 180, ("~:1:*",), _start_django),
 )
