@@ -1,4 +1,4 @@
-"""Imports what a node needs, then starts commands as forks of itself. `tests/forks.py` is its client.
+"""Imports what nodes and tools need, then starts commands as forks of itself. `tests/forks.py` is its client.
 
 Standard input is a socket. A request consists of five descriptors: the command's standard streams, a file
 with its other settings, and a pipe for the reply, which is the process ID.
@@ -18,7 +18,7 @@ import time
 MODULES = (
     *("comity.cli.main", "comity.cli.serve", "comity.observe.log", "comity.ops.gateway"),
     *("comity.server.node", "comity.server.admin", "comity.store.engines.rocksdb"),
-    *("uvloop", "snowballstemmer", "redis"),
+    *("comity.client", "uvloop", "snowballstemmer", "redis", "rich.console", "rich.table"),
 )
 """Importing these must start no thread, and keep nothing that differs between processes."""
 
