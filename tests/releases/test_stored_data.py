@@ -139,6 +139,7 @@ def test_backup_restores_every_key_and_user(fixture, tmp_path):
         assert_contents(nodes, change_every_keyspace(nodes[0], manifest["contents"]))
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @each_fixture("audit")
 def test_audit_log_verifies_and_shows_every_line_until_one_is_removed(fixture, tmp_path):
@@ -171,6 +172,7 @@ def restricted_to(value, original):
     return value
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @each_fixture("case")
 def test_saved_case_replays_all_its_operations(fixture, tmp_path):
