@@ -14,7 +14,8 @@ from tests.support.memory_client import Client, started
 from comity.protocols import load
 
 SCRIPT = """
-import json, sys
+import gc, json, sys
+gc.set_threshold(50_000)
 from comity.simulator.campaign import Plan
 from comity.simulator.generate import run_case
 from comity.simulator.settings import encode_case
