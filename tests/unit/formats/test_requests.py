@@ -222,7 +222,7 @@ def test_long_arrays_match_reference_parser() -> None:
 
 def peak_memory(chunks: list[bytes], parser: RequestParser) -> int:
     """Return the peak memory in bytes allocated while `parser` consumes `chunks`."""
-    gc.collect()
+    gc.collect(0)  # So that no collection is due during the measurement.
     tracemalloc.start()
     try:
         for chunk in chunks:
