@@ -70,6 +70,12 @@ class ReplicaExecutor(Stage):
     """The groups whose queues may have a runnable request, as an ordered set."""
     _used_overlay: Overlay | None = None
     """The overlay of the last batch."""
+    _promising_retries: dict[int, int] = field(default_factory=dict)
+    """By group, the number of conflicts after which the last retry has committed.
+
+    Only such a retry takes its pipeline along, because any other is likely to be wasted. If none did, a write
+    that follows each commit, such as a woken worker's pop, would waste the pipeline once for each script.
+    """
 
     def __post_init__(self) -> None:
         self._statuses = self.runner.long_scripts.statuses
@@ -305,14 +311,17 @@ class ReplicaExecutor(Stage):
             conflict_set = combined
             if split:  # A listing or a flush links all requests.
                 links_all = overlay.listing_count or overlay.all_keys_deleted
-                links = by_key if links_all else () if txn.conflicts else (None,)
+                links = by_key if links_all else () if txn.conflicts or txn.is_pipelined else (None,)
                 conflict_set = merge_overlapping(by_key, {*footprint, *links})
             conflict_set.add(position, txn, overlay.effects, footprint)
             position += 1
             if overlay.is_budget_spent:
                 break
-            # A retry stays small, because its repetition is the likeliest to be wasted.
-            if connection.queue and txn.request.info.runs_script and not txn.conflicts:
+            if (
+                connection.queue
+                and txn.request.info.runs_script
+                and (not txn.conflicts or txn.conflicts == self._promising_retries.get(group.number))
+            ):
                 pipelines.append(txn)
         if waiting:
             queue.incoming.extendleft(reversed(waiting))
@@ -478,6 +487,11 @@ class ReplicaExecutor(Stage):
         queue.on_completed(conflict_set)
         if any(conflict_set.effects.values()):
             self._rotations.on_own_commit(group, self.context.now_ns - began_ns)
+        if conflicts := max(map(_conflicts, conflict_set.items.values())):
+            if not conflicted:
+                self._promising_retries[group.number] = conflicts
+            elif self._promising_retries.get(group.number) == conflicts:
+                del self._promising_retries[group.number]
         if conflicted:
             for txn in conflicted:
                 txn.is_replica_current = True
