@@ -316,7 +316,12 @@ class ScriptRunner(Commands):
         end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
         run_command: Call = call
         if on_one_group:
-            owns_key = None if only is not None else lambda key: table.route_key(key) is group
+            # A key gets a draft only after this check.
+            owns_key = (
+                None
+                if only is not None
+                else lambda key: key in overlay.drafts or table.route_key(key) is group
+            )
             max_bytes = 0 if read_only or oom_check else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
             if isinstance(group, LogReplicaBase):
