@@ -79,7 +79,7 @@ def create(
 ) -> None:
     """Create a keyspace: a key prefix ('NAME:') with its own replication.
 
-    Existing keys with the prefix migrate into it online. Without --replicas, every member holds a replica.
+    Existing keys with the prefix migrate into it online. Without --replicas, every machine holds a replica.
 
     \b
     Example:

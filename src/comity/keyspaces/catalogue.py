@@ -315,7 +315,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the keyspace that stores each database, if SWAPDB has changed it. See `databases`."""
     on_all_voters: tuple[str, ...] = msgspec.field(name="on_all_voters", default=())
     """The keyspaces of databases that were created on demand, are not defined in the node's settings, and
-    have not been altered. Like the metadata group, they get a replica on every voting member.
+    have not been altered. They get a replica on every machine that has a voting member.
     """
     swap: DatabaseSwap | None = msgspec.field(name="swap", default=None)
     """The running swap of two databases. See `database_swaps`."""

@@ -18,7 +18,8 @@ from comity.keyspaces.options import (
     find_catalogue_protocol,
     is_log_replicated,
 )
-from comity.placement import HASH, PARTITIONS, RANGE, WHOLE
+from comity.placement import HASH, PARTITIONS, RANGE, WHOLE, Machine
+from comity.placement.machines import NO_MACHINES, default_replicas
 
 Edit = Callable[[Catalogue], Catalogue]
 Workers = dict[int, tuple[int, int]]
@@ -36,8 +37,8 @@ class KeyspaceSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A keyspace as a user requests it, before defaults are filled in.
 
     An empty `level` means the strongest, 0 `shards` one shard, and an empty `partition` whatever suits the
-    shard count. 0 `replicas` means one on each of `allowed_nodes`, or on each voting member if that is empty.
-    `options` are the protocol's options as text.
+    shard count. 0 `replicas` means one on each machine of `allowed_nodes`, or of the voting members if that
+    is empty. `options` are the protocol's options as text.
     """
 
     name: str
@@ -101,6 +102,7 @@ def creation_edit(
     nodes: migrations.Members,
     leader: Workers,
     spec: KeyspaceSpec,
+    machines: Mapping[int, Machine] = NO_MACHINES,
 ) -> Edit:
     """Return the catalogue edit that starts to create a keyspace.
 
@@ -108,7 +110,8 @@ def creation_edit(
     this node if it leads that group, and is otherwise empty. Both this function and the edit can raise
     `KeyspaceError`.
     """
-    wanted = desired_state_of(protocols, len(voters), spec)
+    replicas = spec.replicas or default_replicas(spec.allowed_nodes or voters, machines)
+    wanted = desired_state_of(protocols, len(voters), msgspec.structs.replace(spec, replicas=replicas))
 
     def edit(catalogue: Catalogue) -> Catalogue:
         name = spec.name

@@ -6,8 +6,11 @@ created on the first write. `Catalogue.databases` records only the assignments t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, number_in_name
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, with_group_fields
+from comity.placement.machines import default_replicas
 
 
 def keyspace_of(catalogue: Catalogue, database: int) -> str:
@@ -46,12 +49,13 @@ def numbers_by_keyspace(catalogue: Catalogue) -> dict[str, int]:
     return {name: database for database, name in existing(catalogue).items()}
 
 
-def with_replica_count_updated(catalogue: Catalogue, voters: int) -> Catalogue | None:
-    """Return the catalogue with the replica count of one keyspace in `on_all_voters` adjusted to the number
-    of voting members, or None if all counts are current.
+def with_replica_count_updated(catalogue: Catalogue, voters: Sequence[int]) -> Catalogue | None:
+    """Return the catalogue with the replica count of one keyspace in `on_all_voters` adjusted to the voting
+    members, or None if all counts are current.
     """
+    wanted = default_replicas(voters, catalogue.machines) if catalogue.on_all_voters else 0
     for name in catalogue.on_all_voters:
         group = catalogue.keyspaces.get(name)
-        if group is not None and group.replicas != (replicas := max(voters, len(group.nodes))):
+        if group is not None and group.replicas != (replicas := max(wanted, len(group.nodes))):
             return with_group_fields(catalogue, name, replicas=replicas)
     return None

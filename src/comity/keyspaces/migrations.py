@@ -138,7 +138,8 @@ def source_shards_of(catalogue: Catalogue, name: str) -> Shards:
 def current_spec(catalogue: Catalogue, name: str, members: int) -> DesiredState:
     """Return a keyspace's pending desired state, or else its current state in the same form.
 
-    `members` is the size of the cluster. Raises `KeyspaceError` if the keyspace does not exist.
+    `members` is the replica count of `default` while the metadata group stores it. Raises `KeyspaceError` if
+    the keyspace does not exist.
     """
     if name in catalogue.desired:
         return replace(catalogue.desired[name], part=None)

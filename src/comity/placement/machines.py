@@ -5,7 +5,7 @@ across nodes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from itertools import permutations
 from types import MappingProxyType
 
@@ -25,6 +25,28 @@ class Machine(msgspec.Struct, frozen=True):
 
 UNLABELLED = Machine()
 NO_MACHINES: Mapping[int, Machine] = MappingProxyType({})
+MACHINE_LABEL = "machine"
+"""The label that nodes on one machine have in common. A node without it counts as a machine of its own."""
+MIN_DEFAULT_REPLICAS = 3
+
+
+def _machine_of(node: int, machines: Mapping[int, Machine]) -> str | int:
+    return machines.get(node, UNLABELLED).labels.get(MACHINE_LABEL) or node
+
+
+def one_per_machine(nodes: Iterable[int], machines: Mapping[int, Machine]) -> list[int]:
+    """Return the first of these nodes on each machine, in their order."""
+    first: dict[str | int, int] = {}
+    for node in nodes:
+        first.setdefault(_machine_of(node, machines), node)
+    return list(first.values())
+
+
+def default_replicas(nodes: Sequence[int], machines: Mapping[int, Machine]) -> int:
+    """Return the replica count of a keyspace on these nodes that requests none: one for each machine, and
+    at least three if there are that many nodes.
+    """
+    return max(len(one_per_machine(nodes, machines)), min(MIN_DEFAULT_REPLICAS, len(nodes)))
 
 
 def shared_labels(one: Machine, other: Machine) -> int:
@@ -74,18 +96,22 @@ class Layout:
     def choose(self, possible: Sequence[int], count: int, beside: Sequence[int] = ()) -> list[int]:
         """Choose `count` of the `possible` nodes for a group that already has replicas on `beside`.
 
-        Nodes rank by fewest labels shared with the other replicas, then fewest groups, then most groups in
-        common with those replicas, then list order. Reusing node sets limits each node's peers, and the
-        number of failure combinations that lose a group (Cidon et al., "Copysets", 2013).
+        Nodes rank by fewest other replicas on their machine, then fewest labels shared with those, then
+        fewest groups, then most groups in common with those replicas, then list order. Reusing node sets
+        limits each node's peers, and the number of failure combinations that lose a group (Cidon et al.,
+        "Copysets", 2013).
         """
         chosen: list[int] = []
         left = list(possible)
 
-        def rank(node: int) -> tuple[int, int, int]:
+        def rank(node: int) -> tuple[int, int, int, int]:
             """Return a node's sort key; the lowest is chosen next."""
             here, others = self.machines.get(node, UNLABELLED), (*beside, *chosen)
             near = sum(shared_labels(here, self.machines.get(other, UNLABELLED)) for other in others)
             return (
+                sum(
+                    _machine_of(other, self.machines) == _machine_of(node, self.machines) for other in others
+                ),
                 near,
                 self._group_counts[node],
                 -sum(self._shared_group_counts[node, other] for other in others),
@@ -96,6 +122,28 @@ class Layout:
             left.remove(best)
             chosen.append(best)
         return chosen
+
+    def refill(
+        self,
+        before: Sequence[int],
+        kept: Sequence[int],
+        possible: Sequence[int],
+        count: int,
+        up: Collection[int],
+    ) -> list[int]:
+        """Return `kept`, what remains of a group on `before`, and up to `count` of the `possible` nodes.
+
+        A second replica on a machine would let one failure take the group's majority, so the group rather
+        stays smaller, unless it had such replicas before or there is only one machine. Of the nodes on a
+        machine, those that are `up` are preferred.
+        """
+        machines = self.machines
+        may_share = len(one_per_machine(before, machines)) < len(before)
+        if may_share or len(one_per_machine((*kept, *possible), machines)) == 1:
+            return [*kept, *self.choose(possible, count, kept)]
+        working = {_machine_of(node, machines) for node in possible if node in up}
+        usable = [node for node in possible if node in up or _machine_of(node, machines) not in working]
+        return one_per_machine((*kept, *self.choose(usable, count, kept)), machines)
 
     def order_for_leadership(self, nodes: Iterable[int]) -> tuple[int, ...]:
         """Return the nodes sorted by how many groups they lead, fewest first."""

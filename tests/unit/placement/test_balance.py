@@ -11,7 +11,7 @@ import pytest
 from comity.keyspaces.catalogue import choose_nodes
 from comity.placement import Layout, Machine
 from comity.placement.balance import GroupLoad, Step, plan
-from comity.placement.machines import with_absent_locations
+from comity.placement.machines import default_replicas, with_absent_locations
 
 PLACES = [("a", "A"), ("a", "A"), ("a", "B"), ("b", "C"), ("b", "C"), ("c", "D")]
 """The zone and machine of each node."""
@@ -77,6 +77,31 @@ def test_replicas_share_as_few_labels_as_possible() -> None:
     assert sorted(machines[node].labels["zone"] for node in chosen) == ["a", "b", "c"]
     two = Layout(machines).choose((1, 2, 3), 2)
     assert {machines[node].labels["machine"] for node in two} == {"A", "B"}
+
+
+def on_machines(names: str) -> dict[int, Machine]:
+    return {node: Machine({"machine": name}) for node, name in enumerate(names, 1)}
+
+
+@pytest.mark.parametrize(("names", "replicas"), [("a", 1), ("aaaa", 3), ("aabbcc", 3), ("aabbccddee", 5)])
+def test_default_is_a_replica_on_each_machine_but_three_if_possible(names: str, replicas: int) -> None:
+    nodes = range(1, len(names) + 1)
+    assert default_replicas(nodes, on_machines(names)) == replicas
+    assert default_replicas(nodes, {}) == len(names)
+
+
+def test_another_machine_counts_for_more_than_another_zone() -> None:
+    places = enumerate(["aA", "bE", "bE", "aB", "aC", "aD"], 1)
+    machines = {node: Machine({"zone": zone, "machine": name}) for node, (zone, name) in places}
+    assert sorted(Layout(machines).choose(range(1, 7), 5)) == [1, 2, 4, 5, 6]
+
+
+def test_lost_replica_goes_to_a_working_node_and_shares_a_machine_only_as_before() -> None:
+    layout = Layout(on_machines("aabbccc"))
+    assert layout.refill((1, 3, 5), (1, 3), (2, 4, 6, 7), 1, up=(2, 4, 7)) == [1, 3, 7]
+    assert layout.refill((1, 3, 5), (1, 3), (2, 4), 1, up=(2, 4)) == [1, 3]
+    assert layout.refill((1, 2, 3, 4, 5), (1, 3, 4, 5), (6,), 1, up=(6,)) == [1, 3, 4, 5, 6]
+    assert Layout(on_machines("aaa")).refill((1,), (1,), (2, 3), 2, up=(2, 3)) == [1, 2, 3]
 
 
 def test_idle_groups_are_spread_evenly() -> None:

@@ -57,6 +57,7 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime.config import KeyspaceConfig
 from comity.node.runtime.errors import HELD
 from comity.placement import HASH, RANGE, WHOLE, Layout
+from comity.placement.machines import default_replicas, one_per_machine
 from comity.replica import LINEARIZABLE
 from comity.units import SECOND_NS
 
@@ -206,7 +207,12 @@ class KeyspaceCommands(Commands):
         default = self.router.default
         nodes = self.reconciler.controller.candidate_nodes
         edit = creation_edit(
-            self.protocols, default.core.members.voters, nodes, self.metadata.local_migration_worker, spec
+            self.protocols,
+            default.core.members.voters,
+            nodes,
+            self.metadata.local_migration_worker,
+            spec,
+            self.metadata.catalogue.machines,
         )
         edit(self.metadata.catalogue)
         return self._begin_change(
@@ -290,7 +296,9 @@ class KeyspaceCommands(Commands):
 
     def _desired_state(self, name: str) -> DesiredState:
         """Return the replication settings and sharding that are currently requested for a keyspace."""
-        return migrations.current_spec(self.metadata.catalogue, name, len(self.metadata.members.voters))
+        catalogue = self.metadata.catalogue
+        replicas = default_replicas(self.metadata.members.voters, catalogue.machines)
+        return migrations.current_spec(catalogue, name, replicas)
 
     def _parse_allowed_nodes(self, text: str) -> tuple[int, ...]:
         """Parse the NODES option into the node IDs that may host a keyspace. An empty result allows
@@ -406,7 +414,9 @@ class KeyspaceCommands(Commands):
             protocol = find_protocol(self.protocols, group.replication)
             if not is_log_replicated(protocol) or not has_managed_membership(protocol):
                 kept.sort(key=is_unreachable)
-            chosen[group.name] = tuple((kept + others)[: after.replicas])
+            # A replica that has to wait for its node is better than two on one machine.
+            ranked = dict.fromkeys((*one_per_machine(kept + others, layout.machines), *kept, *others))
+            chosen[group.name] = tuple(ranked)[: after.replicas]
             layout.add(chosen[group.name])
 
         def edit(catalogue: Catalogue) -> Catalogue:

@@ -303,7 +303,7 @@ class Controller:
         if change is not None:
             return change
         members = self.metadata.members
-        if (change := with_replica_count_updated(catalogue, len(members.voters))) is not None:
+        if (change := with_replica_count_updated(catalogue, members.voters)) is not None:
             self._checked_members = None
             return change
         known = members == self._checked_members
@@ -434,7 +434,8 @@ class Controller:
         allowed = catalogue.allowed_nodes.get(keyspace.keyspace) or members.voters
         others = [node for node in members.voters if node not in kept and node in allowed]
         missing = max(0, keyspace.replicas - len(kept))
-        nodes = (*kept, *definition.layout_of(catalogue).choose(others, missing, kept))
+        up = set(filter(self._is_reachable, others))
+        nodes = tuple(definition.layout_of(catalogue).refill(keyspace.nodes, kept, others, missing, up))
         try:
             chosen_level(protocol, keyspace.options, len(nodes), keyspace.level)
         except KeyspaceError:

@@ -25,7 +25,7 @@ class DatabaseCreator:
 
     def create(self, database: int, done: Callable[[bytes], None]) -> None:
         """Create a database unless it exists, and pass the reply to `done`. Unless the node's settings define
-        it, the database is one Raft group with a replica on every voting member, like database 0.
+        it, the database is one Raft group with a replica on every machine that has a voting member.
         """
 
         def edit(catalogue: Catalogue) -> Catalogue:
@@ -34,8 +34,8 @@ class DatabaseCreator:
                 return catalogue
             spec = self.configured.get(name, KeyspaceSpec(name=name))
             voters = self.metadata.members.voters
-            created = creation_edit(self.protocols, voters, self.candidate_nodes, {}, spec)(catalogue)
-            return with_all_voters(created, name, wanted=name not in self.configured)
+            create = creation_edit(self.protocols, voters, self.candidate_nodes, {}, spec, catalogue.machines)
+            return with_all_voters(create(catalogue), name, wanted=name not in self.configured)
 
         def is_settled(catalogue: Catalogue) -> bool:
             """Return whether the database exists, or another change to it has to finish first."""

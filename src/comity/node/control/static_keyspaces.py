@@ -114,6 +114,7 @@ class StaticKeyspaces:
                 self.candidate_nodes,
                 self.metadata.local_migration_worker,
                 self.specs[name],
+                self.metadata.catalogue.machines,
             )
         except KeyspaceError as error:
             self._record_error(name, str(error))

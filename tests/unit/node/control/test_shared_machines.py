@@ -5,18 +5,25 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from tests.support.memory_client import started
+from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import Catalogue
+from comity.placement import Machine
+from comity.replica import RemoveMember
 
 pytestmark = pytest.mark.slow
 
 MACHINES = "aabbcc"
 
 
-def on_machines(machines: str = MACHINES) -> Cluster:
-    cluster = started(len(machines), zones=machines)
+class NamedMachines(Cluster):
+    def machine(self, node: int) -> Machine:
+        return Machine({"machine": self.zones[node - 1]})
+
+
+def on_machines(machines: str = MACHINES, kind: type[Cluster] = Cluster) -> Cluster:
+    cluster = started(len(machines), kind, zones=machines)
     cluster.run(1400)
     return cluster
 
@@ -86,3 +93,49 @@ def test_replicas_that_share_a_machine_move_apart_once_they_may() -> None:
     cluster.kill(2)
     cluster.run(3000)
     assert cluster.call(3, ("GET", "k:1"), within_ms=3000) == b"$1\r\nv\r\n"
+
+
+def kill(cluster: Cluster, *nodes: int) -> None:
+    for node in nodes:
+        cluster.kill(node)
+    cluster.run(3000)
+
+
+def remove(cluster: Cluster, node: int) -> None:
+    cluster.hosts[leader := cluster.elect()].router.default.administer(RemoveMember(node), print)
+    cluster.turn(leader)
+    cluster.run(3000)
+    assert node not in cluster.hosts[1].metadata_group.members.everyone()
+
+
+@pytest.mark.parametrize("machines", [MACHINES, "aabbccdd"])
+def test_keyspaces_get_one_replica_on_each_machine_and_survive_its_loss(machines: str) -> None:
+    cluster, each = on_machines(machines, NamedMachines), machines[::2]
+    change(cluster, "KEYSPACE ALTER default SHARDS 2")
+    change(cluster, "KEYSPACE CREATE k")
+    assert Client(cluster, 1, 1)("SET k v") == OK
+    kill(cluster, len(machines) - 1, len(machines))
+    for database, key in ((0, "a"), (0, "b"), (0, "k:1"), (1, "k"), (2, "new")):
+        assert Client(cluster, 1, database).pipeline(f"SET {key} w", f"GET {key}") == [OK, b"w"]
+    for name in ("default", "k", ":db1", ":db2"):
+        assert set(placements(cluster, name)) == {each}
+
+
+def test_replicas_added_while_a_machine_is_down_wait_for_it() -> None:
+    cluster = on_machines(kind=NamedMachines)
+    change(cluster, "KEYSPACE CREATE k REPLICAS 1 NODES 1")
+    kill(cluster, 5, 6)
+    change(cluster, "KEYSPACE ALTER k REPLICAS 3 NODES any")
+    assert placements(cluster, "k") == ["abc"]
+
+
+def test_replicas_of_a_removed_machine_do_not_move_to_one_that_has_their_shard() -> None:
+    cluster = on_machines("aabbccdd", NamedMachines)
+    change(cluster, "KEYSPACE CREATE k SHARDS 2")
+    change(cluster, "KEYSPACE CREATE three SHARDS 4 REPLICAS 3")
+    assert Client(cluster, 1, 1)("SET k v") == OK
+    kill(cluster, 7, 8)
+    remove(cluster, 7)
+    remove(cluster, 8)
+    assert {each for name in ("k", "three", ":db1") for each in placements(cluster, name)} == {"abc"}
+    assert catalogue(cluster).keyspaces[":db1"].replicas == 3
