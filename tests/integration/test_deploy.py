@@ -9,12 +9,17 @@ from __future__ import annotations
 import json
 import shutil
 import time
+import tomllib
 import zipfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 from tests.releases.old_sources import LAST_WITH_OLDER_FORMAT as RELEASE
 from tests.support.hosts import Hosts, can_run
 from tests.support.runbooks import commands
@@ -23,6 +28,7 @@ from tests.support.write_load import Load
 
 import comity
 from comity.formats.versions import SUPPORTED
+from comity.placement import SLOTS, slot_of
 
 pytestmark = pytest.mark.skipif(
     not can_run() or not shutil.which("redis-cli"),
@@ -283,3 +289,147 @@ def test_released_cluster_is_rebuilt_upgraded_and_restored_with_interruptions(ho
     restore(hosts, load)
     assert nodes(hosts).keys() == {1, 2, 3}
     uninstall(hosts)
+
+
+# -- several nodes on each host
+
+SERVICES = ("comity", "comity-6380")
+KEYS = list({slot_of(b"k%d" % n) * 24 // SLOTS: f"k{n}" for n in range(500)}.values())
+"""A key in each 24th of the hash slots, and so in every shard."""
+
+
+def admin_password(hosts: Hosts) -> str:
+    return (hosts.directory / "comity-secrets/admin.password").read_text().strip()
+
+
+def all_processes(hosts: Hosts) -> dict[tuple[int, str], int]:
+    found = {(host, name): hosts.process(host, name) for host in hosts.numbers for name in SERVICES}
+    return {place: process for place, process in found.items() if process}
+
+
+def as_admin(hosts: Hosts, host: int, use: Callable, kind: type = redis.Redis, port: int = 6380, **options):
+    """Call `use` with a client on the administration machine."""
+    options |= {"ssl": True, "ssl_ca_certs": str(hosts.directory / "comity-secrets/ca.crt")}
+    options |= {"username": "admin", "password": admin_password(hosts), "decode_responses": True}
+    options |= {"socket_timeout": 5, "socket_connect_timeout": 2, "retry": Retry(NoBackoff(), 0)}
+
+    def call():
+        with kind(host=f"10.0.0.{host}", port=port, **options) as client:
+            return use(client)
+
+    with ThreadPoolExecutor(1, initializer=hosts.enter_network) as thread:
+        errors = (redis.RedisError, redis.exceptions.RedisClusterException)
+        return until("an answer", lambda: [thread.submit(call).result()], 60, retry_on=errors, pause_s=1)[0]
+
+
+def shards_of(hosts: Hosts, host: int, keyspace: str) -> list[list[str]]:
+    """Return the hosts of each shard's replicas."""
+
+    def query(client: redis.Redis) -> list[list[str]]:
+        addresses = json.loads(client.execute_command("COMITY.STATUS"))["addresses"]
+        info = json.loads(client.execute_command("KEYSPACE", "INFO", keyspace))
+        shards = [each["nodes"] for each in info.get("shards", [info])]
+        return [sorted(addresses[str(node)]["peer"].partition(":")[0] for node in each) for each in shards]
+
+    return as_admin(hosts, host, query)
+
+
+def test_every_shard_serves_while_each_host_with_two_nodes_is_cut_off(tmp_path: Path) -> None:
+    def exchange(before: str | None, after: str, client: redis.Redis) -> None:
+        for key in KEYS:
+            assert client.get(key) in (before, after)  # An earlier attempt may have written it.
+            client.set(key, after)
+            assert client.get(key) == after
+
+    with Hosts(tmp_path, 3) as hosts:
+        hosts.placeholders["WHEEL"] = str(hosts.wheel())
+        [(_, install)] = commands("scaling.md", "Several nodes per machine")
+        example = hosts.run(install).splitlines()[-1]
+        assert "OK" in hosts.run(f"{example} SET greeting hello")
+        running = all_processes(hosts)
+        assert len(running) == 6
+        for host, name in running:
+            settings = tomllib.loads((hosts.root(host) / f"etc/{name}.toml").read_text())
+            memory_kib = int(Path("/proc/meminfo").read_text().split()[1])
+            assert settings["memory_bytes"] == f"{memory_kib >> 11}mb"
+        as_admin(hosts, 1, partial(exchange, None, "0"), db=1)
+        as_admin(hosts, 1, partial(exchange, None, "0 again"))
+        assert len(as_admin(hosts, 1, lambda each: each.get_primaries(), redis.RedisCluster, 6679)) > 3
+
+        for host in hosts.numbers:
+            other, value, last = host % 3 + 1, str(host), str(host - 1)
+            with hosts.cut_off(host):
+                as_admin(hosts, other, partial(exchange, f"{last} again", value))
+                as_admin(hosts, other, partial(exchange, last, value), db=1)
+                as_admin(hosts, other, partial(exchange, value, f"{value} again"), redis.RedisCluster, 6679)
+                as_admin(hosts, other, lambda each: each.set("created", "now"), db=1 + host)
+            eventually("the host is back", partial(hosts.run, "comity status --wait --timeout 1m"))
+
+        for keyspace, count in (("default", 6), *((f":db{number}", 1) for number in (1, 2, 3, 4))):
+            assert shards_of(hosts, 1, keyspace) == [["10.0.0.1", "10.0.0.2", "10.0.0.3"]] * count
+        assert all_processes(hosts) == running
+
+
+def assert_spread(hosts: Hosts, *numbers: int) -> None:
+    assert all_processes(hosts).keys() == {(host, name) for host in numbers for name in SERVICES}
+    assert len(nodes(hosts)) == 2 * len(numbers)
+    for shard in (*shards_of(hosts, 1, "default"), *shards_of(hosts, 1, ":db1")):
+        assert len(set(shard)) == len(shard) >= 3
+
+
+@pytest.fixture
+def shared_hosts(tmp_path: Path) -> Iterator[Hosts]:
+    """Three hosts with two nodes each, from an interrupted installation, and a blank one."""
+    with Hosts(tmp_path) as hosts:
+        hosts.placeholders["WHEEL"] = str(hosts.wheel())
+        install = "install root@10.0.0.1 operator@10.0.0.2 root@10.0.0.3 --package WHEEL --nodes-per-host 2"
+        interrupted(hosts, f"{install} --backup {BACKUP}", lambda _: hosts.process(2))
+        as_admin(hosts, 1, lambda each: each.set("k", "v"), db=1)
+        yield hosts
+        hosts.print_journals()
+
+
+@pytest.mark.soak
+def test_hosts_with_two_nodes_are_rebuilt_replaced_restored_and_uninstalled(shared_hosts: Hosts) -> None:
+    hosts = shared_hosts
+    with load_on(hosts, admin_password(hosts)) as load:
+        load.wait_for_a_write()
+        hosts.on(2, f"systemctl stop {' '.join(SERVICES)} && rm -r /var/lib/comity /var/lib/comity-6380")
+        assert "rebuild 3" in hosts.run("comity deploy rebuild 4 --yes")
+        hosts.run("comity deploy rebuild 3 --yes")
+        assert_spread(hosts, 1, 2, 3)
+        hosts.power_off(3)
+        interrupted(hosts, "replace 6 root@10.0.0.4 --package WHEEL --yes", lambda _: hosts.process(4))
+        assert_spread(hosts, 1, 2, 4)
+    wait_for_backup(hosts)
+    hosts.run("comity deploy restore --yes")
+    assert not load.lost()
+    assert as_admin(hosts, 2, lambda each: each.get("k"), db=1) == "v"
+    assert_spread(hosts, 1, 2, 4)
+    hosts.run("comity deploy uninstall --yes")
+    assert not all_processes(hosts)
+    assert not list(hosts.root(2).glob("etc/systemd/system/**/comity*"))
+
+
+@pytest.mark.soak
+def test_hosts_with_two_nodes_are_renewed_upgraded_and_extended(shared_hosts: Hosts) -> None:
+    def restarts_all(task: str) -> None:
+        before = all_processes(hosts)
+        interrupted(hosts, task, lambda _: all_processes(hosts) != before)
+        assert all_processes(hosts).keys() == before.keys()
+        assert not all_processes(hosts).items() & before.items()
+
+    hosts, running = shared_hosts, all_processes(shared_hosts)
+    with load_on(hosts, admin_password(hosts)) as load:
+        load.wait_for_a_write()
+        hosts.run("comity deploy renew --within 400")
+        assert all_processes(hosts) == running
+        restarts_all(f"upgrade {other_build(hosts.wheel(), hosts.directory)}")
+        restarts_all("rollback")
+        hosts.run("comity deploy add root@10.0.0.4 --package WHEEL")
+        assert_spread(hosts, 1, 2, 3, 4)
+    assert not load.lost()
+    flush(hosts, load)
+    hosts.run("comity deploy undo --yes")
+    assert not load.lost()
+    assert "warning" not in hosts.run("comity member remove 8")

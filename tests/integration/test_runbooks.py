@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.support.runbooks import ADMINISTRATION, BY_HAND, Site, blocks, commands
+from tests.support.runbooks import ADMINISTRATION, BY_HAND, Site, commands
 from tests.support.waiting import until
 
 KEYS = {f"{prefix}:{n}": b"confidential-%d" % n for prefix in ("orders", "carts", "plain") for n in range(20)}
@@ -133,39 +132,3 @@ def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> 
 
     assert [row.split()[0] for row in output.splitlines() if "healthy" in row] == ["1", "2", "4"]
     assert_survives_loss_of_node_1(site, 4)
-
-
-@pytest.mark.soak
-def test_several_nodes_per_machine_survive_the_loss_of_a_machine(tmp_path: Path) -> None:
-    section = "scaling.md", "Several nodes per machine"
-    site, (init, *sharding) = Site(tmp_path, 6), [line for _, line in commands(*section)]
-    own, shared = blocks(*section, "toml")[0].split("\n\n", 1)
-    machine_of = {node: (node - 1) % 3 + 1 for node in range(1, 7)}
-    try:
-        site.run(ADMINISTRATION, init)
-        for node, machine in machine_of.items():
-            secrets = site.root(ADMINISTRATION) / f"comity-secrets/node-{node}"
-            shutil.copytree(secrets, site.root(node) / f"etc/comity-secrets/node-{node}")
-            settings = re.sub(r"(node = |node-)4", rf"\g<1>{node}", own).replace(".0.1", f".0.{machine}")
-            site.configure(node, f"{settings.replace('80', '79') if node <= 3 else settings}\n{shared}")
-            site.start(node)
-        for node in machine_of:
-            site.wait_until_ready(node)
-        site.log_in()
-        for line in sharding:
-            site.run(ADMINISTRATION, line)
-        with site.client(1) as client:
-            assert client.mset(KEYS)
-            shards = json.loads(client.execute_command("KEYSPACE INFO default"))["shards"]
-        assert [sorted(machine_of[node] for node in each["nodes"]) for each in shards] == [[1, 2, 3]] * 6
-        assert {node for each in shards for node in each["nodes"]} == set(machine_of)
-        site.kill(1, 4)
-
-        def reads_and_writes() -> bool:
-            with suppress(redis.ResponseError), site.client(2) as client:
-                return client.mget(list(KEYS)) == list(KEYS.values()) and client.mset(KEYS)
-            return False
-
-        until("every shard works without machine 1", reads_and_writes)
-    finally:
-        site.kill(*site.servers)

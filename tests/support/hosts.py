@@ -9,6 +9,7 @@
         hosts.root(1) / "etc/comity.toml"         # a host's disk
         hosts.interrupt("comity ...", lambda output: "node 2" in output)
         hosts.power_off(3)
+        with hosts.cut_off(2): ...                # its services keep running
 
 `root` and `operator`, who has passwordless sudo, can log in to every host. `write_load.py` has a load, and
 `thin_wheels.py` explains the wheels. For trials by hand, this keeps hosts alive until it is stopped:
@@ -271,10 +272,19 @@ class Hosts:
         os.kill(child_of(child_of(nspawn.pid)), signal.SIGKILL)
         nspawn.wait()
 
+    @contextmanager
+    def cut_off(self, host: int) -> Iterator[None]:
+        """Drop all packets from and to a host, which keeps running."""
+        self.run(f"ip link set port{host} nomaster")
+        try:
+            yield
+        finally:
+            self.run(f"ip link set port{host} master bridge")
+
     def print_journals(self, lines: int = 40) -> None:
         """Print the end of what comity's services have logged on each host that is on."""
         for host in self._booted:
-            self.on(host, f"journalctl -q -u comity -u comity-backup --lines {lines} || true")
+            self.on(host, f"journalctl -q -u 'comity*' --lines {lines} || true")
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from comity.cli.certs import DEFAULT_SECRETS_DIR
 from comity.cli.errors import exit_on_error
 from comity.cli.value_options import duration_option
 from comity.ops.errors import CommandError
+from comity.ops.hosts.layout import MAX_NODES_PER_HOST
 
 if TYPE_CHECKING:
     from comity.ops.deploy.deployment import Deployment
@@ -105,6 +106,16 @@ def install(
         ),
     ] = None,
     cluster: Annotated[str, typer.Option(help="The name of a new cluster. Default: comity.")] = "",
+    nodes_per_host: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=MAX_NODES_PER_HOST,
+            metavar="N",
+            help="Run this many nodes on each host of a new cluster, with a shard for each. This helps only "
+            "Redis Cluster clients, or applications that use different databases. Default: 1.",
+        ),
+    ] = None,
     secrets: Secrets = DEFAULT_SECRETS_DIR,
     ssh_user: SshUser = "",
     backup_host: BackupHost = "",
@@ -132,6 +143,7 @@ def install(
             target=backup,
             backup_options=backup_env,
             package=package,
+            per_host=nodes_per_host,
         )
 
     run_task(
@@ -157,7 +169,7 @@ def add(
     dry_run: DryRun = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Add a node on a new host.
+    """Add a host, with as many nodes as each other host has.
 
     \b
     Example:
@@ -230,7 +242,7 @@ def replace(
     dry_run: DryRun = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Replace a node, working or not, with one on a new host.
+    """Replace a node and any others on its host, working or not, with nodes on a new host.
 
     \b
     Example:

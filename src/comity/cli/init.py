@@ -63,14 +63,14 @@ def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: 
     from comity.ops.hosts import backup
     from comity.ops.hosts.creation import create_directory, tolerance_warning
     from comity.ops.hosts.layout import PORTS
-    from comity.ops.hosts.nodes import current_hosts, have_own_hosts
+    from comity.ops.hosts.nodes import current_hosts, have_own_places
     from comity.ops.hosts.rendering import install_command
     from comity.server.pki_dir import ADMIN
 
     pki, password = create_directory(directory, cluster, nodes, target)
     if warning := tolerance_warning(len(nodes)):
         typer.echo(f"warning: {warning}", err=True)
-    installable = have_own_hosts(nodes)
+    installable = have_own_places(nodes)
     first = next(iter(nodes))
     if installable:
         hosts = current_hosts(pki)

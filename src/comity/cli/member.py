@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -17,8 +18,14 @@ from comity.observe.tables import format_table
 from comity.ops.admin_http import ask, post_json
 from comity.ops.keyspace_status import PATIENCE_S
 from comity.ops.login import current
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
-from comity.ops.redis_connection import admin_port_login
+from comity.ops.node_status import (
+    STATUS_TIMEOUT_S,
+    NodeStatus,
+    NoNodeReachableError,
+    leader_among,
+    query_members,
+)
+from comity.ops.redis_connection import admin_port_login, connect
 from comity.ops.settled import NotSettledError, narrowed_to, statuses_of, wait_until_settled
 
 ELECTION_WAIT_S = 3.0
@@ -298,6 +305,7 @@ def remove(
         leader = _confirm_losses(node, leader, url, yes)
     _send_change(leader, {"action": "remove", "node": node, "keyspace": keyspace}, f"node {node} was removed")
     if keyspace == "default":
+        _warn_of_machine_risk(leader, voters - {node})
         if current().secure:
             typer.echo(f"next, revoke its certificate: comity certs revoke 'node {node}'", err=True)
             typer.echo(
@@ -305,6 +313,17 @@ def remove(
             )
         else:
             typer.echo("to replace it, add a node with a new ID: comity member add ID PEER REDIS", err=True)
+
+
+def _warn_of_machine_risk(leader: NodeStatus, voters: set[int]) -> None:
+    import redis
+
+    from comity.ops.member_checks import machine_risk, machines_in
+
+    # The removal has succeeded, and the node that answers may be the removed one.
+    with suppress(redis.RedisError, OSError), connect(leader.redis, STATUS_TIMEOUT_S) as client:
+        if risk := machine_risk(voters, machines_in(client.execute_command("COMITY.CLUSTER"))):
+            typer.echo(f"warning: {risk}", err=True)
 
 
 def _confirm_losses(node: int, leader: NodeStatus, url: str, yes: bool) -> NodeStatus:

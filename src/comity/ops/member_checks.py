@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import json
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from comity.ops.keyspace_status import query_keyspaces
 from comity.ops.node_status import NodeStatus
 from comity.ops.rebuild.cluster_state import ClusterState
+from comity.placement.machines import MACHINE_LABEL
 
 
 def address_mistake(peer: str, redis: str, members: Iterable[Mapping[str, str]]) -> str:
@@ -49,3 +52,20 @@ def removal_losses(node: int, leader: NodeStatus, seen: Sequence[NodeStatus]) ->
         return []
     state = _LeadersView(leader, responding, query_keyspaces(leader.redis))
     return list(dict.fromkeys(state.removal_blockers([node])))
+
+
+def machines_in(report: str) -> dict[int, str]:
+    """Return the machine of each member that names one, from a reply to COMITY.CLUSTER."""
+    labels = {each["node"]: each.get("labels", {}) for each in json.loads(report)["nodes"]}
+    return {node: each[MACHINE_LABEL] for node, each in labels.items() if MACHINE_LABEL in each}
+
+
+def machine_risk(voters: Collection[int], machines: Mapping[int, str]) -> str:
+    """Return a warning if these voters lose their majority with a machine that has several of them, or ""."""
+    for machine, count in Counter(machines[each] for each in voters if each in machines).most_common(1):
+        if count > 1 and 2 * count >= len(voters):
+            return (
+                f"machine {machine} has {count} of the {len(voters)} voters, so the cluster stops if it "
+                "fails; give at least three machines the same number of nodes"
+            )
+    return ""

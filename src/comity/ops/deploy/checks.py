@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
 from comity.ops.deploy import node_settings, probe
-from comity.ops.deploy.deployment import Deployment, Node
+from comity.ops.deploy.deployment import Deployment, Node, by_host
 from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
 from comity.ops.deploy.plan import refuse
 from comity.ops.hosts.layout import Service
@@ -18,6 +18,8 @@ from comity.server.tls import REVOCATION_LIST_FILE
 
 MIN_FREE_BYTES = 256 << 20
 """The free space that a host needs beyond the data that it will receive."""
+MIN_SHARE_BYTES = 512 << 20
+"""The memory that a host needs for each of several nodes."""
 OUTDATED_ADVICE = "pass its newest copy as --secrets"
 
 
@@ -44,6 +46,12 @@ def check_host(
         refuse(f"{node.address} is node {found.installed_id}, not node {node.id}")
     if facts.busy_ports and not found.has_unit:
         refuse(f"port {facts.busy_ports[0]} is in use on {node.address}; stop the program that listens on it")
+    per_host = node.instance.per_host
+    if node.instance.is_shared and not found.installed_id and facts.memory_bytes < per_host * MIN_SHARE_BYTES:
+        refuse(
+            f"{node.address} has {facts.memory_bytes >> 20:,} MiB of memory, and {per_host} nodes need "
+            f"{MIN_SHARE_BYTES >> 20} MiB each; use a larger host, or fewer nodes on each"
+        )
     return facts
 
 
@@ -107,11 +115,12 @@ def check_network(deployment: Deployment, new: Sequence[Node], running: Sequence
     # The ports of an installed node are left to its service, which may start at any moment.
     blank = [each for each in new if not deployment.facts(each).node.has_unit]
     with ExitStack() as listeners:
-        for node in blank:
-            listeners.enter_context(node.host.listening(node.address, node.ports))
+        for nodes in by_host(blank):
+            ports = [port for each in nodes for port in each.ports]
+            listeners.enter_context(nodes[0].host.listening(nodes[0].address, ports))
         own = [(each.address, port) for each in blank for port in (each.ports.redis, each.ports.admin)]
         _require_reached("this machine", own, probe.connect(own))
-        for node in (*new, *running):
+        for node, *_ in by_host((*new, *running)):
             others = (*blank, *running) if node in new else blank
             if peers := [(each.address, each.ports.peer) for each in others if each != node]:
                 _require_reached(node.address, peers, node.host.connect_errors(peers))

@@ -16,6 +16,7 @@ from comity.ops.backup_control import EarlierWrites, backup_progress
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.errors import CommandError
 from comity.ops.login import Login
+from comity.ops.member_checks import machines_in
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
 from comity.ops.rebuild.cluster_state import ClusterState
 from comity.ops.rebuild.procedure import query_cluster_state
@@ -89,6 +90,18 @@ class Cluster:
                 f"the cluster needs node {', '.join(map(str, sorted(nodes)))}: {'; '.join(blockers[:5])}; "
                 "start the nodes that are down, add a node, or give the keyspace more replicas"
             )
+
+    def wait_for_machines(self, nodes: Collection[int], watch: Callable[[], str] = str) -> None:
+        """Wait until the cluster knows these nodes' machines. Before that, it may put two replicas on one."""
+
+        def pending() -> str:
+            try:
+                unknown = set(nodes) - machines_in(self.execute("COMITY.CLUSTER")).keys()
+            except CommandError as error:
+                return str(error)
+            return f"node {min(unknown)} has not reported its label `machine`" if unknown else ""
+
+        self.wait(pending, watch)
 
     def open_admin_ports(self) -> None:
         """Let `admin_http` log in. An admin port takes no client certificate, so this issues a token."""

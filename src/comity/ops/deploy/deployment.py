@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -17,8 +17,24 @@ from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.hosts import backup
-from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, NODE_SERVICE, PORTS, Ports, Service
-from comity.ops.hosts.nodes import address_of, all_hosts, current_hosts, has_installers, write_node_installer
+from comity.ops.hosts.layout import (
+    BACKUP_OPTIONS_FILE,
+    BACKUP_SERVICE,
+    ONLY_INSTANCE,
+    Instance,
+    Ports,
+    Service,
+)
+from comity.ops.hosts.nodes import (
+    NODES_PER_HOST_FILE,
+    address_of,
+    all_hosts,
+    current_hosts,
+    has_installers,
+    instance_of,
+    nodes_per_host,
+    write_node_installer,
+)
 from comity.ops.login import Login
 from comity.ops.rebuild.cluster_state import ClusterState
 from comity.parsing.addresses import host_in, join_address
@@ -56,11 +72,25 @@ class Node:
     id: int
     address: str
     host: Host
-    service: Service = NODE_SERVICE
-    ports: Ports = PORTS
+    instance: Instance = ONLY_INSTANCE
 
     def __str__(self) -> str:
-        return f"node {self.id} on {self.address}"
+        return describe([self])
+
+    @property
+    def place(self) -> tuple[str, Instance]:
+        """What the node has in common with its predecessors and successors, but with no other node."""
+        return self.address.lower(), self.instance
+
+    @property
+    def service(self) -> Service:
+        """The node's service and files."""
+        return self.instance.service
+
+    @property
+    def ports(self) -> Ports:
+        """The node's ports."""
+        return self.instance.ports
 
     @property
     def redis(self) -> str:
@@ -74,12 +104,30 @@ class Node:
 
     def facts(self) -> HostFacts:
         """Read the state of the node's host. Raises `HostError`."""
-        return self.host.facts(self.address, self.service, self.ports)
+        return self.host.facts(self.address, self.service, self.instance.all_ports)
+
+
+def numbers_of(nodes: Sequence[Node]) -> str:
+    """Return "node 1" or "nodes 1, 2"."""
+    return f"node{'s' * (len(nodes) > 1)} {', '.join(str(each.id) for each in nodes)}"
+
+
+def describe(nodes: Sequence[Node]) -> str:
+    """Name nodes of one host, as in "nodes 1, 2 on 10.0.0.1"."""
+    return f"{numbers_of(nodes)} on {nodes[0].address}"
+
+
+def by_host(nodes: Iterable[Node]) -> list[list[Node]]:
+    """Group nodes by their address, and keep their order."""
+    groups: dict[str, list[Node]] = {}
+    for node in nodes:
+        groups.setdefault(node.address, []).append(node)
+    return list(groups.values())
 
 
 @dataclass(frozen=True)
 class NewHost:
-    """A host for a node. `names` go into its certificate, and the node listens on the first."""
+    """A host for nodes. `names` go into their certificates, and they listen on the first."""
 
     host: Host
     names: tuple[str, ...]
@@ -114,7 +162,8 @@ class Deployment:
         self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s
         self._ssh_user, self.chosen_backup_host = ssh_user, backup_host
         self._lock: int | None = None
-        self._facts: dict[tuple[Host, str], HostFacts | HostUnreachableError] = {}
+        self._facts: dict[tuple[Host, tuple[str, Instance] | None], HostFacts] = {}
+        self._unreachable: dict[Host, HostUnreachableError] = {}
 
     @cached_property
     def cleanup(self) -> ExitStack:
@@ -163,6 +212,19 @@ class Deployment:
         return pki
 
     @cached_property
+    def per_host(self) -> int:
+        """The number of nodes on each host. The plan for a new cluster sets it."""
+        try:
+            return nodes_per_host(self.path)
+        except ValueError as error:
+            refuse(f"{self.path / NODES_PER_HOST_FILE} is damaged: {error}; correct it", 2)
+
+    @property
+    def instances(self) -> list[Instance]:
+        """The places for nodes that each host has."""
+        return [Instance(offset, self.per_host) for offset in range(self.per_host)]
+
+    @cached_property
     def logins(self) -> Logins:
         """How to reach the hosts."""
         file = self.path / LOGINS_FILE
@@ -200,10 +262,11 @@ class Deployment:
 
     def node_at(self, node: int, address: str) -> Node:
         """Return the node with this ID and address."""
-        return Node(node, address, Host(self.logins.nodes.get(address, f"{self.logins.user}@{address}")))
+        host = Host(self.logins.nodes.get(address, f"{self.logins.user}@{address}"))
+        return Node(node, address, host, instance_of(node, self.per_host))
 
     def nodes(self) -> list[Node]:
-        """Return the newest node of each host that has a valid certificate. This needs no running cluster,
+        """Return the newest node of each place that has a valid certificate. This needs no running cluster,
         and may include a node that has not been added yet, or that was removed by hand.
         """
         return [self.node_at(node, address) for node, address in sorted(current_hosts(self.pki).items())]
@@ -223,15 +286,16 @@ class Deployment:
 
     def facts(self, where: Node | Host) -> HostFacts:
         """Return a host's state when this task first asked, for making the plan. Raises `HostError`."""
-        key = (where.host, where.address) if isinstance(where, Node) else (where, "")
+        key = (where.host, where.place) if isinstance(where, Node) else (where, None)
         if key not in self._facts:
+            if key[0] in self._unreachable:  # Each attempt can take ten seconds.
+                raise self._unreachable[key[0]]
             try:
                 self._facts[key] = where.facts()
             except HostUnreachableError as error:
-                self._facts[key] = error
-        if isinstance(found := self._facts[key], HostUnreachableError):
-            raise found
-        return found
+                self._unreachable[key[0]] = error
+                raise
+        return self._facts[key]
 
     def login_error(self, where: Node | Host) -> str:
         """Return why SSH could not read a host's `facts`, or ""."""

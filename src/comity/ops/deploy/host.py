@@ -91,6 +91,8 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     address_error: str = ""
     """Why a node cannot listen on its address, such as "does not have the address 10.0.0.1"."""
     busy_ports: tuple[int, ...] = ()
+    memory_bytes: int = 0
+    cpus: int = 0
     program: str = ""
     """The path of `comity`."""
     version: str = ""

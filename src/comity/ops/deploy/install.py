@@ -9,13 +9,13 @@ from pathlib import Path
 from comity.backup.errors import BackupError
 from comity.node.runtime.config import check_cluster_name
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import admin_profile, checks, programs, services
-from comity.ops.deploy.deployment import LOGINS_FILE, Deployment, NewHost, Node, failure_among
+from comity.ops.deploy import admin_profile, checks, programs, services, shared_hosts
+from comity.ops.deploy.deployment import LOGINS_FILE, Deployment, NewHost, Node, by_host, failure_among
 from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.hosts import backup
 from comity.ops.hosts.creation import create_directory, tolerance_warning
-from comity.ops.hosts.nodes import have_own_hosts, initial_nodes
+from comity.ops.hosts.nodes import have_own_places, initial_nodes
 from comity.server.errors import SettingsError
 from comity.server.pki_dir import ADMIN
 from comity.server.tls import CA_CERTIFICATE_FILE
@@ -35,14 +35,16 @@ def plan_install(
     target: str = "",
     backup_options: Path | None = None,
     package: Path | None = None,
+    per_host: int | None = None,
 ) -> Plan:
-    """Plan to install a node on each host, and a backup to `target`. For an existing cluster, `hosts` may be
-    empty. `backup_options` is a file of environment variables for the backup.
+    """Plan to install `per_host` nodes on each host, and a backup to `target`. For an existing cluster,
+    `hosts` may be empty. `backup_options` is a file of environment variables for the backup.
     """
     exists = (deployment.path / CA_CERTIFICATE_FILE).exists()
     _check_arguments(deployment, hosts, cluster, target, exists=exists)
+    _choose_nodes_per_host(deployment, len(hosts), per_host, exists=exists)
     deployment.logins.nodes |= {each.address: each.host.destination for each in hosts}
-    numbered = dict(enumerate(hosts, 1))
+    numbered = dict(enumerate((each for each in hosts for _ in deployment.instances), 1))
     nodes = (
         deployment.nodes() if exists else [deployment.node_at(n, at.address) for n, at in numbered.items()]
     )
@@ -53,7 +55,7 @@ def plan_install(
         f"the cluster works; see comity status\nstore a copy of {deployment.path} in a safe place: it has "
         "the keys to the data and the backup"
     )
-    plan.warnings += filter(None, [tolerance_warning(len(nodes))])
+    plan.warnings += filter(None, [tolerance_warning(len(by_host(nodes)), deployment.per_host)])
     if exists and blank:
         _check_blank_nodes(plan, deployment, nodes, blank)
     for node in blank:
@@ -88,6 +90,9 @@ def plan_install(
     for node in nodes:
         if node in stopped or not facts[node].node.installed_id:
             plan.add(f"install and start {node}", partial(_start, deployment, node))
+    if deployment.per_host > 1:
+        is_unfinished = len(blank) == len(nodes) or (deployment.path / UNFINISHED_FILE).exists()
+        shared_hosts.plan_use(plan, deployment, nodes, is_new=is_unfinished)
     plan.add("write and read through each node", partial(_verify, deployment, nodes))
     plan.add(
         f"save a profile for the user {ADMIN}" + ", with a further password if no saved one works" * exists,
@@ -114,13 +119,13 @@ def _check_arguments(
             backup.archive_directory(target)
     except (BackupError, ValueError) as error:
         refuse(str(error), 2)
-    if not have_own_hosts({number: each.names for number, each in enumerate(hosts)}):
-        refuse("each node needs a host of its own", 2)
+    if not have_own_places({number: each.names for number, each in enumerate(hosts, 1)}):
+        refuse("name each host once; for several nodes on each, pass --nodes-per-host", 2)
     if not exists:
         if not hosts:
             refuse(f"{deployment.path} has no cluster; name the hosts of a new one, or pass --secrets", 2)
         return
-    addresses = [each.address for each in deployment.nodes()]
+    addresses = [nodes[0].address for nodes in by_host(deployment.nodes())]
     if (hosts and {each.address for each in hosts} != set(addresses)) or cluster not in (
         "",
         deployment.pki.cluster,
@@ -128,6 +133,19 @@ def _check_arguments(
         refuse(
             f"{deployment.path} belongs to the cluster {deployment.pki.cluster!r} on {', '.join(addresses)}; "
             "change that with comity deploy add or replace, or pass another directory as --secrets",
+            2,
+        )
+
+
+def _choose_nodes_per_host(deployment: Deployment, hosts: int, wanted: int | None, *, exists: bool) -> None:
+    if not exists:
+        deployment.per_host = wanted or 1
+        if deployment.per_host > 1 and (warning := tolerance_warning(hosts, deployment.per_host)):
+            refuse(f"--nodes-per-host needs at least three hosts: {warning}", 2)
+    elif wanted not in (None, deployment.per_host):
+        refuse(
+            f"the cluster in {deployment.path} has --nodes-per-host {deployment.per_host}, which cannot "
+            "change; install a new cluster with another --secrets, and move the data with comity import",
             2,
         )
 
@@ -200,7 +218,7 @@ def _prepare(
         names = {node: each.names for node, each in hosts.items()}
         keep = partial(admin_profile.keep_password, deployment)
         try:
-            create_directory(deployment.path, cluster or "comity", names, target, keep)
+            create_directory(deployment.path, cluster or "comity", names, target, keep, deployment.per_host)
         except SettingsError as error:
             refuse(str(error))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,78 +11,96 @@ from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.backup_control import backup_progress
 from comity.ops.deploy import admin_profile, checks, node_settings, services
 from comity.ops.deploy.cluster import ELECTION_TIMEOUT_S
-from comity.ops.deploy.deployment import Deployment, NewHost, Node, failure_among
+from comity.ops.deploy.deployment import Deployment, NewHost, Node, describe, failure_among, numbers_of
 from comity.ops.deploy.host import HostFacts
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.survey import Survey
 from comity.ops.errors import CommandError
 from comity.ops.hosts.backup import archive_directory
-from comity.ops.hosts.nodes import all_hosts, write_node_folder
+from comity.ops.hosts.nodes import all_hosts, unused_id, write_node_folder
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState
 from comity.ops.rebuild.procedure import change_members
 
 
 def plan_add(deployment: Deployment, host: NewHost, package: Path | None = None) -> Plan:
-    """Plan to add a node on a host, as a voter."""
+    """Plan to give a host the nodes that it lacks, as voters."""
     deployment.logins.nodes[host.address] = host.host.destination
     survey = Survey.of(deployment)
     plan = Plan("")
-    new = _plan_learner(plan, deployment, survey, host, package)
-    if new.id not in _members(survey.state)["voters"]:
-        plan.add(f"let node {new.id} vote once it has caught up", partial(promote, deployment, new))
+    new = _plan_learners(plan, deployment, survey, host, package)
+    if waiting := [each for each in new if each.id not in _members(survey.state)["voters"]]:
+        plan.add(
+            f"let {numbers_of(waiting)} vote {_once_ready(waiting)}", partial(promote, deployment, waiting)
+        )
     _plan_follow_up(plan, deployment, survey, new, [], package)
-    plan.result = f"{new} is a member; give {new.redis} to your clients and your monitoring"
+    plan.result = (
+        f"{describe(new)} {'is a member' if len(new) == 1 else 'are members'}; give "
+        f"{', '.join(each.redis for each in new)} to your clients and your monitoring"
+    )
+    if deployment.per_host > 1:
+        count = len({each.place for each in (*survey.members, *new)})
+        plan.result += f"\nfor a shard on each node, run comity keyspace alter {DEFAULT} --shards {count}"
     return plan
 
 
 def plan_replace(deployment: Deployment, node: int, host: NewHost, package: Path | None = None) -> Plan:
-    """Plan to replace a node, working or not, with a new one on another host."""
+    """Plan to replace a node and all others on its host, working or not, with new ones on another host."""
     deployment.logins.nodes[host.address] = host.host.destination
     survey = Survey.of(deployment)
-    old = survey.named(node)
-    if old.address == host.address:
-        refuse(f"node {old.id} is on {old.address} already; run comity deploy rebuild {node}", 2)
-    leaving, present = survey.on(old.address), survey.on(host.address)
-    if old not in leaving and (leaving or not present):
+    named = survey.named(node)
+    if named.address == host.address:
+        refuse(f"node {named.id} is on {named.address} already; run comity deploy rebuild {node}", 2)
+    leaving, present = survey.on(named.address), survey.on(host.address)
+    if named not in leaving and (leaving or not present):
         refuse(f"node {node} is not a member; add a node with comity deploy add")
-    if present and {old.id, present[-1].id} <= set(_members(survey.state)["voters"]):
-        refuse(f"{present[-1]} is a member already; remove node {old.id} with comity member remove")
+    old, voters = survey.beside(named), _members(survey.state)["voters"]
+    voting = [each for each in present if each.id in voters]
+    if voting and (staying := [each for each in old if each.id in voters]):
+        refuse(f"{voting[-1]} is a member already; remove {numbers_of(staying)} with comity member remove")
     plan, ids = Plan(""), [each.id for each in leaving]
-    is_down = bool(leaving) and not survey.state.is_healthy(old.id)
+    lost = [each for each in old if each.id in survey.down]
     if leaving:
         deployment.cluster.require_majority_without(ids)
-    found = deployment.facts(old).node if deployment.can_reach(old) else None
-    is_ours = found is not None and deployment.is_ours(found.authority) and bool(found.installed_id)
-    if is_ours:
-        checks.check_host(deployment, old)
-    elif found is None:
+    found = {each: deployment.facts(each).node for each in old if deployment.can_reach(each)}
+    installed = [each for each, at in found.items() if deployment.is_ours(at.authority) and at.installed_id]
+    for each in installed:
+        checks.check_host(deployment, each)
+    if len(found) < len(old):
         plan.warnings.append(
-            f"{old.address} cannot be reached and keeps its keys; make sure that it stays off"
+            f"{named.address} cannot be reached and keeps its keys; make sure that it stays off"
         )
-    (plan.losses if is_down else plan.warnings).extend(
-        survey.state.warnings(is_lost=is_down) if leaving else ()
+    (plan.losses if lost else plan.warnings).extend(
+        survey.state.warnings(is_lost=bool(lost)) if leaving else ()
     )
-    if is_down and is_ours and found is not None and found.is_active:  # It might accept writes that are lost.
-        plan.add(f"stop {old}", partial(_stop, deployment, old, ids))
-    new = _plan_learner(plan, deployment, survey, host, package)
+    for each in installed:
+        if each in lost and found[each].is_active:  # It might accept writes that are lost.
+            plan.add(f"stop {each}", partial(_stop, deployment, each, ids))
+    new = _plan_learners(plan, deployment, survey, host, package)
     if leaving:
         plan.add(
-            f"let node {new.id} vote in place of node {old.id} once it has caught up",
+            f"let {numbers_of(new)} vote in place of {numbers_of(old)} {_once_ready(new)}",
             partial(promote, deployment, new, ids),
         )
-    down = survey.down - {new.id}
+    down = survey.down - {each.id for each in new}
     plan.add(
-        f"wait until the replicas of node {old.id} have moved",
+        f"wait until the replicas of {numbers_of(old)} have moved",
         partial(_move_replicas, deployment, old, new, down),
     )
-    if is_ours:
+    for each in installed:
         plan.add(
-            f"stop {old} for good, and move its files aside",
-            partial(services.remove_service, old.host, old.service, deployment.report),
+            f"stop {each} for good, and move its files aside",
+            partial(services.remove_service, each.host, each.service, deployment.report),
         )
-    _plan_follow_up(plan, deployment, survey, new, [old], package)
-    plan.result = f"{new} has replaced node {old.id}; tell your clients and your monitoring"
+    _plan_follow_up(plan, deployment, survey, new, old, package)
+    plan.result = (
+        f"{describe(new)} {'has' if len(new) == 1 else 'have'} replaced {numbers_of(old)}; tell your clients "
+        "and your monitoring"
+    )
     return plan
+
+
+def _once_ready(nodes: Sequence[Node]) -> str:
+    return f"once {'it has' if len(nodes) == 1 else 'they have'} caught up"
 
 
 def _members(state: ClusterState) -> dict[str, list[int]]:
@@ -90,20 +108,49 @@ def _members(state: ClusterState) -> dict[str, list[int]]:
     return members
 
 
-def _plan_learner(
+def _plan_learners(
     plan: Plan, deployment: Deployment, survey: Survey, host: NewHost, package: Path | None
-) -> Node:
-    """Plan what remains until the host runs a learner, and return that node."""
-    present = survey.on(host.address)
-    new = present[-1] if present else deployment.node_at(_unused_id(deployment, survey), host.address)
-    if present and new.id in _members(survey.state)["voters"]:
+) -> list[Node]:
+    """Plan what remains until each place on the host runs at least a learner, and return those nodes."""
+    used = [*all_hosts(deployment.pki), *survey.state.leader.addresses]
+    nodes, joining = [], []
+    for instance in deployment.instances:
+        new = deployment.node_at(unused_id(used, instance), host.address)
+        if present := survey.in_place_of(new):
+            new = present[-1]
+        used.append(new.id)
+        nodes.append(new)
+        if _prepare_place(plan, deployment, survey, new):
+            joining.append(new)
+    if not joining:
+        return nodes
+    others = [each for each in survey.healthy if each not in joining]
+    for new in joining:  # They may share a disk.
+        checks.check_space(new, deployment.facts(new), survey.data_bytes * len(joining))
+    facts = deployment.facts(joining[0])
+    services.provide_programs(plan, deployment, {joining[0].host: facts}, package, survey.versions)
+    checks.check_network(deployment, joining, others)
+    added = node_settings.additions(deployment.facts(others[0]).node.settings, others[0]) if others else []
+    for new in joining:
+        if added:
+            plan.warnings.append(
+                f"{others[0]} also has the settings {', '.join(added)}; give node {new.id} its own in "
+                f"{new.service.settings}, and restart it"
+            )
+        plan.add(f"add {new} as a learner, and start it", partial(join, deployment, new, host.names))
+    return nodes
+
+
+def _prepare_place(plan: Plan, deployment: Deployment, survey: Survey, new: Node) -> bool:
+    """Check the place of `new`, and plan to clear it if need be. Return whether the node has yet to join."""
+    present = survey.in_place_of(new)
+    if new.id in _members(survey.state)["voters"]:
         if not survey.state.is_healthy(new.id):
             refuse(f"{new} is a member already, and is down; start it, or run comity deploy rebuild {new.id}")
-        return new
+        return False
     if len(present) > 1:
         refuse(f"node {present[0].id} is being rebuilt; repeat comity deploy rebuild {present[0].id}")
-    facts = deployment.facts(new)
-    if former := _former_member(deployment, survey, new, facts):
+    if former := _former_member(deployment, survey, new, deployment.facts(new)):
         if checks.check_host(deployment, former).node.is_active:  # Its replicas may still be moving.
             deployment.cluster.require_majority_without([former.id])
         plan.add(
@@ -112,29 +159,11 @@ def _plan_learner(
         )
     else:
         checks.check_host(deployment, new, may_be_blank=True, is_new=True)
-    if present and survey.state.is_healthy(new.id):
-        return new
-    others = [each for each in survey.healthy if each != new]
-    checks.check_space(new, facts, survey.data_bytes)
-    services.provide_programs(plan, deployment, {new.host: facts}, package, survey.versions)
-    checks.check_network(deployment, [new], others)
-    if added := node_settings.additions(deployment.facts(others[0]).node.settings if others else ""):
-        plan.warnings.append(
-            f"{others[0]} also has the settings {', '.join(added)}; give node {new.id} its own in "
-            f"{new.service.settings}, and restart it"
-        )
-    plan.add(f"add {new} as a learner, and start it", partial(join, deployment, new, host.names))
-    return new
-
-
-def _unused_id(deployment: Deployment, survey: Survey) -> int:
-    """Return an ID that no node has had, and that no rebuild will choose."""
-    used = {each % REBUILD_ID_STEP for each in (*all_hosts(deployment.pki), *survey.state.leader.addresses)}
-    return max(used) + 1
+    return not (present and survey.state.is_healthy(new.id))
 
 
 def _former_member(deployment: Deployment, survey: Survey, new: Node, facts: HostFacts) -> Node | None:
-    """Return the removed node whose files are still on the host of `new`, if there is one."""
+    """Return the removed node whose files are still in the place of `new`, if there is one."""
     found = facts.node
     if not (found.installed_id.isdecimal() and deployment.is_ours(found.authority)):
         return None
@@ -149,10 +178,12 @@ def _stop(deployment: Deployment, node: Node, leaving: Sequence[int]) -> None:
 
 
 def join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
+    """Add a node as a learner, and start it. `names` go into its certificate."""
     cluster, pki = deployment.cluster, deployment.pki
-    # An interrupted task, or a node that was removed by hand, may have left a certificate for the host.
+    # An interrupted task, or a node that was removed by hand, may have left a certificate for the place.
+    known = (deployment.node_at(node, at) for node, at in all_hosts(pki).items() if at == new.address)
     services.revoke_nodes(
-        deployment, [n for n, at in all_hosts(pki).items() if at == new.address and n != new.id]
+        deployment, [each.id for each in known if each.place == new.place and each.id != new.id]
     )
     if not services.has_certificate(deployment, new.id):
         pki.issue_node(new.id, names)
@@ -173,92 +204,115 @@ def join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
     deployment.install(new, join_token=token)
 
 
-def next_change(state: ClusterState, node: int, leaving: Sequence[int] = ()) -> dict[str, Any] | str:
-    """Return the change that makes the learner `node` a voter in place of `leaving`, or what to wait for, or
-    "" if it is done.
+def next_change(
+    state: ClusterState, nodes: Collection[int], leaving: Sequence[int] = ()
+) -> dict[str, Any] | str:
+    """Return the next change that makes the learners `nodes` voters in place of `leaving`, or what to wait
+    for, or "" if that is done.
     """
     members = _members(state)
     voters, learners = set(members["voters"]), set(members["learners"])
     if members["outgoing"]:
         return "the members are changing"
-    if node in voters and not (voters | learners).intersection(leaving):
+    waiting = set(nodes) - voters
+    if not waiting and not (voters | learners).intersection(leaving):
         return ""
-    if not state.is_healthy(node):
-        return f"node {node} has not connected to the leader"
+    if absent := [each for each in nodes if not state.is_healthy(each)]:
+        return f"node {absent[0]} has not connected to the leader"
     if blocker := next(state.removal_blockers(leaving), ""):
         return blocker
     if idle := learners.intersection(leaving):
         return {"action": "remove", "node": min(idle)}
-    if voters.intersection(leaving):  # One change, so that the quorum never grows by a node that is down.
-        return {"action": "replace", "voters": sorted(voters.difference(leaving) | {node})}
-    return {"action": "promote", "node": node}
+    # In one change, the quorum never grows by a node that is down, and a host's nodes share its replicas.
+    if voters.intersection(leaving) or len(waiting) > 1:
+        return {"action": "replace", "voters": sorted(voters.difference(leaving) | waiting)}
+    return {"action": "promote", "node": min(waiting)}
 
 
-def promote(deployment: Deployment, new: Node, leaving: Sequence[int] = ()) -> None:
-    cluster = deployment.cluster
+def promote(deployment: Deployment, new: Sequence[Node], leaving: Sequence[int] = ()) -> None:
+    """Let the learners of one host vote, in place of the `leaving` nodes."""
+    cluster, ids = deployment.cluster, [each.id for each in new]
+    if deployment.per_host > 1:
+        cluster.wait_for_machines(ids, lambda: failure_among(new))
     cluster.open_admin_ports()
 
     def pending() -> str:
         state = cluster.current_state()
         if isinstance(state, str):
             return state
-        if isinstance(change := next_change(state, new.id, leaving), str):
+        if isinstance(change := next_change(state, ids, leaving), str):
             return change
         return change_members(state.leader, change | {"keyspace": DEFAULT}) or "the members are changing"
 
-    cluster.wait(pending, lambda: failure_among([new]))
+    cluster.wait(pending, lambda: failure_among(new))
 
 
-def _move_replicas(deployment: Deployment, old: Node, new: Node, down: set[int]) -> None:
+def allowed_nodes_after(state: ClusterState, old: Sequence[Node], new: Sequence[Node]) -> dict[str, set[int]]:
+    """Return the new NODES of each keyspace that names one of `old`. A successor has the same ports."""
+    successors = {each.instance: each.id for each in new}
+    found: dict[str, set[int]] = {}
+    for node in old:
+        for name, nodes in state.placement_updates(node.id, successors[node.instance]):
+            found.setdefault(name, set()).update(nodes)
+    return found
+
+
+def _move_replicas(deployment: Deployment, old: Sequence[Node], new: Sequence[Node], down: set[int]) -> None:
     cluster = deployment.cluster
 
     def pending() -> str:
         state = cluster.current_state()
         if isinstance(state, str):
             return state
-        for name, nodes in state.placement_updates(old.id, new.id):
+        for name, nodes in allowed_nodes_after(state, old, new).items():
             try:
-                cluster.execute("KEYSPACE", "ALTER", name, "NODES", ",".join(map(str, nodes)))
+                cluster.execute("KEYSPACE", "ALTER", name, "NODES", ",".join(map(str, sorted(nodes))))
             except CommandError as error:
                 return f"keyspace {name!r}: {error}"
-            return f"keyspace {name!r} is moving to node {new.id}"
+            return f"keyspace {name!r} is moving to {numbers_of(new)}"
         if names := state.unfinished_keyspaces():
             return f"keyspaces are being copied: {', '.join(names[:5])}"
         return cluster.unsettled(down)
 
-    cluster.wait(pending, lambda: failure_among([new]))
+    cluster.wait(pending, lambda: failure_among(new))
 
 
 def _plan_follow_up(
-    plan: Plan, deployment: Deployment, survey: Survey, new: Node, gone: Sequence[Node], package: Path | None
+    plan: Plan,
+    deployment: Deployment,
+    survey: Survey,
+    new: Sequence[Node],
+    gone: Sequence[Node],
+    package: Path | None,
 ) -> None:
-    """Plan to tell the nodes, the backup and the profile that `new` has come, and that `gone` have left."""
+    """Plan to tell the nodes, the backup and the profile that `new` have come, and that `gone` have left."""
     left = {each.address for each in gone}
-    nodes = [*(each for each in survey.members if each.address not in (new.address, *left)), new]
-    others = [each for each in nodes if each != new and each in survey.manageable]
-    for node in nodes:
-        if node != new and node not in others:
+    staying = [each for each in survey.members if each.address not in (new[0].address, *left)]
+    nodes, others = [*staying, *new], [each for each in staying if each in survey.manageable]
+    for node in staying:
+        if node not in others:
             plan.warnings.append(f"{node} cannot be updated; when it is back, run comity deploy renew")
     if gone:
         ids = [node for node, at in all_hosts(deployment.pki).items() if at in left]
         plan.add(
-            f"revoke the certificate of node {gone[0].id}", partial(services.revoke_nodes, deployment, ids)
+            f"revoke the certificate{'s' * (len(gone) > 1)} of {numbers_of(gone)}",
+            partial(services.revoke_nodes, deployment, ids),
         )
 
     def update() -> None:
-        services.deliver_certificates(deployment, [*others, new])
-        for node in (*others, new):
+        services.deliver_certificates(deployment, [*others, *new])
+        for node in (*others, *new):
             node_settings.update_members(deployment, node, nodes)
         admin_profile.update_profile(deployment, nodes)
 
     plan.add("update the nodes' revocation lists and members, and the profile", update)
-    down = survey.down - {new.id}
+    down = survey.down - {each.id for each in new}
     plan.add(
         "write and read through each node",
-        lambda: deployment.cluster.verify(down, lambda: failure_among([new])),
+        lambda: deployment.cluster.verify(down, lambda: failure_among(new)),
     )
     if deployment.backup_target():
-        _plan_backup(plan, deployment, survey, new, gone, package)
+        _plan_backup(plan, deployment, survey, new[0], gone, package)
 
 
 def _plan_backup(

@@ -8,15 +8,20 @@ from collections.abc import Sequence
 from typing import Any
 
 from comity.ops.deploy.deployment import Deployment, Node
-from comity.ops.hosts.nodes import GENERATED_SETTINGS, members_setting
+from comity.ops.hosts.nodes import GENERATED_SETTINGS, SHARED_HOST_SETTINGS, machine_label, members_setting
 from comity.ops.hosts.rendering import toml_string
 
 _MEMBERS = re.compile(r"""^[ \t]*members[ \t]*=[ \t]*("{3}|'{3}|"|').*?\1""", re.MULTILINE | re.DOTALL)
 
 
-def additions(text: str) -> list[str]:
-    """Return the names of the settings that the installer has not written."""
-    return [name for name in _parsed(text) if name not in GENERATED_SETTINGS]
+def additions(text: str, node: Node) -> list[str]:
+    """Return the names of a node's settings that the installer has not written."""
+    found, generated = _parsed(text), set(GENERATED_SETTINGS)
+    if node.instance.is_shared:
+        generated.update(SHARED_HOST_SETTINGS)
+        if found.get("labels") != machine_label(node.address):
+            generated.remove("labels")
+    return [name for name in found if name not in generated]
 
 
 def configured_id(text: str) -> int:
@@ -33,8 +38,9 @@ def member_ids(text: str) -> set[int]:
 def with_members(text: str, node: Node, nodes: Sequence[Node]) -> str | None:
     """Return a node's settings with these members and nothing else changed, or None if that is impossible."""
     before, own = _parsed(text), configured_id(text) or node.id
-    newest = {each.address: each.id for each in nodes}  # A host has two members during a rebuild.
-    members = members_setting({own if at == node.address else each: at for at, each in newest.items()})
+    newest = {each.place: each for each in nodes}  # A place has two members during a rebuild.
+    hosts = {own if place == node.place else each.id: each.address for place, each in newest.items()}
+    members = members_setting(hosts, node.instance.per_host)
     edited = _MEMBERS.sub(lambda _: f"members = {toml_string(members)}", text, count=1)
     return edited if _parsed(edited) == before | {"members": members} else None
 

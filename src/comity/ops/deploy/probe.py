@@ -26,6 +26,8 @@ def facts(address: str, ports: list[int], services: dict[str, dict[str, str]]) -
         + ["systemd"] * (not os.path.isdir("/run/systemd/system")),
         "address_error": _address_error(address) if address else "",
         "busy_ports": [port for port in ports if _is_busy(address, port)],
+        "memory_bytes": _memory_bytes(),
+        "cpus": os.cpu_count() or 0,
         "program": program,
         "version": _output(program, "--version").rpartition(" ")[2] if program else "",
         **{role: _service(**paths) for role, paths in services.items()},
@@ -87,6 +89,13 @@ def _is_busy(address: str, port: int) -> bool:
     except OSError as error:
         return error.errno == errno.EADDRINUSE
     return False
+
+
+def _memory_bytes() -> int:
+    """Return the memory that install.sh divides between the host's nodes."""
+    machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    limit = _text("/sys/fs/cgroup/memory.max").strip()
+    return min(machine, int(limit)) if limit.isdigit() else machine
 
 
 def _service(name: str, secrets: str, settings: str, unit: str, data: str) -> dict[str, Any]:

@@ -25,7 +25,7 @@ import msgspec
 
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import Report, refuse
-from comity.ops.hosts.layout import BACKUP_SERVICE, NODE_SERVICE, PROGRAM_DIRECTORY, Service
+from comity.ops.hosts.layout import NODE_SERVICE, PROGRAM_DIRECTORY, Service
 
 RELEASES_DIRECTORY = "/opt/comity-releases"
 RELEASE_BYTES = 512 << 20
@@ -148,12 +148,11 @@ def survey(host: Host, release: Release | None = None) -> Programs:
     output = _call(host, "survey", release.folder if release else "", DESCRIBE)
     found = {name: value for name, _, value in (line.partition("=") for line in output.splitlines()) if value}
     previous = re.fullmatch(r"(\S+) (\d+) (.+)", found.get("previous", ""))
-    services = (NODE_SERVICE.name, BACKUP_SERVICE.name)
     return Programs(
         selected=found.get("selected", ""),
         contents=msgspec.json.decode(found.get("contents", "{}"), type=Contents),
         previous=Previous(previous[1], int(previous[2]), previous[3]) if previous else None,
-        interpreters=tuple((name, found[name]) for name in services if name in found),
+        interpreters=tuple(each for each in found.items() if each[0].startswith(NODE_SERVICE.name)),
         override=found.get("override", ""),
         has_release="has_release" in found,
         free_bytes=int(found.get("free", 0)) << 10,

@@ -6,8 +6,10 @@ units=/etc/systemd/system
 
 fail() { printf '%s\n' "$*" >&2; exit 1; }
 program_in() { sed -n 's/^ExecStart=\([^ ]*\).*/\1/p' "$@" 2>/dev/null | tail -n 1; }
+services="comity-backup $(ls $units 2>/dev/null | sed -n 's/^\(comity-[0-9][0-9]*\)\.service$/\1/p') comity"
+all_units=$(printf "$units/%s.service " $services)
 present_program() {
-    program=$(program_in "$units/comity-backup.service" "$units/comity.service")
+    program=$(program_in $all_units)
     [ -n "$program" ] || program=$(command -v comity) || return 0
     readlink -f "$program" || :
 }
@@ -15,7 +17,7 @@ python_of() { sed -n '1s/^#! *\(.*python[0-9.]*\).*/\1/p' "$1" 2>/dev/null || :;
 
 # Before an installer has created the accounts, an account without rights stands in.
 as_each_service() {
-    accounts=$(getent passwd comity comity-backup | cut -d: -f3,4)
+    accounts=$(getent passwd $services | cut -d: -f3,4)
     for account in ${accounts:-65534:65534}; do
         setpriv --reuid "${account%:*}" --regid "${account#*:}" --clear-groups "$@" || return
     done
@@ -28,7 +30,7 @@ survey() {
     python=$(python_of "$program")
     [ -z "$python" ] || echo "contents=$($python -I -c "$2" 2>/dev/null)"
     echo "previous=$(cat $releases/previous 2>/dev/null)"
-    for service in comity comity-backup; do
+    for service in $services; do
         process=$(systemctl show --value --property MainPID $service 2>/dev/null) || process=0
         echo "$service=$(cat "/proc/$process/cmdline" 2>/dev/null | tr '\0' '\n' | head -n 1)"
         for file in "$units/$service.service.d"/*.conf; do
@@ -111,12 +113,12 @@ remember() {
 switch() {
     [ -x "$1" ] || fail "$1 is missing"
     point $selected "$1"
-    for unit in $units/comity.service $units/comity-backup.service; do
+    for unit in $all_units; do
         case $(program_in $unit) in '' | "$selected") continue ;; esac
         sed -i "s|^ExecStart=[^ ]*|ExecStart=$selected|" $unit
         sync $unit $units
     done
-    for service in comity comity-backup; do
+    for service in $services; do
         if [ "$(systemctl show --value --property NeedDaemonReload $service)" = yes ]; then systemctl daemon-reload; fi
     done
     point $on_path $selected 2>/dev/null || echo "on_path=failed"

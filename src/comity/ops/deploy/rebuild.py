@@ -33,7 +33,7 @@ def plan_rebuild(
     if not deployment.can_reach(old):
         refuse(f"{deployment.login_error(old)}\nif the host is lost, run comity deploy replace {node} HOST")
     facts = checks.check_host(deployment, old, may_be_blank=True)
-    lineage = [each.id for each in survey.on(old.address)]
+    lineage = [each.id for each in survey.in_place_of(old)]
     if lineage[0] not in all_hosts(deployment.pki):
         refuse(f"{deployment.path} has no record of {old}; {checks.OUTDATED_ADVICE}")
     earlier = lineage_of(deployment.pki, lineage[0])
@@ -59,8 +59,13 @@ def plan_rebuild(
             partial(_invite, deployment, place, new),
         )
     nodes = [new if each == old else each for each in survey.members if each.id not in lineage[:-1]]
-    others = [each for each in survey.manageable if each.address != old.address]
+    others = [each for each in survey.manageable if each.place != old.place]
     down = survey.down - set(lineage)
+    plan.warnings += [
+        f"{each} is down too; if its data is lost, afterwards run comity deploy rebuild {each.id}"
+        for each in survey.beside(old)
+        if each.id in down
+    ]
 
     def watch() -> str:
         return failure_among([new])

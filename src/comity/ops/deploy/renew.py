@@ -74,7 +74,8 @@ def _verify(deployment: Deployment, nodes: list[Node], running: list[Node], miss
         raise CommandError("\n".join(missed), 1)
     stopped = [each for each in nodes if each not in running]
     if 2 * len(stopped) >= len(nodes):
-        raise CommandError(f"{stopped[0]} is not running; start it with systemctl start comity", 1)
+        advice = f"start it with systemctl start {stopped[0].service.name}"
+        raise CommandError(f"{stopped[0]} is not running; {advice}", 1)
     # This also leaves out a member whose certificate is revoked.
     down = {each.node for each in deployment.cluster.statuses()} - {each.id for each in running}
     deployment.cluster.verify(down | {each.id for each in stopped}, lambda: failure_among(running))

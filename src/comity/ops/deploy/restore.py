@@ -24,7 +24,15 @@ from comity.formats.keyspace_names import label_of
 from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.backup_common import parse_time_ms
 from comity.ops.deploy import admin_profile, agent, checks, membership, node_settings, programs, services
-from comity.ops.deploy.deployment import OPTIONS_COPY, Deployment, NewHost, Node, failure_among
+from comity.ops.deploy.deployment import (
+    OPTIONS_COPY,
+    Deployment,
+    NewHost,
+    Node,
+    by_host,
+    describe,
+    failure_among,
+)
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.programs import Release
@@ -41,11 +49,10 @@ from comity.ops.errors import CommandError
 from comity.ops.hosts import backup
 from comity.ops.hosts.creation import tolerance_warning
 from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, Service
-from comity.ops.hosts.nodes import address_of, all_hosts, lineage_of, write_node_folder
+from comity.ops.hosts.nodes import address_of, all_hosts, lineage_of, unused_id, write_node_folder
 from comity.ops.keyspace_status import KeyspaceStatus, keyspace_statuses
 from comity.ops.login import Login
 from comity.ops.node_status import keyspaces_by_database, leader_among
-from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.ops.redis_connection import execute
 from comity.server.certificates import NODE
 from comity.server.tls import CA_CERTIFICATE_FILE
@@ -205,16 +212,18 @@ class _Restore:
 
     def _old_services(self, running: Collection[str]) -> list[tuple[Host, Service]]:
         """Return the installed services, with the backups first. `running` has the addresses that respond."""
-        deployment, places = self.deployment, self.places
+        deployment, places, nodes = self.deployment, self.places, self.nodes
         for node in self.retired:
             if deployment.can_reach(node):
                 places.setdefault(node.host, node)
+                nodes.append(node)
             elif node.redis in running:
                 refuse(f"{node} is running, but {deployment.login_error(node)}; stop it first")
             else:
-                self.plan.losses.append(
+                loss = (
                     f"{node.address} cannot be reached; keep it off, or its old data may serve clients again"
                 )
+                self.plan.losses += [loss] * (loss not in self.plan.losses)
         facts = {host: deployment.facts(place) for host, place in places.items()}
         return [
             *(
@@ -223,9 +232,9 @@ class _Restore:
                 if deployment.is_ours(each.backup.authority)
             ),
             *(
-                (host, place.service)
-                for host, place in places.items()
-                if isinstance(place, Node) and deployment.is_ours(facts[host].node.authority)
+                (node.host, node.service)
+                for node in nodes
+                if deployment.is_ours(deployment.facts(node).node.authority)
             ),
         ]
 
@@ -245,8 +254,9 @@ class _Restore:
     def plan_start(self) -> None:
         deployment, (first, *others) = self.deployment, self.nodes
         self.plan.add(f"start {first}", partial(self._start_first, first))
-        for node in others:
-            self.plan.add(f"let {node} copy the data, and vote", partial(self._join, node))
+        # While all voters are on one host, shards would get several replicas there.
+        for nodes in sorted(by_host(others), key=lambda each: each[0].address == first.address):
+            self.plan.add(f"let {describe(nodes)} copy the data, and vote", partial(self._join, nodes))
         self.plan.add("wait until every keyspace has its replicas, and test the cluster", self._verify)
         if admin_profile.saved_login(deployment):
             self.plan.add(
@@ -271,13 +281,18 @@ class _Restore:
             return state if isinstance(state, str) else ""
 
         cluster.wait(pending, lambda: failure_among([node]))
+        if node.instance.is_shared:
+            cluster.wait_for_machines([node.id], lambda: failure_among([node]))
 
-    def _join(self, node: Node) -> None:
+    def _join(self, nodes: Sequence[Node]) -> None:
         state = self.deployment.cluster.state()
-        if node.id not in state.leader.keyspaces[DEFAULT]["members"]["voters"]:
+        voters = state.leader.keyspaces[DEFAULT]["members"]["voters"]
+        waiting = [each for each in nodes if each.id not in voters]
+        for node in waiting:
             if node.id not in state.leader.addresses or not state.is_healthy(node.id):
                 membership.join(self.deployment, node, dict(self.record.nodes)[node.id])
-            membership.promote(self.deployment, node)
+        if waiting:
+            membership.promote(self.deployment, waiting)
 
     def _verify(self) -> None:
         self.deployment.cluster.verify(watch=lambda: failure_among(self.nodes))
@@ -471,27 +486,27 @@ def _choose_nodes(deployment: Deployment, hosts: Sequence[NewHost]) -> dict[Node
 
     A rebuilt node returns to the ID in its settings, because the later one was kept in its data.
     """
-    pki, present = deployment.pki, {each.address: each.id for each in deployment.nodes()}
+    pki, present = deployment.pki, {each.place: each for each in deployment.nodes()}
     issued = {int(each.name): list(each.hosts) for each in pki.issued if each.kind == NODE}
-    named = {each.address: list(each.names) for each in hosts} or {at: [at] for at in present}
+    named = {each.address: list(each.names) for each in hosts}
     if len(named) < len(hosts):
-        refuse("each node needs a host of its own", 2)
+        refuse("name each host once", 2)
+    named = named or {each.address: [each.address] for each in present.values()}
     chosen: dict[Node, list[str]] = {}
-    unused = itertools.count(max(each % REBUILD_ID_STEP for each in issued) + 1)
-    for address, names in named.items():
-        place = deployment.node_at(0, address)
-        if error := deployment.login_error(place):
+    for (address, names), instance in itertools.product(named.items(), deployment.instances):
+        node = deployment.node_at(unused_id([*issued, *(each.id for each in chosen)], instance), address)
+        if error := deployment.login_error(node):
             refuse(f"{error}\nif that host is lost, name all hosts of the new cluster as arguments")
-        is_installed = deployment.is_ours(deployment.facts(place).node.authority)
-        number = settings_on(deployment, place).get("node") if is_installed else None
+        is_installed = deployment.is_ours(deployment.facts(node).node.authority)
+        number = settings_on(deployment, node).get("node") if is_installed else None
+        old = present.get(node.place)
         if not isinstance(number, int):
-            number = lineage_of(pki, present[address])[0] if address in present else next(unused)
+            number = lineage_of(pki, old.id)[0] if old else node.id
         if any(each.id == number for each in chosen):
             refuse(f"two of the hosts are set up as node {number}; leave out one of them", 2)
-        earlier = issued[present[address]] if address in present else []
         node = deployment.node_at(number, address)
         checks.check_host(deployment, node, may_be_blank=True)
-        chosen[node] = list(dict.fromkeys([*earlier, *names]))
+        chosen[node] = list(dict.fromkeys([*(issued[old.id] if old else ()), *names]))
     return chosen
 
 
@@ -534,8 +549,8 @@ def _check_hosts(task: _Restore, source: Source) -> None:
     deployment, nodes, plan = task.deployment, task.nodes, task.plan
     services.backup_facts(deployment, task.backup_host, nodes)
     checks.check_network(deployment, nodes)
-    plan.warnings += filter(None, [tolerance_warning(len(nodes))])
-    old_bytes = max(deployment.facts(each).node.data_bytes for each in nodes)
+    plan.warnings += filter(None, [tolerance_warning(len(by_host(nodes)), deployment.per_host)])
+    old_bytes = max(sum(deployment.facts(each).node.data_bytes for each in own) for own in by_host(nodes))
     for node in nodes:
         facts, is_first = deployment.facts(node), node == nodes[0]
         copy_bytes = source.archive.size_bytes if is_first and source.must_be_copied_to(node) else 0

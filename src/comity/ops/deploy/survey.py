@@ -62,8 +62,20 @@ class Survey:
         return max((self.deployment.facts(each).node.data_bytes for each in self.healthy), default=0)
 
     def on(self, address: str) -> list[Node]:
-        """Return the members at an address, oldest first. There are several during a rebuild."""
+        """Return the members at an address, oldest first."""
         return [each for each in self.members if each.address.lower() == address.lower()]
+
+    def in_place_of(self, node: Node) -> list[Node]:
+        """Return the members in a node's place, oldest first. There are several during a rebuild."""
+        return [each for each in self.members if each.place == node.place]
+
+    def beside(self, node: Node) -> list[Node]:
+        """Return `node`, and the newest member or else former member in each other place on its host."""
+        known = [self.deployment.node_at(*each) for each in all_hosts(self.deployment.pki).items()]
+        newest = {
+            each.instance: each for each in (*known, *self.members, node) if each.address == node.address
+        }
+        return [newest[instance] for instance in sorted(newest)]
 
     def named(self, node: int) -> Node:
         """Return the newest member that has or had this ID, or else the newest such former member."""

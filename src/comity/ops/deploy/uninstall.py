@@ -36,9 +36,8 @@ def plan_uninstall(deployment: Deployment) -> Plan:
     def is_installed(found: ServiceFacts) -> bool:
         return bool(found.installed_id) and deployment.is_ours(found.authority)
 
-    for place in reachable:
+    for host, place in {each.host if isinstance(each, Node) else each: each for each in reachable}.items():
         if is_installed(found := deployment.facts(place).backup):
-            host = place.host if isinstance(place, Node) else place
             plan.add(
                 f"let the backup on {host} store the last writes, and remove its service",
                 partial(_remove_backup, deployment, host, is_running=found.is_active),

@@ -11,7 +11,7 @@ from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.backup_control import backup_progress
 from comity.ops.deploy import programs
 from comity.ops.deploy.checks import check_host, check_space
-from comity.ops.deploy.deployment import Deployment, Node, failure_among
+from comity.ops.deploy.deployment import Deployment, Node, by_host, failure_among
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.programs import Programs, Release
@@ -62,7 +62,7 @@ def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: b
     is_down = not finalize and not any(each.status for each in deployment.cluster.statuses())
     found = _survey(deployment, plan, None if is_down else deployment.cluster.state(), release)
     for node in found.nodes:
-        if any(each.address == node.address and each != node for each in found.nodes):
+        if any(each.place == node.place and each != node for each in found.nodes):
             refuse(f"node {node.id} is being rebuilt; first repeat comity deploy rebuild {node.id}")
     if release is not None:
         _add_preparation(plan, found, release)
@@ -196,8 +196,8 @@ def _numbers(version: str) -> list[int]:
 def _add_restarts(
     plan: Plan, found: _Survey, wanted: Mapping[Host, str], version: str, advice: str = ROLLBACK_ADVICE
 ) -> None:
-    """Restart the services that do not run the `wanted` programs: nodes that are down, the followers, the
-    leader, and the backup.
+    """Restart the services that do not run the `wanted` programs: nodes that are down, the others host by
+    host with the leader last, and the backup.
     """
     state, deployment = found.state, found.deployment
     down = [each for each in found.nodes if state is None or each.id not in found.statuses]
@@ -240,9 +240,7 @@ def _add_restarts(
     for node in down:
         plan.add(f"start {node} with comity {version}", partial(revive, node))
     if state is not None:
-        for node in sorted(
-            set(pending) - set(down), key=lambda each: (each.id == state.leader.node, each.id)
-        ):
+        for node in _in_order([each for each in pending if each not in down], state.leader.node):
             # With a node down, `roll` judges once that node is back.
             blocker = "" if down else next(state.removal_blockers([node.id]), "")
             if blocker:
@@ -250,6 +248,12 @@ def _add_restarts(
             plan.add(f"restart {node} with comity {version}", partial(roll, node, bool(blocker)))
     if found.backup is not None:
         _add_backup_restart(plan, found, found.backup, wanted[found.backup], version)
+
+
+def _in_order(nodes: list[Node], leader: int) -> list[Node]:
+    """Keep the nodes of a host together, and end with the leader."""
+    hosts = by_host(sorted(nodes, key=lambda each: (each.id == leader, each.id)))
+    return [node for group in sorted(hosts, key=lambda group: group[-1].id == leader) for node in group]
 
 
 def _add_backup_restart(plan: Plan, found: _Survey, host: Host, program: str, version: str) -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 from comity.backup.targets import local_path_of
-from comity.ops.hosts.layout import BACKUP_SERVICE, PORTS
-from comity.ops.hosts.nodes import create_secret, current_hosts
+from comity.ops.hosts.layout import BACKUP_SERVICE
+from comity.ops.hosts.nodes import create_secret, current_hosts, instance_of, nodes_per_host
 from comity.ops.hosts.rendering import environment_value, template, unit_path, write_installer
 from comity.parsing.addresses import join_address
 from comity.security.passwords import argon2_hash
@@ -82,7 +82,8 @@ def _revisions(file: Path, contents: str) -> str:
 def write_backup_folder(pki: PkiDirectory, target: str) -> None:
     """Write the folder for this target and the present nodes. An existing one keeps its key and password."""
     archive, folder = archive_directory(target), pki.path / FOLDER
-    nodes = ",".join(join_address(host, PORTS.redis) for host in current_hosts(pki).values())
+    per_host, hosts = nodes_per_host(pki.path), current_hosts(pki)
+    nodes = ",".join(join_address(at, instance_of(node, per_host).ports.redis) for node, at in hosts.items())
     if not nodes:
         raise ValueError(f"no node certificate in {pki.path} names an address that the backup can connect to")
     variables = {

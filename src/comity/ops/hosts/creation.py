@@ -7,7 +7,7 @@ from pathlib import Path
 
 from comity.node.runtime.config import check_cluster_name
 from comity.ops.hosts import backup
-from comity.ops.hosts.nodes import have_own_hosts, write_initial_folders
+from comity.ops.hosts.nodes import have_own_places, write_initial_folders
 from comity.server.pki_dir import PkiDirectory, create_pki_directory
 
 
@@ -17,13 +17,14 @@ def create_directory(
     nodes: Mapping[int, Sequence[str]],
     target: str,
     keep_password: Callable[[str], None] = lambda _: None,
+    per_host: int = 1,
 ) -> tuple[PkiDirectory, str]:
     """Like `create_pki_directory`, and add the installers of the nodes and of a backup to `target`, if any.
 
     Raises `BackupError`, `SettingsError` or `ValueError`.
     """
     check_cluster_name(cluster)
-    installable = have_own_hosts(nodes)
+    installable = have_own_places(nodes, per_host)
     if target:
         backup.archive_directory(target)
         if not installable:
@@ -31,7 +32,7 @@ def create_directory(
 
     def complete(pki: PkiDirectory) -> None:
         if installable:
-            write_initial_folders(pki)
+            write_initial_folders(pki, per_host)
         if target:
             backup.write_backup_folder(pki, target)
 
@@ -41,9 +42,12 @@ def create_directory(
     )
 
 
-def tolerance_warning(nodes: int) -> str:
-    """Return a warning if a cluster of this size cannot lose a node, and otherwise ""."""
-    if nodes >= 3:
+def tolerance_warning(hosts: int, per_host: int = 1) -> str:
+    """Return a warning if a cluster on this many hosts cannot lose one, and otherwise ""."""
+    if hosts >= 3:
         return ""
-    subject = "one node survives no failure" if nodes == 1 else "two nodes stop when either of them fails"
+    unit = "node" if per_host == 1 else "host"
+    subject = (
+        f"one {unit} survives no failure" if hosts == 1 else f"two {unit}s stop when either of them fails"
+    )
     return f"{subject}; three tolerate one failure"

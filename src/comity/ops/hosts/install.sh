@@ -150,9 +150,25 @@ prepare_account() {
     install -d -g "$service" -m 750 "$secrets"
 }
 
+# The machine's memory, or less if this host is a container with a limit.
+memory_mib() {
+    awk '/^MemTotal:/ { mib = $2 / 1024 } /^[0-9]+$/ && $1 / 1048576 < mib { mib = $1 / 1048576 }
+        END { printf "%d", mib }' /proc/meminfo $(ls /sys/fs/cgroup/memory.max 2>/dev/null)
+}
+
+install_settings() {
+    if [ "$per_host" = 1 ]; then
+        put_once comity.toml "$settings"
+    elif [ ! -e "$settings" ]; then
+        share=$(($(memory_mib) / per_host))
+        { cat comity.toml; say "memory_bytes = \"${share}mb\""; } >"$draft"
+        put "$draft" "$settings"
+    fi
+}
+
 install_node() {
     for name in master.key cluster.key users.acl; do put_once $name "$secrets/$name"; done
-    put_once comity.toml "$settings"
+    install_settings
     if [ -e revoked.crl ]; then put revoked.crl "$secrets/revoked.crl"; fi
     # A node uses the pending certificate if that matches its key, so it has a valid pair after every step.
     put node.crt "$secrets/node.crt.pending"
@@ -161,9 +177,9 @@ install_node() {
     rm "$secrets/node.crt.pending"
     if [ -n "$token" ]; then
         say "COMITY_JOIN_TOKEN=$token" >"$draft"
-        put_stopped "$draft" /run/comity-join.env
+        put_stopped "$draft" "/run/$service-join.env"
     else
-        rm -f /run/comity-join.env
+        rm -f "/run/$service-join.env"
     fi
 }
 

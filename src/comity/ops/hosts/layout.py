@@ -1,4 +1,4 @@
-"""Where the installers put a node and the backup on a host."""
+"""Where the installers put the nodes and the backup on a host."""
 
 from __future__ import annotations
 
@@ -41,3 +41,43 @@ NODE_SERVICE = Service("comity", "/etc/comity-secrets", "/etc/comity.toml")
 BACKUP_SERVICE = Service("comity-backup", "/etc/comity-backup")
 BACKUP_OPTIONS_FILE = "/etc/comity-backup.env"
 """The operator's environment variables for the backup, such as a bucket's credentials."""
+CLUSTER_PORT = 6679
+MAX_NODES_PER_HOST = 32
+
+
+class Instance(NamedTuple):
+    """One of the places for a node that every host of a cluster has. The first has `PORTS` and
+    `NODE_SERVICE`. Each further one has the next ports, and its Redis port in its names.
+    """
+
+    offset: int = 0
+    per_host: int = 1
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the host has other nodes."""
+        return self.per_host > 1
+
+    @property
+    def ports(self) -> Ports:
+        """The ports that every node has."""
+        return Ports(*(port + self.offset for port in PORTS))
+
+    @property
+    def cluster_port(self) -> int:
+        """The port for Redis Cluster clients, or 0. Only nodes that share a host get one."""
+        return CLUSTER_PORT + self.offset if self.is_shared else 0
+
+    @property
+    def all_ports(self) -> tuple[int, ...]:
+        """The ports that the node listens on."""
+        return tuple(filter(None, (*self.ports, self.cluster_port)))
+
+    @property
+    def service(self) -> Service:
+        """The node's service. programs.sh finds it by the form of its name."""
+        name = f"{NODE_SERVICE.name}-{self.ports.redis}"
+        return Service(name, f"/etc/{name}-secrets", f"/etc/{name}.toml") if self.offset else NODE_SERVICE
+
+
+ONLY_INSTANCE = Instance()

@@ -5,18 +5,21 @@ They share a folder with the node's certificate, so a renewal or a revocation ne
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
-from comity.ops.hosts.layout import NODE_SERVICE, PORTS
-from comity.ops.hosts.rendering import template, toml_string, write_installer
+from comity.ops.hosts.layout import MAX_NODES_PER_HOST, Instance
+from comity.ops.hosts.rendering import node_unit, toml_string, write_installer
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.parsing import MAX_LIST_FILE_BYTES, read_json
 from comity.parsing.addresses import WILDCARD_HOSTS, join_address
+from comity.placement.machines import MACHINE_LABEL
 from comity.server.certificates import NODE
 from comity.server.pki_dir import PkiDirectory
 from comity.system.files import replace_file
@@ -25,6 +28,9 @@ MASTER_KEY_FILE = "master.key"
 """Operators keep keys of their own in encryption.key, which a copy of a node's folder must not overwrite."""
 INITIAL_NODES_FILE = "initial-nodes.json"
 """The IDs of the nodes that form the cluster. A PKI directory without this file has no installers."""
+NODES_PER_HOST_FILE = "nodes-per-host.json"
+"""The number of nodes on each host, unless that is one."""
+MAX_LABELLED_HOST_LENGTH = 100
 GENERATED_SETTINGS = (
     "node",
     "cluster",
@@ -37,6 +43,29 @@ GENERATED_SETTINGS = (
     "encryption_key",
 )
 """The settings in a node's folder."""
+SHARED_HOST_SETTINGS = ("labels", "cluster_port", "memory_bytes")
+"""The further settings of a node that shares its host. The installer adds the last."""
+
+
+def nodes_per_host(directory: Path) -> int:
+    """Return the number of nodes on each host of a PKI directory. Raises `OSError` or `ValueError`."""
+    if not (file := directory / NODES_PER_HOST_FILE).exists():
+        return 1
+    count: int = msgspec.json.decode(
+        read_json(file, MAX_LIST_FILE_BYTES), type=Annotated[int, msgspec.Meta(ge=1, le=MAX_NODES_PER_HOST)]
+    )
+    return count
+
+
+def instance_of(node: int, per_host: int) -> Instance:
+    """Return a node's place on its host. Consecutive IDs take them in turn, and a rebuild keeps the place."""
+    return Instance((node % REBUILD_ID_STEP - 1) % per_host, per_host)
+
+
+def unused_id(used: Iterable[int], instance: Instance) -> int:
+    """Return an ID for this place that is above the `used` ones, and that no rebuild will choose."""
+    last = max(each % REBUILD_ID_STEP for each in used)
+    return last + 1 + (instance.offset - last) % instance.per_host
 
 
 def address_of(names: Sequence[str]) -> str:
@@ -46,17 +75,19 @@ def address_of(names: Sequence[str]) -> str:
     return first.encode("idna").decode()
 
 
-def have_own_hosts(nodes: Mapping[int, Sequence[str]]) -> bool:
-    """Return whether each node has a host to itself, as the installers' ports and paths require."""
-    return len({address_of(names).lower() for names in nodes.values()} - {""}) == len(nodes)
+def have_own_places(nodes: Mapping[int, Sequence[str]], per_host: int = 1) -> bool:
+    """Return whether each node has an `Instance` on a host to itself, as the installers require."""
+    places = {(address_of(names).lower(), instance_of(node, per_host)) for node, names in nodes.items()}
+    return sum(bool(host) for host, _ in places) == len(nodes)
 
 
 def current_hosts(pki: PkiDirectory) -> dict[int, str]:
-    """Return the hosts by node ID. A host belongs to the newest of its nodes that is not revoked."""
+    """Return the hosts by node ID. A place on a host belongs to its newest node that is not revoked."""
     valid = (each for each in pki.issued if each.kind == NODE and not each.revoked)
     hosts = {int(each.name): address_of(each.hosts) for each in valid}
-    owners = {host: node for node, host in hosts.items() if host}
-    return {node: host for host, node in owners.items()}
+    per_host = nodes_per_host(pki.path)
+    owners = {(host, instance_of(node, per_host)): node for node, host in hosts.items() if host}
+    return {node: host for (host, _), node in owners.items()}
 
 
 def has_installers(pki: PkiDirectory) -> bool:
@@ -71,8 +102,12 @@ def create_secret(path: Path) -> str:
     return path.read_text().strip()
 
 
-def write_initial_folders(pki: PkiDirectory) -> None:
+def write_initial_folders(pki: PkiDirectory, per_host: int = 1) -> None:
     """Complete the folders of a new cluster's nodes."""
+    if per_host > 1:
+        replace_file(pki.path / NODES_PER_HOST_FILE, msgspec.json.encode(per_host))
+    else:  # An interrupted creation may have left it.
+        (pki.path / NODES_PER_HOST_FILE).unlink(missing_ok=True)
     nodes = sorted(current_hosts(pki))
     replace_file(pki.path / INITIAL_NODES_FILE, msgspec.json.encode(nodes))
     for node in nodes:
@@ -97,12 +132,21 @@ def lineage_of(pki: PkiDirectory, node: int) -> list[int]:
     )
 
 
-def members_setting(hosts: Mapping[int, str]) -> str:
+def members_setting(hosts: Mapping[int, str], per_host: int) -> str:
     """Return the setting `members` for these hosts by node ID."""
+    ports = {node: instance_of(node, per_host).ports for node in hosts}
     return ",".join(
-        f"{node}={join_address(host, PORTS.peer)}/{join_address(host, PORTS.redis)}"
+        f"{node}={join_address(host, ports[node].peer)}/{join_address(host, ports[node].redis)}"
         for node, host in hosts.items()
     )
+
+
+def machine_label(host: str) -> str:
+    """Return the label of the nodes that share a host. A label has less room than a host name."""
+    name = host.lower()
+    if len(name) > MAX_LABELLED_HOST_LENGTH:
+        name = hashlib.sha256(name.encode()).hexdigest()
+    return f"{MACHINE_LABEL}={name}"
 
 
 def write_node_folder(pki: PkiDirectory, node: int) -> str:
@@ -110,33 +154,45 @@ def write_node_folder(pki: PkiDirectory, node: int) -> str:
     or "" for an initial or a rebuilt node. Raises `OSError` or `ValueError`.
     """
     initial, hosts, configured = initial_nodes(pki), all_hosts(pki), lineage_of(pki, node)[0]
-    host = hosts[node]
-    members = initial if configured in initial else [n for n, at in current_hosts(pki).items() if at != host]
+    per_host = nodes_per_host(pki.path)
+    host, instance = hosts[node], instance_of(node, per_host)
+    ports, service = instance.ports, instance.service
+    others = [n for n, at in current_hosts(pki).items() if (at, instance_of(n, per_host)) != (host, instance)]
+    members = initial if configured in initial else others
     settings = {
         "cluster": pki.cluster,
-        "redis": join_address(host, PORTS.redis),
-        "peer": join_address(host, PORTS.peer),
-        "admin": join_address(host, PORTS.admin),
-        "members": members_setting({each: hosts[each] for each in members}),
-        "data": NODE_SERVICE.data,
-        "secrets": NODE_SERVICE.secrets,
-        "encryption_key": f"file:{NODE_SERVICE.secrets}/{MASTER_KEY_FILE}",
+        "redis": join_address(host, ports.redis),
+        "peer": join_address(host, ports.peer),
+        "admin": join_address(host, ports.admin),
+        "members": members_setting({each: hosts[each] for each in members}, per_host),
+        "data": service.data,
+        "secrets": service.secrets,
+        "encryption_key": f"file:{service.secrets}/{MASTER_KEY_FILE}",
     }
     lines = [f"node = {configured}", *(f"{name} = {toml_string(text)}" for name, text in settings.items())]
+    if instance.is_shared:
+        lines += [f"labels = {toml_string(machine_label(host))}", f"cluster_port = {instance.cluster_port}"]
     folder = pki.path / f"node-{node}"
     replace_file(folder / "comity.toml", "\n".join([*lines, ""]).encode())
     if not (folder / MASTER_KEY_FILE).exists():
         replace_file(folder / MASTER_KEY_FILE, f"{create_secret(pki.path / MASTER_KEY_FILE)}\n".encode())
-    replace_file(folder / "comity.service", template("comity.service").encode())
+    replace_file(folder / f"{service.name}.service", node_unit(service).encode())
     return write_node_installer(pki, node)
 
 
 def write_node_installer(pki: PkiDirectory, node: int) -> str:
     """Write only the installer of a node's folder. The result is that of `write_node_folder`."""
     lineage, host, add_command = lineage_of(pki, node), all_hosts(pki)[node], ""
+    instance = instance_of(node, nodes_per_host(pki.path))
     if node == lineage[0] and node not in initial_nodes(pki):
-        addresses = join_address(host, PORTS.peer), join_address(host, PORTS.redis)
+        addresses = join_address(host, instance.ports.peer), join_address(host, instance.ports.redis)
         add_command = shlex.join(["comity", "member", "add", str(node), *addresses])
-    folder = pki.path / f"node-{node}"
-    write_installer(folder, NODE_SERVICE, str(node), lineage=lineage, add_command=add_command)
+    write_installer(
+        pki.path / f"node-{node}",
+        instance.service,
+        str(node),
+        lineage=lineage,
+        add_command=add_command,
+        per_host=instance.per_host,
+    )
     return add_command

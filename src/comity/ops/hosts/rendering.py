@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from importlib.resources import files
 from pathlib import Path
 
-from comity.ops.hosts.layout import Service
+from comity.ops.hosts.layout import NODE_SERVICE, Service
 from comity.system.files import replace_file
 
 INSTALLER = "install.sh"
@@ -18,6 +18,14 @@ def template(name: str) -> str:
     return files("comity.ops.hosts").joinpath(name).read_text()
 
 
+def node_unit(service: Service) -> str:
+    """Return a node's unit. The template is that of `NODE_SERVICE`."""
+    text = template(f"{NODE_SERVICE.name}.service")
+    for before in ("User=", "StateDirectory=", "/run/", "/etc/", "/var/lib/"):
+        text = text.replace(before + NODE_SERVICE.name, before + service.name)
+    return text
+
+
 def write_installer(
     folder: Path,
     service: Service,
@@ -26,11 +34,13 @@ def write_installer(
     lineage: Iterable[int] = (),
     add_command: str = "",
     archive: str = "",
+    per_host: int = 1,
 ) -> None:
     """Write the installer for a node ID or for "backup".
 
     `lineage` has the node's IDs before and after rebuilds. `add_command` prints the join token, if the node
-    needs one. `archive` is a directory that the service must be able to write to.
+    needs one. `archive` is a directory that the service must be able to write to. `per_host` nodes divide
+    the host's memory.
     """
     values = {
         "id": own_id,
@@ -42,6 +52,7 @@ def write_installer(
         "lineage": " ".join(map(str, lineage)),
         "add_command": add_command,
         "archive": archive,
+        "per_host": str(per_host),
     }
     lines = "\n".join(f"{name}={shlex.quote(value)}" for name, value in values.items())
     replace_file(folder / INSTALLER, template(INSTALLER).replace("# @VALUES@", lines).encode(), 0o700)

@@ -9,6 +9,7 @@ import tomllib
 import zipfile
 from collections.abc import Iterator
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,41 +20,49 @@ from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
 from comity.ops.deploy.install import UNFINISHED_FILE, plan_install
-from comity.ops.deploy.membership import next_change, plan_add, plan_replace
+from comity.ops.deploy.membership import allowed_nodes_after, join, next_change, plan_add, plan_replace
 from comity.ops.deploy.plan import Plan
 from comity.ops.deploy.rebuild import plan_rebuild
 from comity.ops.deploy.renew import plan_renew
 from comity.ops.deploy.uninstall import plan_uninstall
 from comity.ops.errors import CommandError
 from comity.ops.hosts import backup
-from comity.ops.hosts.nodes import GENERATED_SETTINGS, write_initial_folders
+from comity.ops.hosts.layout import NODE_SERVICE, Instance, Service
+from comity.ops.hosts.nodes import GENERATED_SETTINGS, current_hosts, instance_of, write_initial_folders
 from comity.ops.keyspace_status import KeyspaceStatus
+from comity.ops.member_checks import machine_risk, machines_in
 from comity.ops.node_status import NodeStatus
 from comity.ops.rebuild.cluster_state import ClusterState
-from comity.server import pki_dir
+from comity.server import config, pki_dir
 
-BLANK = HostFacts(version="1.0", node=ServiceFacts(free_bytes=1 << 30))
+BLANK = HostFacts(version="1.0", memory_bytes=1 << 30, cpus=4, node=ServiceFacts(free_bytes=1 << 30))
 FOURTH = NewHost.parse("root@10.0.0.4")
 
 
 class World:
-    """Three nodes of `comity init` that run, and blank hosts. A host that is None is off."""
+    """Three hosts whose nodes run, and three blank hosts. `hosts` has the facts of each place for a node,
+    numbered from 1 on, or None if its host is off.
+    """
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        nodes = {node: [f"10.0.0.{node}"] for node in (1, 2, 3)}
-        self.pki, _ = pki_dir.create_pki_directory(path, "comity", nodes, complete=write_initial_folders)
-        self.hosts: dict[int, HostFacts | None] = {4: BLANK, 5: BLANK, 6: BLANK}
-        self.members = {"voters": [1, 2, 3], "learners": [], "outgoing": []}
+    def __init__(self, path: Path, per_host: int) -> None:
+        self.path, self.per_host = path, per_host
+        nodes = {node: [self.address(node)] for node in range(1, 3 * per_host + 1)}
+        complete = partial(write_initial_folders, per_host=per_host)
+        self.pki, _ = pki_dir.create_pki_directory(path, "comity", nodes, complete=complete)
+        self.hosts: dict[int, HostFacts | None] = dict.fromkeys(range(1, 6 * per_host + 1), BLANK)
+        self.members = {"voters": list(nodes), "learners": [], "outgoing": []}
         self.shards: dict[str, dict] = {}
         self.down: set[int] = set()
         self.blocked: set[tuple[str, int]] = set()
         for node in nodes:
             self.run(node)
 
+    def address(self, node: int) -> str:
+        return f"10.0.0.{(node % 1000 - 1) // self.per_host + 1}"
+
     def run(self, node: int) -> None:
         if not (folder := self.path / f"node-{node}").exists():
-            self.pki.issue_node(node, [f"10.0.0.{node % 1000}"])
+            self.pki.issue_node(node, [self.address(node)])
         self.hosts[node % 1000] = BLANK
         self.change(
             node % 1000,
@@ -71,17 +80,21 @@ class World:
     def change(self, host: int, **facts: object) -> None:
         self.hosts[host] = replace(self.hosts[host], node=replace(self.hosts[host].node, **facts))
 
-    def facts(self, host: Host) -> HostFacts:
-        if (found := self.hosts[int(str(host).rpartition(".")[2])]) is None:
+    def facts(self, host: Host, service: Service) -> HostFacts:
+        offset = [Instance(each).service for each in range(self.per_host)].index(service)
+        if (
+            found := self.hosts[(int(str(host).rpartition(".")[2]) - 1) * self.per_host + offset + 1]
+        ) is None:
             raise HostUnreachableError(f"ssh {host.destination} failed")
         return found
 
     def state(self) -> ClusterState:
         nodes = [*self.members["voters"], *self.members["learners"]]
+        peers = {n: f"{self.address(n)}:{instance_of(n, self.per_host).ports.peer}" for n in nodes}
         status = {
             "version": "1.0",
             "links": {"1": True},
-            "addresses": {str(n): {"peer": f"10.0.0.{n % 1000}:6479", "redis": ""} for n in nodes},
+            "addresses": {str(n): {"peer": peers[n], "redis": ""} for n in nodes},
             "groups": {"default": {"protocol": "raft", "leader": 1, "members": self.members}, **self.shards},
         }
         seen = {node: NodeStatus(node, "", status) for node in nodes if node not in self.down}
@@ -114,14 +127,24 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+def per_host() -> int:
+    return 1
+
+
+two_per_host = pytest.mark.parametrize("per_host", [2])
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, per_host: int) -> World:
     monkeypatch.setattr(pki_dir, "argon2_hash", lambda _: "nopass")
-    made = World(tmp_path / "secrets")
+    made = World(tmp_path / "secrets", per_host)
 
     def errors(targets: list[tuple[str, int]]) -> list[str]:
         return ["timed out" * (each in made.blocked) for each in targets]
 
-    monkeypatch.setattr(Host, "facts", lambda host, *_: made.facts(host))
+    monkeypatch.setattr(
+        Host, "facts", lambda host, _="", service=NODE_SERVICE, *__: made.facts(host, service)
+    )
     monkeypatch.setattr(Host, "listening", lambda *_: nullcontext())
     monkeypatch.setattr(Host, "connect_errors", lambda _, targets: errors(targets))
     monkeypatch.setattr(Host, "_execute", lambda *_: pytest.fail("a script ran"))
@@ -178,7 +201,7 @@ def test_login_that_leads_to_another_node_is_refused(world: World) -> None:
 def test_install_warns_of_two_nodes_and_rejects_a_shared_host(world: World) -> None:
     new = world.path.with_name("new")
     assert "either" in world.plan(plan_install, [FOURTH, NewHost.parse("10.0.0.5")], path=new).warnings[0]
-    assert "of its own" in world.refusal(plan_install, [FOURTH, NewHost.parse("10.0.0.4")], path=new)
+    assert "--nodes-per-host" in world.refusal(plan_install, [FOURTH, NewHost.parse("10.0.0.4")], path=new)
     assert "belongs to the cluster" in world.refusal(plan_install, [FOURTH])
 
 
@@ -362,12 +385,12 @@ def test_uninstall_asks_and_leaves_another_cluster_alone(world: World) -> None:
 
 def test_learner_takes_the_vote_of_a_node_in_one_change(world: World) -> None:
     world.members["learners"], world.down = [4], {4}
-    assert next_change(world.state(), 4, [3]) == "node 4 has not connected to the leader"
+    assert next_change(world.state(), [4], [3]) == "node 4 has not connected to the leader"
     world.down = {2}
-    assert "too few remain" in next_change(world.state(), 4, [3])
+    assert "too few remain" in next_change(world.state(), [4], [3])
     world.down = {3}
-    assert next_change(world.state(), 4, [3]) == {"action": "replace", "voters": [1, 2, 4]}
-    assert next_change(world.state(), 4) == {"action": "promote", "node": 4}
+    assert next_change(world.state(), [4], [3]) == {"action": "replace", "voters": [1, 2, 4]}
+    assert next_change(world.state(), [4]) == {"action": "promote", "node": 4}
 
 
 def test_node_that_was_cut_off_holds_up_no_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -398,7 +421,7 @@ def test_members_are_edited_and_nothing_else(world: World, members: str) -> None
     text = f'node = 2\n# members = "x"\nmembers = {members} # why\nlabels = "zone=a"\n'
     edited = node_settings.with_members(text, nodes[0], nodes)
     assert edited == text.replace(members, '"2=h2:6479/h2:6379,1003=h3:6479/h3:6379"')
-    assert node_settings.additions(text) == ["labels"]
+    assert node_settings.additions(text, nodes[0]) == ["labels"]
     assert node_settings.with_members("node = [", nodes[0], nodes) is None
     assert tuple(tomllib.loads((world.path / "node-1/comity.toml").read_text())) == GENERATED_SETTINGS
 
@@ -420,3 +443,151 @@ def test_text_stays_text_and_secrets_stay_out_of_the_arguments(world: World, mon
     assert "hidden" not in json.dumps(command)
     backup.write_backup_folder(world.pki, text)
     assert backup.target_of(world.path) == text
+
+
+# -- several nodes on each host: 1 and 2 are on 10.0.0.1, 3 and 4 on 10.0.0.2, and 5 and 6 on 10.0.0.3
+
+NEW_HOSTS = [NewHost.parse(f"10.0.0.{host}") for host in (4, 5, 6)]
+SPREAD = {"a": {"protocol": "raft", "nodes": [1, 3, 5]}, "b": {"protocol": "raft", "nodes": [2, 4, 6]}}
+
+
+@two_per_host
+def test_nodes_of_a_host_share_only_their_label(world: World) -> None:
+    first, second = (config.load(str(world.path / f"node-{n}/comity.toml"), {}, {}) for n in (3, 4))
+    assert (first.redis, first.data, first.cluster_port) == ("10.0.0.2:6379", "/var/lib/comity", 6679)
+    for name in ("redis", "peer", "admin", "cluster_port", "data", "secrets", "encryption_key"):
+        assert getattr(first, name) != getattr(second, name)
+    assert first.labels == second.labels == "machine=10.0.0.2"
+    assert [each.peer for each in first.membership()][2:4] == [first.peer, second.peer]
+    units = [
+        (world.path / name).read_text() for name in ("node-3/comity.service", "node-4/comity-6380.service")
+    ]
+    assert sorted(set(units[1].splitlines()) - set(units[0].splitlines())) == [
+        "EnvironmentFile=-/run/comity-6380-join.env",
+        f"ExecStart=/opt/comity/bin/comity serve --config /etc/comity-6380.toml --data {second.data}",
+        "StateDirectory=comity-6380",
+        "User=comity-6380",
+    ]
+    backup.write_backup_folder(world.pki, "/srv/backup")
+    assert "10.0.0.2:6379,10.0.0.2:6380" in (world.path / "backup/backup.env").read_text()
+
+    nodes, text = Deployment(world.path, print, 1).nodes(), (world.path / "node-4/comity.toml").read_text()
+    assert node_settings.with_members(text, nodes[3], nodes) == text
+    assert not node_settings.additions(text, nodes[3])
+    assert node_settings.additions(text.replace("machine=", "zone=a,machine="), nodes[3]) == ["labels"]
+
+
+@two_per_host
+def test_install_shards_only_a_new_cluster_and_refuses_what_cannot_work(world: World) -> None:
+    new = {"path": world.path.with_name("new"), "per_host": 2}
+    plan = world.plan(plan_install, NEW_HOSTS, **new)
+    steps = "\n".join(step.text for step in plan.steps)
+    assert (
+        "start node 6 on 10.0.0.6\ngive database 0 a shard for each node, with replicas on 3 hosts" in steps
+    )
+    assert "10.0.0.4:6679, 10.0.0.5:6679, 10.0.0.6:6679" in plan.result
+    assert "at least three hosts" in world.refusal(plan_install, NEW_HOSTS[:2], **new)
+    assert "cannot change" in world.refusal(plan_install, [], per_host=3)
+    assert "a shard" not in world.steps(plan_install, [])
+    (world.path / UNFINISHED_FILE).touch()
+    assert "a shard" in world.steps(plan_install, [])
+
+    world.hosts[7] = replace(BLANK, cpus=1)
+    assert "fewer cores" in world.plan(plan_install, NEW_HOSTS, **new).warnings[0]
+    for facts, reason in (({"memory_bytes": 1000 << 20}, "512 MiB each"), ({"busy_ports": (6680,)}, "6680")):
+        world.hosts[8] = replace(BLANK, **facts)
+        assert reason in world.refusal(plan_install, NEW_HOSTS, **new)
+        assert reason in world.refusal(plan_add, FOURTH)
+    world.hosts[8], world.blocked = BLANK, {("10.0.0.5", 6480)}
+    assert "cannot reach 10.0.0.5:6480" in world.refusal(plan_install, NEW_HOSTS, **new)
+
+
+@two_per_host
+def test_add_gives_a_host_the_nodes_that_it_lacks(world: World) -> None:
+    assert "add node 8 on 10.0.0.4 as a learner, and start it\nlet nodes 7, 8" in world.steps(
+        plan_add, FOURTH
+    )
+    world.run(7)
+    world.members["learners"] = [7]
+    assert world.steps(plan_add, FOURTH).startswith("add node 8 ")
+    world.members |= {"voters": [1, 2, 3, 4, 6], "learners": []}
+    steps = world.steps(plan_add, NewHost.parse("10.0.0.3")).splitlines()
+    assert [step[:31] for step in steps[:3]] == [
+        "move aside the files of node 5 ",
+        "add node 9 on 10.0.0.3 as a lea",
+        "let node 9 vote once it has cau",
+    ]
+
+
+@two_per_host
+def test_joining_node_revokes_only_its_predecessor(world: World, monkeypatch) -> None:
+    for kind, name in (
+        (Host, "install"),
+        (Cluster, "open_admin_ports"),
+        (Cluster, "execute"),
+        (Cluster, "wait"),
+    ):
+        monkeypatch.setattr(kind, name, lambda *_, **__: "")
+    deployment = Deployment(world.path, print, 1)
+    join(deployment, deployment.node_at(7, "10.0.0.3"), ["10.0.0.3"])
+    assert [each.name for each in deployment.pki.issued if each.revoked] == ["5"]
+    assert sorted(current_hosts(deployment.pki)) == [1, 2, 3, 4, 6, 7]
+
+
+@two_per_host
+def test_replace_takes_a_whole_host_and_only_while_the_others_suffice(world: World) -> None:
+    world.shards = SPREAD
+    steps = world.steps(plan_replace, 6, FOURTH)
+    assert "let nodes 7, 8 vote in place of nodes 5, 6" in steps
+    assert [step[:23] for step in steps.splitlines() if step.startswith("stop")] == [
+        "stop node 5 on 10.0.0.3",
+        "stop node 6 on 10.0.0.3",
+    ]
+    world.down = {3}  # It shares no shard with node 6.
+    assert "the cluster needs node 5, 6" in world.refusal(plan_replace, 6, FOURTH)
+    world.down, world.members["learners"] = {5, 6}, [7, 8]
+    assert next_change(world.state(), [7, 8], [5, 6]) == {"action": "replace", "voters": [1, 2, 3, 4, 7, 8]}
+
+    world.run(7)
+    world.run(8)
+    world.members |= {"voters": [1, 2, 3, 4, 7, 8], "learners": []}
+    world.change(5, installed_id="")
+    assert world.steps(plan_replace, 5, FOURTH).startswith(
+        "wait until the replicas of nodes 5, 6 have moved\nstop node 6 "
+    )
+    state, nodes = world.state(), [Deployment(world.path, print, 1).node_at(n, "h") for n in (5, 6, 7, 8)]
+    for each, homes in zip(state.keyspaces, ([1, 6], [1, 5, 6]), strict=True):
+        each.info["homes"] = homes
+    assert allowed_nodes_after(state, nodes[:2], nodes[2:]) == {"a": {1, 8}, "b": {1, 7, 8}}
+
+
+@two_per_host
+def test_rebuild_stops_only_its_node_and_names_a_neighbour_that_is_down(world: World) -> None:
+    world.shards = SPREAD
+    steps = world.steps(plan_rebuild, 4, force=True)
+    assert steps.startswith("stop node 4 on 10.0.0.2\nadd node 1004 in its place")
+    assert "/var/lib/comity-6380/" in steps
+    world.down = {5, 6}
+    assert "the cluster needs node 4" in world.refusal(plan_rebuild, 4, force=True)
+    world.hosts |= {5: BLANK, 6: BLANK}
+    assert "comity deploy rebuild 6" in world.plan(plan_rebuild, 5).warnings[0]
+
+
+@two_per_host
+def test_renew_and_uninstall_reach_every_node_and_the_backup_once(world: World) -> None:
+    found = ServiceFacts(installed_id="backup", authority=(world.path / "ca.crt").read_text())
+    world.hosts |= {place: replace(world.hosts[place], backup=found) for place in (1, 2)}
+    assert world.steps(plan_renew, 400).count("deliver") == 6
+    steps = world.steps(plan_uninstall)
+    assert (steps.count("stop node"), steps.count("the backup on")) == (6, 1)
+
+
+@pytest.mark.parametrize(("hosts", "per_host"), [(3, 2), (3, 4), (4, 2), (5, 3)])
+def test_removal_warns_once_a_machine_has_half_of_the_voters(hosts: int, per_host: int) -> None:
+    voters = range(1, hosts * per_host + 1)
+    report = [{"node": node, "labels": {"machine": str((node - 1) // per_host)}} for node in voters]
+    machines = machines_in(json.dumps({"nodes": report}))
+    assert not machine_risk(voters, machines)
+    assert not machine_risk(voters[:-1], machines)
+    assert f"machine 0 has {per_host} of" in machine_risk(voters[: 2 * per_host], machines)
+    assert not machine_risk([1, 2], {})

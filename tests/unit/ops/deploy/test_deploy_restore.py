@@ -32,6 +32,7 @@ from comity.ops.deploy.restore_source import Archive, Restored, choose_time_ms, 
 from comity.ops.deploy.undo import choose_event
 from comity.ops.errors import CommandError
 from comity.ops.hosts.creation import create_directory
+from comity.ops.hosts.layout import NODE_SERVICE
 from comity.ops.hosts.nodes import current_hosts
 from comity.ops.node_status import NodeStatus
 from comity.server.pki_dir import PkiDirectory
@@ -47,6 +48,11 @@ class Machine:
     aside: list[str] = field(default_factory=list)
 
 
+def place_of(host, name: str) -> str:
+    """Return the key in `World.machines` for a service's name or data directory, such as "host1-6380"."""
+    return f"{host}{name.rpartition('comity')[2]}"
+
+
 class World:
     """Stands for the hosts and their cluster. The backup is on host2, and host4 is blank."""
 
@@ -58,6 +64,7 @@ class World:
             "host4": Machine()
         }
         self.voters: set[int] = set()
+        self.promotions: list[list[int]] = []
         self.responding: list[NodeStatus] = []
         self.installed_target = ""
         self.restored_keys: dict[str, int] = {}
@@ -65,11 +72,15 @@ class World:
         monkeypatch.setattr(Deployment, "cluster", self)
         monkeypatch.setattr(Deployment, "install", lambda _, node, start=True: self.install(node, start))
         monkeypatch.setattr(Deployment, "install_backup", lambda _, host, url, **__: self.install_backup(url))
-        monkeypatch.setattr(Host, "facts", lambda host, *_: self.facts(str(host)))
+        monkeypatch.setattr(
+            Host,
+            "facts",
+            lambda host, _="", service=NODE_SERVICE, *__: self.facts(place_of(host, service.name)),
+        )
         monkeypatch.setattr(Host, "run", lambda host, *words: self.run(str(host), *words))
         monkeypatch.setattr(agent, "call", self.call)
         monkeypatch.setattr(membership, "join", lambda _, node, names: self.install(node, True))
-        monkeypatch.setattr(membership, "promote", lambda _, node: self.promote(node))
+        monkeypatch.setattr(membership, "promote", lambda _, nodes: self.promote(nodes))
         monkeypatch.setattr(restore, "keyspaces_by_database", lambda _: {})
         for module, name in [
             (checks, "check_network"),
@@ -107,18 +118,19 @@ class World:
         )
         return HostFacts(
             version="1",
+            memory_bytes=1 << 30,
             node=node if number else ServiceFacts(free_bytes=1 << 40),
-            backup=ServiceFacts(installed_id="backup", **own) if name == "host2" else ServiceFacts(),
+            backup=ServiceFacts(installed_id="backup", **own) if name.startswith("host2") else ServiceFacts(),
         )
 
     def run(self, name: str, script: str, *words: str) -> str:
-        if "disable" in script and words[0] == "comity":
+        if "disable" in script and words[0] != "comity-backup":
             self.change()
-            self.machines[name].is_running = False
+            self.machines[place_of(name, words[0])].is_running = False
         return ""
 
     def call(self, host, result, function, *arguments, **secrets):
-        machine = self.machines[str(host)]
+        machine = self.machines[place_of(host, arguments[0] if function.startswith("move") else "")]
         if function == "inspect":
             return Archive(spans_ms=[(1000, 2000)], installed_target=self.installed_target)
         if function == "has_staged":
@@ -139,7 +151,7 @@ class World:
 
     def install(self, node, start: bool) -> None:
         self.change()
-        machine = self.machines[node.address]
+        machine = self.machines[place_of(node.address, node.service.name)]
         assert machine.data != "old", "an installer refuses the data of a rebuilt node"
         machine.node = node.id
         if start:
@@ -147,9 +159,10 @@ class World:
                 self.voters.add(node.id)
             machine.is_running, machine.data = True, "written since"
 
-    def promote(self, node) -> None:
+    def promote(self, nodes) -> None:
         self.change()
-        self.voters.add(node.id)
+        self.promotions.append([each.id for each in nodes])
+        self.voters.update(self.promotions[-1])
 
     def install_backup(self, target: str) -> None:
         self.change()
@@ -165,6 +178,8 @@ class World:
         return SimpleNamespace(leader=leader)
 
     def wait(self, *_) -> None: ...
+
+    wait_for_machines = wait
 
     def verify(self, *_, **__) -> None: ...
 
@@ -200,6 +215,27 @@ def test_restore_survives_any_interruption_and_moves_only_the_old_data(monkeypat
         assert [each.aside for each in world.machines.values()] == [["old"], ["old"], [], []]
         assert world.backed_up_to.startswith(f"{TARGET}/restored-")
     assert changes > 15
+
+
+@pytest.mark.slow
+def test_restore_replaces_every_node_of_each_host_and_lets_other_hosts_vote_first(monkeypatch, tmp_path):
+    nodes = {node: [f"host{(node + 1) // 2}"] for node in range(1, 7)}
+    create_directory(tmp_path / "secrets", "comity", nodes, TARGET, per_host=2)
+    places = [f"host{host}{suffix}" for host in (1, 2, 3, 4) for suffix in ("", "-6380")]
+    for changes in (8, 13, 19, 25, 28):
+        world = World(monkeypatch, shutil.copytree(tmp_path / "secrets", tmp_path / str(changes)))
+        world.machines = {
+            place: Machine(node, "old", True) if node in nodes else Machine()
+            for node, place in enumerate(places, 1)
+        }
+        world.changes_left = changes
+        with pytest.raises(CommandError, match="connection lost"):
+            world.restore("host1", "host2", "host4")
+        world.restore("host1", "host2", "host4")
+        assert world.promotions == [[1, 2], [7, 8], [4]]
+        assert [each.aside for each in world.machines.values()] == [["old"]] * 4 + [[]] * 4
+        assert [each.is_running for each in world.machines.values()] == [True] * 4 + [False] * 2 + [True] * 2
+        assert sorted(current_hosts(PkiDirectory(world.directory))) == [1, 2, 3, 4, 7, 8]
 
 
 def test_backup_that_cannot_be_restored_stops_nothing(world):

@@ -20,19 +20,23 @@ from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
 from comity.ops.deploy.programs import Contents, Previous, Programs, Release
 from comity.ops.deploy.upgrade import plan_rollback, plan_upgrade
 from comity.ops.errors import CommandError
+from comity.ops.hosts.layout import Instance
 from comity.ops.node_status import NodeStatus
 
 A, B, C = (Release(Path("wheel"), version, "0") for version in ("0.3.0", "0.4.0", "0.10.0"))
 FORMATS = {A: 11, B: 12, C: 13}
 BY_PROGRAM = {each.program: each for each in FORMATS}
 NODES = [Node(number, f"host{number}", Host(f"host{number}")) for number in (1, 2, 3)]
+SECOND_NODES = [Node(each.id + 3, each.address, each.host, Instance(1, 2)) for each in NODES]
 LEADER = 1
+ROLES = {"comity": "node", "comity-6380": "second_node", "comity-backup": "backup"}
 
 
 @dataclass
 class Machine:
     selected: Release = A
     node: Release | None = A
+    second_node: Release | None = A
     backup: Release | None = None
     previous: Previous | None = None
 
@@ -42,12 +46,14 @@ class World:
 
     url = ""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, nodes: list[Node] = NODES) -> None:
+        self.all_nodes = nodes
         self.machines = {each.host: Machine() for each in NODES}
         self.machines[NODES[1].host].backup = A
         self.cluster, self.format, self.restarts = self, 11, []
         self.crashing: Release | None = None
         self.blockers: list[str] = []
+        self.stopped_together: list[set[Host]] = []
         self.changes_left, self.data = -1, ("wal",)
         for name in ("survey", "put", "remember", "switch"):
             monkeypatch.setattr(programs, name, getattr(self, name))
@@ -63,7 +69,10 @@ class World:
         self.run(plan_upgrade(self, release, finalize=finalize))
 
     def running(self) -> set[Release | None]:
-        return {*(each.node for each in self.machines.values()), self.machines[NODES[1].host].backup}
+        return {*map(self.release_of, self.all_nodes), self.machines[NODES[1].host].backup}
+
+    def release_of(self, node: Node) -> Release | None:
+        return getattr(self.machines[node.host], ROLES[node.service.name])
 
     def change(self) -> None:
         self.changes_left -= 1
@@ -74,7 +83,7 @@ class World:
 
     def survey(self, host, release=None) -> Programs:
         machine = self.machines[host]
-        running = {"comity": machine.node, "comity-backup": machine.backup}
+        running = {name: getattr(machine, role) for name, role in ROLES.items()}
         return Programs(
             selected=machine.selected.program,
             contents=Contents(machine.selected.version, FORMATS[machine.selected]),
@@ -99,8 +108,10 @@ class World:
         self.change()
         machine, before = self.machines[host], len(self.responding())
         self.restarts.append(f"{service} on {host}")
-        role = "node" if service == "comity" else "backup"
-        setattr(machine, role, None if machine.selected == self.crashing else machine.selected)
+        self.stopped_together.append(
+            {host, *(each.host for each in self.all_nodes if not self.release_of(each))}
+        )
+        setattr(machine, ROLES[service], None if machine.selected == self.crashing else machine.selected)
         assert len(self.responding()) >= min(2, before)
 
     # -- the deployment
@@ -108,7 +119,7 @@ class World:
     def report(self, text) -> None: ...
 
     def members(self):
-        return NODES
+        return self.all_nodes
 
     nodes = members
 
@@ -131,13 +142,13 @@ class World:
                 "newest_format": FORMATS[release],
             }
 
-        return [NodeStatus(each.id, each.redis, status(self.machines[each.host].node)) for each in NODES]
+        return [NodeStatus(each.id, each.redis, status(self.release_of(each))) for each in self.all_nodes]
 
     def responding(self):
         return {each.node: each for each in self.statuses() if each.status}
 
     def state(self):
-        if len(self.responding()) < 2:
+        if 2 * len(self.responding()) <= len(self.all_nodes):
             raise CommandError("no majority", 1)
         leader = SimpleNamespace(node=LEADER, keyspaces={"default": {"members": {"learners": []}}})
         return SimpleNamespace(
@@ -145,7 +156,7 @@ class World:
         )
 
     def verify(self, *_) -> None:
-        if len(self.responding()) < 3:
+        if len(self.responding()) < len(self.all_nodes):
             raise CommandError("a node is down", 1)
 
     wait_until_settled = verify
@@ -271,6 +282,27 @@ def test_upgrade_is_refused_in_the_middle_of_a_rebuild(world):
     world.members = lambda: [*NODES, Node(1003, "host3", Host("host3"))]
     with pytest.raises(CommandError, match="comity deploy rebuild 3"):
         plan_upgrade(world, B, finalize=False)
+
+
+def test_nodes_restart_host_by_host_and_never_on_two_hosts_together(monkeypatch):
+    for changes in itertools.count():
+        world = World(monkeypatch, NODES + SECOND_NODES)
+        world.changes_left = changes
+        with contextlib.suppress(CommandError):
+            world.upgrade(B)
+            break
+        world.upgrade(B)
+        assert world.running() == {B}
+        world.run(plan_rollback(world))
+        assert world.running() == {A}
+        assert {len(hosts) for hosts in world.stopped_together} == {1}
+    assert [each[-1] for each in world.restarts] == list("2233112")
+    assert world.restarts[-2] == "comity on host1"
+    world.crashing, world.changes_left = C, -1
+    for _ in range(2):
+        with pytest.raises(CommandError, match="has not come back"):
+            world.upgrade(C)
+    assert {len(hosts) for hosts in world.stopped_together} == {1}
 
 
 def test_stopped_backup_stays_stopped(world):
