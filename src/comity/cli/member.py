@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 import time
-from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -18,14 +17,8 @@ from comity.observe.tables import format_table
 from comity.ops.admin_http import ask, post_json
 from comity.ops.keyspace_status import PATIENCE_S
 from comity.ops.login import current
-from comity.ops.node_status import (
-    STATUS_TIMEOUT_S,
-    NodeStatus,
-    NoNodeReachableError,
-    leader_among,
-    query_members,
-)
-from comity.ops.redis_connection import admin_port_login, connect
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, leader_among, query_members
+from comity.ops.redis_connection import admin_port_login
 from comity.ops.settled import NotSettledError, narrowed_to, statuses_of, wait_until_settled
 
 ELECTION_WAIT_S = 3.0
@@ -316,14 +309,10 @@ def remove(
 
 
 def _warn_of_machine_risk(leader: NodeStatus, voters: set[int]) -> None:
-    import redis
+    from comity.ops.member_checks import machine_risk, query_machines
 
-    from comity.ops.member_checks import machine_risk, machines_in
-
-    # The removal has succeeded, and the node that answers may be the removed one.
-    with suppress(redis.RedisError, OSError), connect(leader.redis, STATUS_TIMEOUT_S) as client:
-        if risk := machine_risk(voters, machines_in(client.execute_command("COMITY.CLUSTER"))):
-            typer.echo(f"warning: {risk}", err=True)
+    if risk := machine_risk(voters, query_machines(leader.redis)):
+        typer.echo(f"warning: {risk}", err=True)
 
 
 def _confirm_losses(node: int, leader: NodeStatus, url: str, yes: bool) -> NodeStatus:

@@ -85,7 +85,7 @@ def _settings_of(node: int, data: Path | None, config: str | None) -> ServerConf
     if not is_same_node:
         raise CommandError(
             f"{config or own_config()} configures node {settings.node}, not {node}; run this on the machine "
-            f"of node {node}. Nothing was changed",
+            f"of node {node}, or pass its --config. Nothing was changed",
             2,
         )
     return settings

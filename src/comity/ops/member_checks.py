@@ -6,9 +6,12 @@ import json
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from redis import RedisError
+
 from comity.ops.keyspace_status import query_keyspaces
-from comity.ops.node_status import NodeStatus
+from comity.ops.node_status import STATUS_TIMEOUT_S, NodeStatus
 from comity.ops.rebuild.cluster_state import ClusterState
+from comity.ops.redis_connection import connect
 from comity.placement.machines import MACHINE_LABEL
 
 
@@ -58,6 +61,15 @@ def machines_in(report: str) -> dict[int, str]:
     """Return the machine of each member that names one, from a reply to COMITY.CLUSTER."""
     labels = {each["node"]: each.get("labels", {}) for each in json.loads(report)["nodes"]}
     return {node: each[MACHINE_LABEL] for node, each in labels.items() if MACHINE_LABEL in each}
+
+
+def query_machines(address: str) -> dict[int, str]:
+    """Ask a node for `machines_in`. This serves only a warning, so it returns none if that fails."""
+    try:
+        with connect(address, STATUS_TIMEOUT_S) as client:
+            return machines_in(client.execute_command("COMITY.CLUSTER"))
+    except (RedisError, OSError, ValueError):
+        return {}
 
 
 def machine_risk(voters: Collection[int], machines: Mapping[int, str]) -> str:

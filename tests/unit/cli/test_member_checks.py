@@ -67,9 +67,11 @@ def test_removal_of_a_down_node_asks_only_if_a_keyspace_is_lost(monkeypatch, cap
     monkeypatch.setattr(member, "query_members", seen)
     monkeypatch.setattr(member, "_send_change", lambda *words: sent.append(words))
     monkeypatch.setattr(member_checks, "query_keyspaces", keyspaces)
+    monkeypatch.setattr(member_checks, "query_machines", lambda _: {1: "a", 2: "b", 3: "a"})
     cluster.kill(2)
     cluster.run(3000)
     assert remove(2) == 1
+    assert "machine a has 2 of the 2 voters" in capsys.readouterr().err
     cluster.start(2)
     cluster.run(3000)
     assert member_checks.removal_losses(3, leader_among(seen(), "default"), seen()) == []
