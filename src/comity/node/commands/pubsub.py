@@ -45,7 +45,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security.visibility import may_see_channel, may_see_key
-from comity.store.compat.glob import matcher
+from comity.store.compat.glob import literal_prefix, matcher
 
 Subscribers = dict[bytes, dict[int, Connection]]
 """The subscribers of each channel or pattern, by connection number."""
@@ -87,6 +87,8 @@ class PubSub(Commands):
     shard_channels: Subscribers = field(default_factory=dict)
     last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The incarnation and sequence number of the last message from each peer, for deduplication."""
+    switch_master_names: int = 0
+    """The number of subscribed channels and patterns that may match `SWITCH_MASTER_CHANNEL`."""
     _pattern_index: PatternIndex = field(default_factory=PatternIndex)
     _closed: deque[Connection] = field(default_factory=deque)
     """The closed connections that still have subscriptions."""
@@ -260,7 +262,12 @@ class PubSub(Commands):
     def _count_name(self, kind: str, name: bytes, change: int) -> None:
         """Report that a channel or pattern gets its first subscriber (1), or loses its last (-1)."""
         self.events.count_subscription(kind, name, change)
-        if kind == PATTERN or name == SWITCH_MASTER_CHANNEL:
+        if kind == PATTERN:
+            may_match = SWITCH_MASTER_CHANNEL.startswith(literal_prefix(name))
+        else:
+            may_match = (kind, name) == (CHANNEL, SWITCH_MASTER_CHANNEL)
+        if may_match:
+            self.switch_master_names += change
             self.context.timers.invalidate(TimerId.SENTINEL)
 
     def unsubscribe_all(self, connection: Connection) -> None:

@@ -226,11 +226,8 @@ class SentinelCommands(Commands):
     # -- failover notifications
 
     def _deadline_ns(self) -> int:
-        """Return when to check for new leaders; `NEVER` if no client subscribes to `+switch-master` or to any
-        pattern.
-        """
-        is_awaited = SWITCH_MASTER_CHANNEL in self.pubsub.channels or self.pubsub.patterns
-        return self._next_poll_ns if is_awaited else NEVER
+        """Return when to check for new leaders, or `NEVER` if no client can be waiting for them."""
+        return self._next_poll_ns if self.pubsub.switch_master_names else NEVER
 
     def on_timer(self) -> None:
         """Publish `+switch-master` for each keyspace whose leader has changed since the last poll."""

@@ -10,7 +10,8 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.versions import SUPPORTED
 from comity.node.clients.connection import REPLICA, SENTINEL
-from comity.replica import Member
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER, Member
 
 
 class AddressedCluster(Cluster):
@@ -95,15 +96,26 @@ def test_node_without_a_replica_port_is_omitted_also_after_a_restart(cluster):
     assert ports(client, "REPLICAS default") == set()
 
 
-def test_failover_is_announced_under_both_names(cluster):
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("command", ["SUBSCRIBE +switch-master", "PSUBSCRIBE *", "PSUBSCRIBE +s?itch-*"])
+def test_failover_is_announced_under_both_names(cluster, command):
     leader = cluster.elect()
     listener = TextClient(cluster, leader % 3 + 1)
-    listener.call("SUBSCRIBE +switch-master")
+    listener.call(command)
     cluster.run(100)
     cluster.kill(leader)
     cluster.run(100)
-    announced = [message.split()[:3] for _, _, message in listener.replies()[:2]]
+    announced = [message.split()[:3] for *_, message in listener.replies()[:2]]
     assert announced == [[name, "host", str(7000 + leader)] for name in ("default", "mymaster")]
+
+
+def test_leaders_are_polled_only_while_a_subscription_may_match(cluster):
+    listener, host = TextClient(cluster, 1), cluster.hosts[1]
+    timer = host.context.timers._timers[TimerId.SENTINEL]
+    for command, polls in (("PSUBSCRIBE jobs.*", False), ("PSUBSCRIBE +*", True), ("PUNSUBSCRIBE +*", False)):
+        listener.send(command)
+        cluster.run(10)
+        assert (timer.deadline_ns != NEVER) == polls
 
 
 def test_keyspace_named_mymaster_takes_the_name(cluster):
