@@ -81,20 +81,17 @@ class ReplyForecast:
         command = self._parse(args)
         if command is None or not _returns_values(*command):
             return True
-        return self._is_predictable(connection) and self._reply_bytes(connection, *command) <= SMALL_BYTES
+        return self._is_predictable(connection) and _admit_if_small(
+            connection, 1, 1, self._reply_bytes(connection, *command)
+        )
 
     def transaction_may_bypass(self, connection: Connection, commands: Sequence[_Command]) -> bool:
-        """Like `may_bypass`, for a whole transaction. If so, it must start, and its reply is measured."""
+        """Like `may_bypass`, for a whole transaction."""
         if not any(starmap(_returns_values, commands)):
             return True
-        if not self._is_predictable(connection):
-            return False
-        values, size = self._transaction(connection, commands)
-        if size > SMALL_BYTES:
-            return False
-        forecast = connection.forecast
-        forecast.values, forecast.end = values, connection.position + len(commands) + 2
-        return True
+        return self._is_predictable(connection) and _admit_if_small(
+            connection, len(commands) + 2, *self._transaction(connection, commands)
+        )
 
     def _is_predictable(self, connection: Connection) -> bool:
         _learn(connection)
@@ -205,6 +202,14 @@ def _returns_values(info: CommandInfo, args: list[bytes]) -> bool:
     if info.may_block and info.blocks_with(args):
         return False
     return info.runs_script or (info.kind != LOCAL and (info.kind == READ or info.name in RETURNING_WRITES))
+
+
+def _admit_if_small(connection: Connection, count: int, values: int, size: int) -> bool:
+    """If the replies to the next `count` commands need no room, have them measured and return True."""
+    if size > SMALL_BYTES:
+        return False
+    connection.forecast.values, connection.forecast.end = values, connection.position + count
+    return True
 
 
 def _learn(connection: Connection) -> None:

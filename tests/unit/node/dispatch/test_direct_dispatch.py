@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.formats.requests import RequestParser, parse_single
@@ -10,6 +11,7 @@ from comity.node import NodeLimits
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.direct import DirectDispatch
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.request_memory import SMALL_BYTES
 
 CLIENTS = 8
 KEYED = (
@@ -176,3 +178,13 @@ def test_client_once_skips_the_queue_only_around_a_command_that_could(text, is_d
     client = cluster.connect(node)
     declined = cluster.hosts[node].client_input.direct.submit({client: encode(text.split())})
     assert (not declined) == is_direct
+
+
+def test_pop_after_a_large_one_takes_the_queue_to_reserve_room():
+    client = Client(cluster := started(1))
+    connection = cluster.hosts[1].clients.connections[client.connection]
+    assert Client(cluster)(["RPUSH", "list", "a", *[b"x" * 2 * SMALL_BYTES] * 2]) == 3
+    for is_direct in (False, True, False):
+        client.send("LPOP list")
+        assert connection.is_plain == is_direct
+        assert len(client.receive()) == 1
