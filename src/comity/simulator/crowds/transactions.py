@@ -50,7 +50,7 @@ def with_transactions(case: Case) -> Case:
         )
         for number in range(CLIENTS + WATCHERS)
     ]
-    operations = []
+    operations: list[Operation] = []
     for turn in range(TRANSACTIONS):
         for client in clients[:CLIENTS]:
             operations.append(
