@@ -20,10 +20,12 @@ MAX_BATCH_REQUESTS = 256
 
 def merge_overlapping(index: dict[object, ConflictSet], footprint: set[object]) -> ConflictSet:
     """Merge all conflict sets that share a key or connection with `footprint` into one, and return it.
-    `index` maps each key and connection number to its set, and is updated.
+    `index` maps each key and connection number to its set, and is updated. Every element of `footprint` joins
+    the set's own, so that no entry is left pointing to a set that a later merge has absorbed.
     """
     found = {index[element] for element in footprint if element in index}
     conflict_set, *others = sorted(found, key=lambda each: next(iter(each.items), -1)) or (ConflictSet(),)
+    conflict_set.footprint |= footprint
     for other in others:
         conflict_set.items |= other.items
         conflict_set.effects |= other.effects
