@@ -11,6 +11,18 @@ from comity.security.users import User, apply_rules
 from comity.store.command_table import TABLE, find
 
 WORDS = [b"a:1", b"a:2", b"a:*", b"b:1", b"r:1", b"1", b"2", b"GET", b"STORE", b"STREAMS", b"MATCH", b"DROP"]
+RULES = [
+    [
+        b"+@all",
+        b"+@all -xgroup|destroy -xinfo|groups -object|freq -memory|usage -restore",
+        b"+@write +@pubsub +select|1 +object|freq",
+        b"+@all -@write",
+    ],
+    [b"~*", b"~a:*", b"~b:* %R~a:*", b"%R~* %W~a:*", b"~a:1 ~1*", b"resetkeys"],
+    [b"&*", b"&*", b"&a:*", b"resetchannels"],
+    [b"alldbs", b"alldbs", b"db=1"],
+]
+"""The choices for a selector's commands, keys, channels and databases."""
 
 
 def random_arguments(draw, command):
@@ -37,17 +49,31 @@ def random_arguments(draw, command):
 def test_cached_decisions_equal_those_without_a_cache(monkeypatch, rules):
     first, bracket, selector = rules.partition(b"(")
     user = apply_rules(User(), [b"on", *first.split(), *[bracket + selector] * bool(bracket)])
-    draw, cached, uncached = random.Random(0), Permissions(b"app", user), Permissions(b"app", user)
+    assert_cache_changes_nothing(monkeypatch, random.Random(0), user, 25)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+def test_cached_decisions_of_a_random_user_equal_those_without_a_cache(monkeypatch, seed):
+    draw = random.Random(seed)
+    root, *others = [[draw.choice(each) for each in RULES] for _ in range(1 + seed % 3)]
+    selectors = [b"(%b)" % b" ".join(rules) for rules in others]
+    user = apply_rules(User(), [b"on", *b" ".join(root).split(), *selectors])
+    assert_cache_changes_nothing(monkeypatch, draw, user, 10)
+
+
+def assert_cache_changes_nothing(monkeypatch, draw, user, calls):
+    cached, uncached = Permissions(b"app", user), Permissions(b"app", user)
     remember = Permissions._cache_decision
     monkeypatch.setattr(
         Permissions, "_cache_decision", lambda self, *args: self is uncached or remember(self, *args)
     )
     for command in TABLE.values():
-        for _ in range(25):
-            args = random_arguments(draw, command)
-            denied = uncached.denial(command, args)
+        for _ in range(calls):
+            args, database = random_arguments(draw, command), draw.randrange(3)
+            denied = uncached.denial(command, args, database)
             assert denied is None or not cached.is_cached_as_allowed(args), args
-            assert cached.denial(command, args) == denied, args
+            assert cached.denial(command, args, database) == denied, args
 
 
 @pytest.mark.parametrize(
