@@ -125,6 +125,7 @@ class RequestParser:
         "max_arguments",
         "max_request_bytes",
         "max_value_bytes",
+        "refused_input",
         "unauthenticated",
     )
 
@@ -139,6 +140,8 @@ class RequestParser:
         self.error: ProtocolError | None = None
         self.unauthenticated = False
         """Whether the reduced limits for unauthenticated clients apply, which changes the error texts."""
+        self.refused_input = b""
+        """If one of those limits has caused `error`, the input from the start of the request over it."""
         self._short_bytes = min(_SHORT_BYTES, max_request_bytes + 1) if max_arguments > 2 else 0
         """A chunk shorter than this is first tried as one request. 0 disables that path."""
         self._reader = hiredis.Reader()
@@ -164,6 +167,12 @@ class RequestParser:
             max_arguments,
             unauthenticated,
         )
+
+    def take_refused_input(self) -> bytes:
+        """Withdraw `error`, and return `refused_input` for the caller to feed again."""
+        data, self.refused_input, self.error = self.refused_input, b"", None
+        self._position = self._searched_offset = self._missing_arguments = 0
+        return data
 
     @property
     def pending_bytes(self) -> int:
@@ -361,7 +370,7 @@ class RequestParser:
         self._searched_offset = 0
         args = split_inline(bytes(buffer[start:end]).removesuffix(b"\r"))
         if len(args) > self.max_arguments:
-            raise _error("too big inline request")
+            raise self._refusal("too big inline request", buffer, start)
         if args:
             first = args[0].lower()
             if first == b"post" or first.startswith(b"host:"):
@@ -390,9 +399,8 @@ class RequestParser:
                     error = TOO_MANY_ARGUMENTS % self.max_arguments if many else REQUEST_TOO_LARGE % limit
                     commands.append(self._begin_skipping(count, error))
                     return position
-                raise _error(
-                    "unauthenticated multibulk length" if self.unauthenticated else "invalid multibulk length"
-                )
+                kind = "unauthenticated" if self.unauthenticated else "invalid"
+                raise self._refusal(f"{kind} multibulk length", buffer, start)
             missing = self.declared_arguments = max(count, 0)
         split_at = missing - 1
         while missing:
@@ -420,7 +428,7 @@ class RequestParser:
                     commands.append(self._begin_skipping(missing, error))
                     return position
                 if self.unauthenticated:
-                    raise _error("unauthenticated bulk length")
+                    raise self._refusal("unauthenticated bulk length", buffer, start)
                 longest = max(limit, MAX_BULK_BYTES)
                 raise _error(
                     "invalid bulk length" if length > longest else f"request larger than {limit} bytes"
@@ -440,6 +448,12 @@ class RequestParser:
             commands.append(command)
         self._position = self._searched_offset = self._missing_arguments = 0
         return position
+
+    def _refusal(self, text: str, buffer: bytes | bytearray, start: int) -> ProtocolError:
+        """Return the error for the request at `start`, which is over a limit that a login would raise."""
+        if self.unauthenticated:
+            self.refused_input = bytes(buffer[start:])
+        return _error(text)
 
     def _on_unmatched_header(self, buffer: bytes | bytearray, start: int, position: int) -> int:
         """Handle an array or bulk string header at `position` that did not parse. Return -1 if it is merely

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import argon2
 import msgspec
 import pytest
 from tests.support.acl_cluster import APP, AclCluster
+from tests.support.memory_cluster import encode
+from tests.support.replies import parse_replies
 
 from comity.security.passwords import argon2_hash
 from comity.security.tokens import Token, issue
+
+CHEAP_HASH = argon2.PasswordHasher(time_cost=1, memory_cost=8, parallelism=1).hash("right", salt=bytes(16))
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +50,55 @@ def test_large_request_before_login_closes_connection(closed: AclCluster, sent: 
     closed.turn(1)
     assert b"unauthenticated" in closed.received(1, connection)
     assert closed.is_closed(1, connection)
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("password", ["right", "wrong"])
+@pytest.mark.parametrize(
+    "large",
+    [
+        encode(("EXISTS", *"abcdefghijk")),
+        b"EXISTS a b c d e f g h i j k\r\n",
+        encode(("SREM", "a", "x" * 99_999)),
+    ],
+    ids=["arguments", "inline", "size"],
+)
+def test_large_request_behind_a_login_is_served_only_if_that_succeeds(
+    closed: AclCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    large: bytes,
+    password: str,
+    is_slow: bool,
+    is_split: bool,
+) -> None:
+    """A client sends a large request without waiting for the reply to its login."""
+    host, root, connection, checks = closed.hosts[1], closed.login(1, "root", "rootpw"), closed.connect(1), []
+    name, stored = f"user{connection}", CHEAP_HASH if is_slow else ">right"
+    assert closed.ask(1, root, "ACL", "SETUSER", name, "on", stored, "~*", "+@all") == b"+OK\r\n"
+    login = encode(("HELLO", 2, "AUTH", name, password) if is_split else ("AUTH", name, password))
+    data, cut = login + large + encode(("ECHO", "end")), len(login) + 2
+    with monkeypatch.context() as patch:
+        patch.setattr(host.context, "offload", lambda *steps: checks.extend(steps))
+        for part in (data[:cut], data[cut:]) if is_split else (data,):
+            is_paused = host.client_input.on_data(connection, part)
+            closed.turn(1)
+    if is_slow:
+        assert is_paused
+        assert not host.has_work(), "the node polls for the end of the login"
+        assert len(host.clients.connections[connection].queue) == 0
+    for step in checks:
+        step()
+    closed.turn(1)
+    closed.run(10)
+    first, *rest = parse_replies(closed.received(1, connection), error=str)
+    if password == "right":
+        assert rest == [0, b"end"]
+        assert not host.clients.connections[connection].input.paused
+    else:
+        assert first.startswith("WRONGPASS")
+        assert [reply[:18] for reply in rest] == ["ERR Protocol error"]
+    assert closed.is_closed(1, connection) == (password == "wrong")
 
 
 def test_connection_that_never_logs_in_is_closed(closed: AclCluster) -> None:

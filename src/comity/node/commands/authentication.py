@@ -253,7 +253,7 @@ class Authenticator:
         """Return a transient error, and close the connection if commands are pipelined behind the login. They
         would run with the wrong user or protocol, or be rejected, as would a SELECT that others depend on.
         """
-        if connection.queue:
+        if connection.queue or connection.input.unparsed:
             self.clients.close(connection)
         return error
 
