@@ -76,5 +76,6 @@ def test_subscriptions_of_a_closed_connection_end_in_steps(cluster, monkeypatch)
     client.send("SUBSCRIBE a b c d e", "PSUBSCRIBE f* g*")
     cluster.hosts[1].client_input.on_disconnect(client.connection)
     assert len(client.state.subscriber.subscriptions) == 5
+    cluster.turn(1)
     cluster.run(20)
     assert cluster.call(1, ("PUBSUB", "CHANNELS"), ("PUBSUB", "NUMPAT")) == b"*0\r\n:0\r\n"
