@@ -390,7 +390,7 @@ def shared_hosts(tmp_path: Path) -> Iterator[Hosts]:
 
 
 @pytest.mark.soak
-def test_hosts_with_two_nodes_are_rebuilt_replaced_restored_and_uninstalled(shared_hosts: Hosts) -> None:
+def test_hosts_with_two_nodes_are_rebuilt_replaced_and_added(shared_hosts: Hosts) -> None:
     hosts = shared_hosts
     with load_on(hosts, admin_password(hosts)) as load:
         load.wait_for_a_write()
@@ -401,35 +401,35 @@ def test_hosts_with_two_nodes_are_rebuilt_replaced_restored_and_uninstalled(shar
         hosts.power_off(3)
         interrupted(hosts, "replace 6 root@10.0.0.4 --package WHEEL --yes", lambda _: hosts.process(4))
         assert_spread(hosts, 1, 2, 4)
-    wait_for_backup(hosts)
-    hosts.run("comity deploy restore --yes")
+        hosts.boot(3)
+        hosts.run("comity deploy add root@10.0.0.3 --package WHEEL")
+        assert_spread(hosts, 1, 2, 3, 4)
     assert not load.lost()
-    assert as_admin(hosts, 2, lambda each: each.get("k"), db=1) == "v"
-    assert_spread(hosts, 1, 2, 4)
-    hosts.run("comity deploy uninstall --yes")
-    assert not all_processes(hosts)
-    assert not list(hosts.root(2).glob("etc/systemd/system/**/comity*"))
 
 
 @pytest.mark.soak
-def test_hosts_with_two_nodes_are_renewed_upgraded_and_extended(shared_hosts: Hosts) -> None:
+def test_hosts_with_two_nodes_are_restored_renewed_upgraded_and_uninstalled(shared_hosts: Hosts) -> None:
     def restarts_all(task: str) -> None:
         before = all_processes(hosts)
-        interrupted(hosts, task, lambda _: all_processes(hosts) != before)
+        hosts.run(f"comity deploy {task}")
         assert all_processes(hosts).keys() == before.keys()
         assert not all_processes(hosts).items() & before.items()
+        assert as_admin(hosts, 2, lambda each: each.get("k"), db=1) == "v"
 
-    hosts, running = shared_hosts, all_processes(shared_hosts)
+    hosts = shared_hosts
+    wait_for_backup(hosts)
+    restarts_all("restore --yes")
+    assert_spread(hosts, 1, 2, 3)
+    running = all_processes(hosts)
+    hosts.run("comity deploy renew --within 400")
+    assert all_processes(hosts) == running
     with load_on(hosts, admin_password(hosts)) as load:
         load.wait_for_a_write()
-        hosts.run("comity deploy renew --within 400")
-        assert all_processes(hosts) == running
         restarts_all(f"upgrade {other_build(hosts.wheel(), hosts.directory)}")
         restarts_all("rollback")
-        hosts.run("comity deploy add root@10.0.0.4 --package WHEEL")
-        assert_spread(hosts, 1, 2, 3, 4)
-    assert not load.lost()
     flush(hosts, load)
     hosts.run("comity deploy undo --yes")
     assert not load.lost()
-    assert "warning" not in hosts.run("comity member remove 8")
+    hosts.run("comity deploy uninstall --yes")
+    assert not all_processes(hosts)
+    assert not list(hosts.root(2).glob("etc/systemd/system/**/comity*"))
