@@ -135,5 +135,7 @@ def _start(deployment: Deployment, new: Node, nodes: list[Node]) -> None:
 
 def _catch_up(deployment: Deployment, place: int, new: Node) -> None:
     cluster = deployment.cluster
+    if new.instance.is_shared:
+        cluster.wait_for_machines([new.id], lambda: failure_among([new]))
     cluster.open_admin_ports()
     cluster.wait(lambda: advance_rebuild(cluster.url, place, new.id), lambda: failure_among([new]))

@@ -9,7 +9,7 @@ from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 from comity.backup.targets import local_path_of
-from comity.ops.hosts.layout import BACKUP_SERVICE
+from comity.ops.hosts.layout import BACKUP_SERVICE, MAX_NODES_PER_HOST, Instance
 from comity.ops.hosts.nodes import create_secret, current_hosts, instance_of, nodes_per_host
 from comity.ops.hosts.rendering import environment_value, template, unit_path, write_installer
 from comity.parsing.addresses import join_address
@@ -39,6 +39,9 @@ def archive_directory(target: str) -> str:
         raise ValueError(
             f"the backup service cannot use {path}; name an absolute directory outside {', '.join(_HIDDEN)}"
         )
+    for data in (Instance(offset).service.data for offset in range(MAX_NODES_PER_HOST)):
+        if path.is_relative_to(data):
+            raise ValueError(f"the backup service cannot use {path}, because {data} is for a node's data")
     return str(path)
 
 

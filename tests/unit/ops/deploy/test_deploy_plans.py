@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from comity.ops.deploy import node_settings, probe, programs, services
+from comity.ops.deploy import node_settings, probe, programs, rebuild, services
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
@@ -571,6 +571,25 @@ def test_rebuild_stops_only_its_node_and_names_a_neighbour_that_is_down(world: W
     assert "the cluster needs node 4" in world.refusal(plan_rebuild, 4, force=True)
     world.hosts |= {5: BLANK, 6: BLANK}
     assert "comity deploy rebuild 6" in world.plan(plan_rebuild, 5).warnings[0]
+
+
+@two_per_host
+def test_rebuilt_node_votes_only_once_its_machine_is_known(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(Cluster, "open_admin_ports", lambda _: None)
+    monkeypatch.setattr(Cluster, "execute", lambda *_: '{"nodes": [{"node": 1004, "labels": {}}]}')
+    monkeypatch.setattr(rebuild, "advance_rebuild", lambda *_: "")
+    monkeypatch.setattr(Cluster, "wait", lambda _, pending, watch: reasons.append(pending()))
+    reasons: list[str] = []
+    steps = world.plan(plan_rebuild, 4, force=True).steps
+    next(step for step in steps if "votes" in step.text).action()
+    assert reasons == ["node 1004 has not reported its label `machine`", ""]
+
+
+@pytest.mark.parametrize("directory", ["/var/lib/comity", "/var/lib/comity-6380", "/var/lib/comity-6410"])
+def test_backup_may_not_be_in_the_data_of_any_node(directory: str) -> None:
+    with pytest.raises(ValueError, match="cannot use"):
+        backup.archive_directory(f"{directory}/backup")
+    assert backup.archive_directory("/var/lib/comity-backup/archive")
 
 
 @two_per_host
