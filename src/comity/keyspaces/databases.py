@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, number_in_name
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, with_group_fields
-from comity.placement.machines import default_replicas
+from comity.placement.machines import default_replicas, pairs_on_one_machine
 
 
 def keyspace_of(catalogue: Catalogue, database: int) -> str:
@@ -56,6 +56,10 @@ def with_replica_count_updated(catalogue: Catalogue, voters: Sequence[int]) -> C
     wanted = default_replicas(voters, catalogue.machines) if catalogue.on_all_voters else 0
     for name in catalogue.on_all_voters:
         group = catalogue.keyspaces.get(name)
-        if group is not None and group.replicas != (replicas := max(wanted, len(group.nodes))):
+        if group is None:
+            continue
+        # One that was placed on every voter stays so. A part of them could be half on one machine.
+        is_everywhere = len(group.nodes) > wanted and pairs_on_one_machine(group.nodes, catalogue.machines)
+        if group.replicas != (replicas := max(len(voters) if is_everywhere else wanted, len(group.nodes))):
             return with_group_fields(catalogue, name, replicas=replicas)
     return None

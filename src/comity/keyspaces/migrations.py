@@ -159,6 +159,11 @@ def current_spec(catalogue: Catalogue, name: str, members: int) -> DesiredState:
     )
 
 
+def lacks_replicas(catalogue: Catalogue, name: str) -> bool:
+    """Return whether a keyspace has fewer replicas than it wants, because nodes or machines are missing."""
+    return any(len(group.nodes) < group.replicas for group in catalogue.groups_of(name))
+
+
 def may_begin(catalogue: Catalogue, name: str) -> bool:
     """Return True if the keyspace has a pending change, no running migration conflicts with it, and the limit
     on concurrent migrations has not been reached. That limit does not apply to the creation of a database.

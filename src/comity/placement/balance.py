@@ -18,7 +18,7 @@ from itertools import islice
 from math import hypot
 from typing import NamedTuple
 
-from comity.placement.machines import UNLABELLED, Machine
+from comity.placement.machines import UNLABELLED, Machine, pairs_on_one_machine
 
 IDLE_REPLICAS_LOAD = 0.05
 """The CPU utilization charged to an average node for hosting its replicas even when they are idle, so that
@@ -145,7 +145,7 @@ def _spreading_steps(
     at_their_best: set[tuple[frozenset[int], tuple[int, ...]]] = set()
     for group in groups:
         placement = frozenset(group.nodes), group.allowed_nodes
-        if placement in at_their_best or not (shared := _shared_labels(group.nodes, machines)):
+        if placement in at_their_best or not any(shared := _shared_labels(group.nodes, machines)):
             continue
         better = [
             step
@@ -215,9 +215,9 @@ def _candidate_steps(group: GroupLoad, node: int, takers: Collection[int], costs
             yield Step(group.name, group.nodes, nodes, reason, node, less, other, more)
 
 
-def _shared_labels(nodes: Sequence[int], machines: Mapping[int, Machine]) -> int:
-    """Return how often a location label of one of these nodes repeats on another. Lower means
-    better spread.
+def _shared_labels(nodes: Sequence[int], machines: Mapping[int, Machine]) -> tuple[int, int]:
+    """Return how many pairs of these nodes share a machine, and how often a location label of one repeats on
+    another. Lower means better spread.
     """
     labels = Counter(item for node in nodes for item in machines.get(node, UNLABELLED).labels.items())
-    return sum(count - 1 for count in labels.values())
+    return pairs_on_one_machine(nodes, machines), sum(count - 1 for count in labels.values())

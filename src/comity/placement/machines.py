@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from itertools import permutations
+from math import comb
 from types import MappingProxyType
 
 import msgspec
@@ -42,6 +43,11 @@ def one_per_machine(nodes: Iterable[int], machines: Mapping[int, Machine]) -> li
     return list(first.values())
 
 
+def pairs_on_one_machine(nodes: Iterable[int], machines: Mapping[int, Machine]) -> int:
+    """Return how many pairs of these nodes share a machine. The more even their spread, the fewer."""
+    return sum(comb(count, 2) for count in Counter(_machine_of(node, machines) for node in nodes).values())
+
+
 def default_replicas(nodes: Sequence[int], machines: Mapping[int, Machine]) -> int:
     """Return the replica count of a keyspace on these nodes that requests none: one for each machine, and
     at least three if there are that many nodes.
@@ -63,7 +69,8 @@ def with_absent_locations(
     """
 
     def location(node: int) -> Hashable:
-        return frozenset(machines.get(node, UNLABELLED).labels.items()) or node
+        labels = machines.get(node, UNLABELLED).labels
+        return labels.get(MACHINE_LABEL) or frozenset(labels.items()) or node
 
     locations = set(map(location, present))
     missing = replicas - len(locations)
@@ -138,8 +145,7 @@ class Layout:
         machine, those that are `up` are preferred.
         """
         machines = self.machines
-        may_share = len(one_per_machine(before, machines)) < len(before)
-        if may_share or len(one_per_machine((*kept, *possible), machines)) == 1:
+        if pairs_on_one_machine(before, machines) or len(one_per_machine((*kept, *possible), machines)) == 1:
             return [*kept, *self.choose(possible, count, kept)]
         working = {_machine_of(node, machines) for node in possible if node in up}
         usable = [node for node in possible if node in up or _machine_of(node, machines) not in working]

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from comity.keyspaces.catalogue import choose_nodes
+from comity.keyspaces.catalogue import Catalogue, DesiredState, choose_nodes, with_groups
+from comity.keyspaces.databases import with_replica_count_updated
 from comity.placement import Layout, Machine
 from comity.placement.balance import GroupLoad, Step, plan
 from comity.placement.machines import default_replicas, with_absent_locations
@@ -102,6 +103,33 @@ def test_lost_replica_goes_to_a_working_node_and_shares_a_machine_only_as_before
     assert layout.refill((1, 3, 5), (1, 3), (2, 4), 1, up=(2, 4)) == [1, 3]
     assert layout.refill((1, 2, 3, 4, 5), (1, 3, 4, 5), (6,), 1, up=(6,)) == [1, 3, 4, 5, 6]
     assert Layout(on_machines("aaa")).refill((1,), (1,), (2, 3), 2, up=(2, 3)) == [1, 2, 3]
+
+
+def test_balancing_never_gives_one_machine_the_majority_of_five_replicas() -> None:
+    machines, nodes = on_machines("aaaabbbbcccc"), tuple(range(1, 13))
+    busy = dict.fromkeys(nodes, 0.9) | {3: 0.0, 4: 0.0}
+    groups = [GroupLoad(f"g{number}", (5, 6, 1, 2, 9), nodes, 100) for number in range(8)]
+    crowded = [GroupLoad("g", (1, 2, 3, 5, 9), nodes, 0)]
+    for before, load in ((groups, busy), (crowded, dict.fromkeys(nodes, 0.0))):
+        for group in after(before, plan(before, load, machines)):
+            assert sorted(Counter((node - 1) // 4 for node in group.nodes).values()) == [1, 2, 2]
+
+
+def test_machine_that_is_down_is_missed_whatever_other_labels_its_nodes_have() -> None:
+    machines = {n: Machine({"machine": name, "disk": str(n % 2)}) for n, name in enumerate("aabbcc", 1)}
+    assert with_absent_locations([1, 2, 3, 4], list(machines), 3, machines) == [1, 2, 3, 4, 6]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "replicas"), [((1, 2, 3, 4), 6), ((1, 2, 3, 5), 6), ((1, 3), 3), ((1, 3, 5), 3), ((1, 2, 3), 3)]
+)
+def test_database_that_an_earlier_release_put_on_every_voter_grows_back(nodes, replicas: int) -> None:
+    """Otherwise it would stay on four nodes after a machine is replaced, and two of them share a machine."""
+    wanted = DesiredState(replication="raft", level="linearizable", replicas=len(nodes))
+    catalogue = Catalogue(machines=on_machines("aabbcc"), on_all_voters=(":db1",))
+    catalogue, _ = with_groups(catalogue, ":db1", wanted, [nodes])
+    updated = with_replica_count_updated(catalogue, range(1, 7)) or catalogue
+    assert updated.keyspaces[":db1"].replicas == replicas
 
 
 def test_idle_groups_are_spread_evenly() -> None:

@@ -336,7 +336,7 @@ class KeyspaceCommands(Commands):
         allowed_nodes = (
             self._parse_allowed_nodes(words["NODES"]) if "NODES" in words else before.allowed_nodes
         )
-        if "REPLICAS" in words or "NODES" in words:
+        if is_placed_anew := "REPLICAS" in words or "NODES" in words:
             _check_enough_nodes(name, replicas, allowed_nodes, voters)
         shards = _parse_shards(words, before.shards)
         partition = words.get("PARTITION", before.partition if before.partition != WHOLE else "")
@@ -372,7 +372,8 @@ class KeyspaceCommands(Commands):
             force="FORCE" in words,
         )
         is_in_metadata_group = name == definition.DEFAULT and not self.metadata.catalogue.groups_of(name)
-        if is_in_metadata_group and after.partition == WHOLE and _placement(after) != _placement(before):
+        present = msgspec.structs.replace(before, replicas=len(voters)) if "REPLICAS" in words else before
+        if is_in_metadata_group and after.partition == WHOLE and _placement(after) != _placement(present):
             # That group has a fixed level and is on every voter, so the keys need a shard of their own.
             after = msgspec.structs.replace(after, partition=HASH)
         as_it_is = msgspec.structs.replace(
@@ -385,13 +386,20 @@ class KeyspaceCommands(Commands):
         moved = as_it_is != before or not can_change_replicas(protocol)
         if name in self.metadata.catalogue.desired or (moved and after != before):
             _check_enough_nodes(name, replicas, allowed_nodes, voters)
+            if not is_placed_anew:
+                _check_enough_machines(self.metadata.catalogue, name, replicas, allowed_nodes or voters)
             edit = partial(self._with_migration, name=name, after=after)
             url = chosen["url"] if replication == ENGINE else ""
             return self._begin_change(connection, name, edit, f"the change to keyspace '{name}'", url=url)
-        return self._alter_in_place(connection, name, after)
+        return self._alter_in_place(connection, name, after, is_placed_anew=is_placed_anew)
 
-    def _alter_in_place(self, connection: Connection, name: str, after: DesiredState) -> bytes | None:
-        """Change a keyspace's consistency level and replica placement, without migrating to new groups."""
+    def _alter_in_place(
+        self, connection: Connection, name: str, after: DesiredState, *, is_placed_anew: bool
+    ) -> bytes | None:
+        """Change a keyspace's consistency level and replica placement, without migrating to new groups.
+
+        Unless the keyspace `is_placed_anew`, a replica that it lacks goes only to a further machine.
+        """
         members = self.metadata.members.voters
         allowed_nodes, layout = after.allowed_nodes or members, definition.layout_of(self.metadata.catalogue)
 
@@ -415,7 +423,9 @@ class KeyspaceCommands(Commands):
             if not is_log_replicated(protocol) or not has_managed_membership(protocol):
                 kept.sort(key=is_unreachable)
             # A replica that has to wait for its node is better than two on one machine.
-            ranked = dict.fromkeys((*one_per_machine(kept + others, layout.machines), *kept, *others))
+            apart = one_per_machine(kept + others, layout.machines)
+            stays_short = len(group.nodes) < group.replicas and not is_placed_anew
+            ranked = dict.fromkeys((*apart, *kept, *(() if stays_short else others)))
             chosen[group.name] = tuple(ranked)[: after.replicas]
             layout.add(chosen[group.name])
 
@@ -575,6 +585,16 @@ def _parse_shards(words: Mapping[str, str], otherwise: int) -> int:
     if count < 1:
         raise KeyspaceError("SHARDS must be at least 1")
     return count
+
+
+def _check_enough_machines(catalogue: Catalogue, name: str, replicas: int, nodes: Collection[int]) -> None:
+    """Raise `KeyspaceError` if new shards would put the replicas that a keyspace lacks beside its others."""
+    count = len(one_per_machine(nodes, catalogue.machines))
+    if count < replicas and migrations.lacks_replicas(catalogue, name):
+        raise KeyspaceError(
+            f"{replicas} replicas of {name!r} need {replicas} machines, but it can use {count}: set "
+            f"REPLICAS to {count}, or add a machine first"
+        )
 
 
 def _check_enough_nodes(

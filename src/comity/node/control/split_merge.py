@@ -53,7 +53,7 @@ class SplitMergePolicy:
             found = _find_split(shards, loads, max_bytes)
             if found is None and len(shards.groups) > catalogue.requested_shards.get(name, 1):
                 found = _find_merge(shards, loads, max_bytes, self._idle_groups(shards, loads))
-            if found is None:
+            if found is None or migrations.lacks_replicas(catalogue, name):
                 continue
             part, reason = found
             spec = migrations.current_spec(catalogue, name, members)

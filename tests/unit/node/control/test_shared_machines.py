@@ -9,6 +9,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import Catalogue
+from comity.node.runtime.messages import Load
 from comity.placement import Machine
 from comity.replica import RemoveMember
 
@@ -139,3 +140,19 @@ def test_replicas_of_a_removed_machine_do_not_move_to_one_that_has_their_shard()
     remove(cluster, 8)
     assert {each for name in ("k", "three", ":db1") for each in placements(cluster, name)} == {"abc"}
     assert catalogue(cluster).keyspaces[":db1"].replicas == 3
+
+    change(cluster, "KEYSPACE ALTER k CONSISTENCY sequential")
+    assert placements(cluster, "k") == ["abc"] * 2
+    assert b"need 4 machines" in cluster.call(1, ("KEYSPACE", "ALTER", "k", "SHARDS", 3), within_ms=3000)
+    policy = cluster.hosts[1].reconciler.controller.rebalancer.split_merge
+    for name, is_split in (("k", False), ("three", True)):
+        loads = {1: Load(0, {}, {catalogue(cluster).groups_of(name)[0].number: 1 << 40})}
+        assert (policy.next_change(catalogue(cluster), loads, 6) is not None) == is_split
+    change(cluster, "KEYSPACE ALTER k SHARDS 3 REPLICAS 3")
+    assert placements(cluster, "k") == ["abc"] * 3
+
+
+def test_default_keyspace_leaves_the_metadata_group_for_a_replica_on_each_machine() -> None:
+    cluster = on_machines(kind=NamedMachines)
+    change(cluster, "KEYSPACE ALTER default REPLICAS 3")
+    assert placements(cluster, "default") == ["abc"]
