@@ -28,6 +28,8 @@ from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.relay_pool import RelayPool
 from comity.node.groups.relay_queues import RelayQueue
 from comity.node.runtime.errors import INDETERMINATE, MOVED
+from comity.node.txn.execute.replica import ReplicaExecutor
+from comity.node.txn.execute.rotation import Rotation
 from comity.node.txn.retries import MISROUTED, Retries
 from comity.node.txn.route.direct import DirectTransactions
 from comity.simulator.campaign import Plan, hunt
@@ -115,6 +117,10 @@ SHORTCUTS = {
     ),
     "direct transaction that times out": Shortcut(
         "crowd", Retries, "after_direct_exec", lambda *call: call[3] == [INDETERMINATE]
+    ),
+    "rotation of scripts": Shortcut("crowd", Rotation, "on_waited", lambda *_, in_vain: not in_vain),
+    "retry that takes its pipeline along": Shortcut(
+        "crowd", ReplicaExecutor, "_take_pipelined", lambda taken, _, __, before: taken and before.conflicts
     ),
     "fast path of a forwarded batch": Shortcut("crowd", Leader, "on_forward"),
     "fast path with four voters": Shortcut("first", Leader, "_commit", has_members(4, 0)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from collections.abc import Sequence
 
 import msgspec
 
@@ -202,13 +203,17 @@ class Simulation:
             self.cluster.network.use_timing(
                 Timing(self.world, self.case, self.cluster.codecs, self.records_timing)
             )
-        for operation in self.case.operations:
-            client = self.clients[operation.client]
-            self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.submit, operation)
+        self._schedule(self.case.operations, began_ns)
         for fault in self.case.faults:
             self.world.at(began_ns + round(fault.at_ms * MILLISECOND_NS), self.nemesis.inject, fault)
         schedule_scrubs(self.cluster, 0, self.case.duration_ms)
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
+
+    def _schedule(self, operations: Sequence[Operation], began_ns: int) -> None:
+        """Hand each operation to its client at its time, counted from `began_ns`."""
+        for operation in operations:
+            client = self.clients[operation.client]
+            self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.submit, operation)
 
     def _prepare(self) -> None:
         """Set up the keyspace and background clients, after boot and before the first fault."""

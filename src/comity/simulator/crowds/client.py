@@ -57,7 +57,7 @@ class CrowdClient(SimulatedClient):
 
 
 class TransactionClient(CrowdClient):
-    """A client of `crowds.transactions`. It connects only when its first operation is due."""
+    """A client of `crowds.transactions` or `crowds.scripts`. It connects only for its first operation."""
 
     def __init__(
         self, cluster: Cluster, plan: Client, checker: CollectionChecker, pairs: ledger.PairLedger

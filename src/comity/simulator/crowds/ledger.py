@@ -1,4 +1,4 @@
-"""The transactions of a crowd, and their checks.
+"""The transactions and scripts of a crowd, and their checks.
 
 Each appends its mark to both strings of a *pair*. The strings must end up equal, with the mark of each
 acknowledged transaction exactly once, and where its reply has said.
@@ -19,12 +19,18 @@ WHOLE, FAILING, DENIED = "transaction", "failing transaction", "denied transacti
 """The operation kinds. Between its two writes, the second has a command that fails, and the third has one
 that the client's user may not run.
 """
-KINDS = frozenset({WHOLE, FAILING, DENIED})
+SCRIPTS = DECLARED, UNDECLARED = "script", "script with undeclared keys"
+"""Further kinds. The second declares only a key of its client, which leads it to the pair's shard."""
+KINDS = frozenset({WHOLE, FAILING, DENIED, *SCRIPTS})
+_SCRIPT = "return {redis.call('APPEND', ARGV[1], ARGV[3]), redis.call('APPEND', ARGV[2], ARGV[3])}"
 
 
 def commands_of(operation: Operation, forbidden_key: str) -> list[Words]:
     """Return the commands of a transaction. `Operation.key` names the pair, and has a hash tag."""
     first, second = strings_of(operation.key)
+    if operation.kind in SCRIPTS:
+        keys = (first, second) if operation.kind == DECLARED else (f"{operation.key}.{operation.client}",)
+        return [("EVAL", _SCRIPT, len(keys), *keys, first, second, operation.value)]
     between: dict[str, list[Words]] = {
         FAILING: [("INCR", first)],
         DENIED: [("SET", forbidden_key, operation.value)],
@@ -45,6 +51,8 @@ class PairLedger:
         self._pairs: set[str] = set()
         self._lengths: dict[Operation, int] = {}
         """The length of the strings after each acknowledged transaction."""
+        self._last_lengths: dict[tuple[int, str], int] = {}
+        """The latest of these, by client and pair."""
         self._refused: list[Operation] = []
         self._reads: list[tuple[str, str]] = []
 
@@ -57,18 +65,21 @@ class PairLedger:
         self._refused.append(operation)
 
     def on_committed(self, operation: Operation, replies: list[Any]) -> None:
-        """Check and record all replies of a transaction whose EXEC has not failed."""
-        results, queued = replies[-1], len(replies) - 2
+        """Check and record all replies of a transaction whose EXEC or EVAL has not failed."""
+        is_script = operation.kind in SCRIPTS
+        results, count = replies[-1], 2 if is_script else len(replies) - 2
         length = results[0] if isinstance(results, list) and results else None
-        is_whole = isinstance(length, int) and len(results) == queued and results[-1] == length
+        is_whole = isinstance(length, int) and len(results) == count and results[-1] == length
         if not (
             is_whole
             and operation.kind != DENIED
-            and replies[:-1] == ["OK", *["QUEUED"] * queued]
+            and (is_script or replies[:-1] == ["OK", *["QUEUED"] * count])
             and all(isinstance(each, hiredis.ReplyError) for each in results[1:-1])
         ):
             raise ViolationFound("reply", f"the {operation.kind} {operation.value!r} has got {replies}")
-        self._lengths[operation] = results[0]
+        if results[0] <= self._last_lengths.get((operation.client, operation.key), 0):
+            raise ViolationFound("order", f"{operation.value!r} has overtaken an earlier write of its client")
+        self._lengths[operation] = self._last_lengths[operation.client, operation.key] = results[0]
 
     def on_read(self, earlier: Operation, text: str) -> None:
         """Check and record a read that was sent behind a transaction, on its connection."""

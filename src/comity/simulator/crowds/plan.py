@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from comity.replica import SeededRng
 from comity.simulator.crowds.client import CLIENT_KEYS, FORBIDDEN, STORED_KEYS
+from comity.simulator.crowds.scripts import with_scripts
 from comity.simulator.crowds.transactions import with_transactions
 from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import random_fault
@@ -132,7 +133,7 @@ def crowd_case(seed: int, protocol: str = "raft", duration_ms: int = 8_000) -> C
         operations=tuple(sorted(planner.operations, key=lambda operation: operation.at_ms)),
         crowd=Crowd(shards=layout.shards, stored_keys=stream.pick((20, 60))),
     )
-    return with_transactions(case)
+    return with_scripts(with_transactions(case))
 
 
 def _settings(stream: SeededRng, protocol: str, layout: Layout) -> Settings:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -13,9 +13,9 @@ from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.load.commands import Request
 from comity.simulator.model.data import Data
 from comity.simulator.operated import OperatedSimulation
-from comity.simulator.settings import Case, Client
+from comity.simulator.settings import Case, Client, Operation
 from comity.simulator.simulation import Result
-from comity.units import DAY_MS
+from comity.units import DAY_MS, MILLISECOND_NS
 
 LARGE_VALUES, LARGE_VALUE_BYTES = 2, 1_200
 """Some stored strings exceed a simulated node's snapshot chunks, and so travel in parts."""
@@ -76,6 +76,20 @@ class CrowdSimulation(OperatedSimulation):
             if key[1].startswith(STORED_KEYS.encode()) and not 0 < stored.expires_ms < late_ms
         }
 
+    def _schedule(self, operations: Sequence[Operation], began_ns: int) -> None:
+        super()._schedule([each for each in operations if each.kind not in ledger.SCRIPTS], began_ns)
+
+    def _run_scripts(self) -> None:
+        """Run the rush of `crowds.scripts` from now on, until all its clients have their replies."""
+        if not (scripts := [each for each in self.case.operations if each.kind in ledger.SCRIPTS]):
+            return
+        times_ns = [round(each.at_ms * MILLISECOND_NS) for each in scripts]
+        began_ns = self.world.now_ns - min(times_ns)
+        super()._schedule(scripts, began_ns)
+        self.world.run_until(began_ns + max(times_ns) + 1)
+        while any(client.queued_operations or client.in_flight for client in self.clients.values()):
+            self.wait("some scripts have no reply")
+
     def _restore_members(self) -> bool:
         """No fault removes a member, and a gateway must not become a voter."""
         return False
@@ -83,6 +97,7 @@ class CrowdSimulation(OperatedSimulation):
     def _recover(self) -> None:
         super()._recover()
         self.extend_deadline()
+        self._run_scripts()
         found = self._stored_keys()
         for key in sorted(found.keys() | self._stored.keys()):
             if (before := self._stored.get(key)) != (after := found.get(key)):

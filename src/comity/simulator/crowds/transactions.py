@@ -1,4 +1,4 @@
-"""The last rush of a crowd, in which further clients send whole transactions.
+"""A late rush of a crowd, in which further clients send whole transactions.
 
 It has its own random stream, and its clients connect only then, so it does not affect the earlier rushes.
 """

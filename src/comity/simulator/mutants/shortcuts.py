@@ -16,6 +16,9 @@ from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.relay_pool import RelayPool
 from comity.node.runtime.errors import HELD, INDETERMINATE
+from comity.node.txn.commit.one_group import ConflictSet
+from comity.node.txn.execute import replica
+from comity.node.txn.execute.queue import merge_overlapping
 from comity.node.txn.retries import MISROUTED, Retries
 from comity.node.txn.route.direct import DirectTransactions
 from comity.replica import NodeId
@@ -98,6 +101,13 @@ def reroute_after_timeout(self: Retries, connection: Connection, replies: list[b
     return _after_direct_exec(self, connection, [HELD] if replies == [INDETERMINATE] else replies)
 
 
+def merge_without_shared_link(index: dict[object, ConflictSet], footprint: set[object]) -> ConflictSet:
+    """Forget that a set is that of the first attempts, so that it stays in `index` when it is absorbed."""
+    merged = merge_overlapping(index, footprint)
+    merged.footprint.discard(None)
+    return merged
+
+
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
         name="batched-reads-unconfirmed",
@@ -152,5 +162,11 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a transaction that has skipped the queue is routed again, although it may have committed",
         rule="only an attempt that certainly had no effect is repeated",
         replacements=((Retries, "after_direct_exec", reroute_after_timeout),),
+    ),
+    mutant(
+        name="split-batch-repeats-scripts",
+        wrong="a part of a batch of scripts is proposed by itself, although another part has absorbed it",
+        rule="a script takes effect at most once",
+        replacements=((replica, "merge_overlapping", merge_without_shared_link),),
     ),
 )

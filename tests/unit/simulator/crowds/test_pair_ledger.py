@@ -2,7 +2,7 @@
 
 import pytest
 
-from comity.simulator.crowds.ledger import DENIED, WHOLE, PairLedger
+from comity.simulator.crowds.ledger import DECLARED, DENIED, WHOLE, PairLedger
 from comity.simulator.errors import ViolationFound
 from comity.simulator.model.data import Stored
 from comity.simulator.settings import Operation
@@ -47,3 +47,12 @@ def test_transaction_with_an_unknown_outcome_may_have_committed(text):
 def test_wrong_outcome_is_a_violation(outcome, detail):
     with pytest.raises(ViolationFound, match=detail):
         check(**outcome)
+
+
+@pytest.mark.parametrize(("reply", "detail"), [([3, 3], "has overtaken"), ([9], "has got")])
+def test_wrong_reply_to_a_later_script_is_a_violation(reply, detail):
+    ledger = PairLedger()
+    first, second = (Operation(at_ms=0, client=0, kind=DECLARED, key="pair", value=each) for each in "ab")
+    ledger.on_committed(first, [[6, 6]])
+    with pytest.raises(ViolationFound, match=detail):
+        ledger.on_committed(second, [reply])
