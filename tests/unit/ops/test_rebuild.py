@@ -47,6 +47,24 @@ def test_removal_is_blocked_unless_enough_reachable_replicas_remain(
     assert bool(list(standing.removal_blockers([3]))) == refused
 
 
+def test_members_of_a_replica_that_has_moved_away_are_ignored() -> None:
+    """The shard has moved from node 1, which has therefore not seen node 1003 replace node 3."""
+    groups = {
+        "default": {"protocol": "raft", "leader": 1, "members": {"voters": [1, 2, 5, 1003]}},
+        "orders:7": {"protocol": "raft", "members": {"voters": [2, 3, 5]}},
+    }
+    status = {
+        "groups": groups,
+        "elsewhere": {"orders:7": {"protocol": "raft", "nodes": [2, 5, 1003]}},
+        "addresses": {key: {} for key in ("1", "2", "5", "1003")},
+        "links": {},
+    }
+    seen = {node: NodeStatus(node, "", status) for node in (1, 2, 5, 1003)}
+    assert ClusterState(seen[1], seen, []).unfinished_keyspaces() == []
+    del seen[1003]
+    assert list(ClusterState(seen[1], seen, []).removal_blockers([3, 5]))
+
+
 def test_damaged_files_are_moved_aside_once_despite_crash(tmp_path: Path) -> None:
     DataDirectory(str(tmp_path), "comity", 3).close()
     for name in ("wal/old", "state/old", "notes"):

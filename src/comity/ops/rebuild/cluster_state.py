@@ -104,7 +104,9 @@ class ClusterState:
         The old replicas of an unfinished membership change are yielded as a separate set.
         """
         deleted = {each.name for each in self.keyspaces if each.migration.get("to") == "nothing"}
-        for name, group in self.leader.keyspaces.items():
+        # A replica that has moved away learns of no further changes, but the proxy beside it does.
+        proxies = (self.leader.status or {}).get("elsewhere", {})
+        for name, group in (self.leader.keyspaces | proxies).items():
             if (
                 not is_chartered(PROTOCOLS.get(group["protocol"], RAFT))
                 and keyspace_of_group(name) not in deleted
