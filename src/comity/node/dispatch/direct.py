@@ -77,9 +77,11 @@ class DirectDispatch:
         connections, tables = clients.connections, self.router.tables
         declined: Declined = []
         sorts: dict[_Alike, list[_Arrival]] = defaultdict(list)
-        for number, data in chunks.items():
+        for number, data, connection in zip(
+            chunks, chunks.values(), map(connections.get, chunks), strict=True
+        ):
             if (
-                (connection := connections.get(number)) is None
+                connection is None
                 or connection.outstanding
                 or (args := parse_single(data)) is None
                 or not (connection.is_plain or connection.become_plain())
