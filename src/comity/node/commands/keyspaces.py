@@ -95,7 +95,7 @@ _SYNTAX = (
     "[NODES node,...|any] [OPTION name value]..."
 )
 
-_placement = attrgetter("level", "replicas", "allowed_nodes")
+_choices = attrgetter("level", "options", "replicas", "allowed_nodes")
 
 
 @dataclass(eq=False)
@@ -323,7 +323,7 @@ class KeyspaceCommands(Commands):
         before = self._desired_state(name)
         replication = words.get("REPLICATION", before.replication)
         protocol = find_catalogue_protocol(self.protocols, replication)
-        if name == definition.DEFAULT and (replication != "raft" or options):
+        if name == definition.DEFAULT and replication != "raft":
             raise KeyspaceError(
                 "the keyspace 'default' is always replicated by raft; create another keyspace to "
                 "use a different mode"
@@ -373,8 +373,8 @@ class KeyspaceCommands(Commands):
         )
         is_in_metadata_group = name == definition.DEFAULT and not self.metadata.catalogue.groups_of(name)
         present = msgspec.structs.replace(before, replicas=len(voters)) if "REPLICAS" in words else before
-        if is_in_metadata_group and after.partition == WHOLE and _placement(after) != _placement(present):
-            # That group has a fixed level and is on every voter, so the keys need a shard of their own.
+        if is_in_metadata_group and after.partition == WHOLE and _choices(after) != _choices(present):
+            # That group is on every voter with a fixed level and options, so the keys need their own shard.
             after = msgspec.structs.replace(after, partition=HASH)
         as_it_is = msgspec.structs.replace(
             after,

@@ -6,7 +6,9 @@ import json
 from typing import Any
 
 import pytest
+from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster
+from tests.support.settling import run_until_settled
 
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.node import NodeLimits
@@ -261,3 +263,31 @@ def test_reducing_replicas_removes_dead_nodes_first(kind: str) -> None:
     cluster.run(4000)
     assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 2, node=others[0]) == OK
     assert sorted(info(cluster, "k", others[0])["nodes"]) == others
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", [1, 2])
+def test_default_keyspace_takes_raft_options_but_no_other_mode(shards: int) -> None:
+    cluster = started()
+
+    def change(words: str) -> set[bool]:
+        """Return the `lease_reads` of the replicas that store the keys afterwards."""
+        assert keyspace_command(cluster, "ALTER", "default", *words.split()) == OK
+        run_until_settled(cluster)
+        assert cluster.call(2, ("GET", "k")) == b"$1\r\nv\r\n"
+        return {
+            host.router.by_name[name.encode()].core.options.lease_reads
+            for host in cluster.hosts.values()
+            for name, group in host.metadata_group.catalogue.keyspaces.items()
+            if group.keyspace == "default"
+        }
+
+    cluster.call(1, ("SET", "k", "v"))
+    if shards > 1:
+        assert change(f"SHARDS {shards}") == {False}
+    assert change("OPTION lease_reads true") == {True}
+    assert change("SHARDS 3") == {True}
+    assert change("OPTION lease_reads false") == {False}
+    assert b"always replicated by raft" in keyspace_command(
+        cluster, "ALTER", "default", "REPLICATION", "chain"
+    )
