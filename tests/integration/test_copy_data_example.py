@@ -1,6 +1,4 @@
-"""`examples/copy_data.py`, which `docs/getting-started/importing-data.md` recommends for copying a
-cluster.
-"""
+"""`examples/copy_data.py`, which `docs/reference/import.md` recommends for copying a cluster."""
 
 from __future__ import annotations
 
