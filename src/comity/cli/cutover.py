@@ -96,7 +96,9 @@ def promote(
     force: Annotated[
         bool,
         typer.Option(
-            "--force", help="Promote without a running import. Some transactions may be left incomplete."
+            "--force",
+            help="Promote the standby at --url without a running import. Some transactions may be left "
+            "incomplete.",
         ),
     ] = False,
     pid: ProcessId = 0,

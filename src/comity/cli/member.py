@@ -274,7 +274,7 @@ def remove(
         bool, typer.Option("--yes", help="Do not ask before removing a node that a keyspace needs.")
     ] = False,
 ) -> None:
-    """Remove a member from the cluster. Do not reuse its node ID.
+    """Remove a member from the cluster. Do not give its node ID to a new node.
 
     If the node is down, and a keyspace would lose its data or its majority, this warns. At a terminal, it
     also asks.
