@@ -1,5 +1,6 @@
 """`comity cli` against a real node: one command, piped input and the prompt."""
 
+import io
 import os
 import pty
 import select
@@ -11,6 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 import redis
+from tests.support.cli_output import run_cli
 from tests.support.real_nodes import running_cluster
 from tests.support.waiting import until
 
@@ -89,6 +91,37 @@ def test_transaction_with_a_missing_line_has_no_effect(store, ending, code):
     assert store.dbsize() == 0
 
 
+@pytest.fixture
+def piped(capsys, monkeypatch):
+    """Return a function that runs `comity cli` in this process, with the given input."""
+
+    def run(lines):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(lines)))
+        return run_cli(capsys, "cli")
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "line", [b"select 99", b"AUTH ada no", b"HELLO 3 AUTH ada no", b"MULTI 1", b"WATCH", b"CLIENT ONCE"]
+)
+def test_input_stops_at_a_failed_command_that_later_lines_rely_on(store, piped, line):
+    code, _, err = piped(b"NOSUCH\nSET before 1\n%b\nSET after 1\n" % line)
+    assert (code, store.keys()) == (1, [b"before"])
+    assert "line 3" in err
+
+
+@pytest.mark.parametrize("name", [b"SUBSCRIBE", b"punsubscribe"])
+def test_transaction_cannot_have_more_replies_than_commands(store, piped, name):
+    assert piped(b"MULTI\nSET a 1\n%b one two\nEXEC\n" % name)[0] == 2
+    assert store.dbsize() == 0
+
+
+def test_help_for_a_command_names_the_command_that_describes_it(store, piped):
+    code, out, _ = piped(b"help set\n")
+    assert (code, "COMMAND DOCS" in out) == (0, True)
+
+
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="redis-cli is not installed")
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_output_is_that_of_redis_cli(store, port, protocol):
@@ -146,7 +179,8 @@ def test_lost_connection_ends_the_session_without_repeating_anything(store):
     assert not store.exists("later")
 
 
-def test_prompt_shows_database_and_transaction_and_survives_errors(store, port):
+def test_prompt_shows_database_and_transaction_and_survives_errors(store, port, monkeypatch):
+    monkeypatch.setenv("PYTHONIOENCODING", "utf-8:strict")  # As in a locale such as en_US.UTF-8.
     ours, theirs = pty.openpty()
     dialogue = [
         (b"SELECT 1", b"[1]> "),
@@ -156,6 +190,7 @@ def test_prompt_shows_database_and_transaction_and_survives_errors(store, port):
         (b"EXEC", b"1) OK"),
         (b"NOSUCH", b"(error) ERR"),
         (b"GET k", b'"v"'),
+        (b"ECHO \xff", b'"\\xff"'),
     ]
     with open(ours, "wb", 0) as keys, open(theirs, "rb"), started(**dict.fromkeys(PIPES, theirs)) as process:
         read_until(ours, b":%d> " % port)

@@ -225,8 +225,7 @@ def application(wanted: Collection[str]) -> typer.Typer:
             root.add_typer(module.app, name=name, help=text, cls=_CommandGroup)
         else:
             function = getattr(module, FUNCTION_NAME_BY_COMMAND.get(name, name))
-            # The words of a Redis command, such as the -1 of LRANGE, are not options.
-            settings = {"allow_interspersed_args": name != "cli"}
+            settings = getattr(module, "CONTEXT_SETTINGS", None)
             root.command(name, short_help=text, context_settings=settings)(function)
     return root
 

@@ -22,6 +22,7 @@ HANDSHAKE_TIMEOUT_S = 5.0
 _SUBSCRIBING = (b"SUBSCRIBE", b"PSUBSCRIBE", b"SSUBSCRIBE")
 _UNSUBSCRIBING = (b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"SUNSUBSCRIBE")
 _WITHOUT_REPLY = (b"SYNC", b"PSYNC", b"REPLCONF ACK", b"CLIENT REPLY OFF", b"CLIENT REPLY SKIP")
+_SETTING_STATE = (b"AUTH", b"HELLO", b"SELECT", b"WATCH", b"MULTI", b"CLIENT ONCE", b"COMITY.CONSISTENCY")
 _REPORTS = (
     *(b"INFO", b"LOLWUT", b"CLIENT INFO", b"CLIENT LIST", b"CLUSTER INFO", b"CLUSTER NODES"),
     *(b"LATENCY DOCTOR", b"LATENCY GRAPH", b"MEMORY DOCTOR"),
@@ -33,6 +34,11 @@ _OK, _QUEUED = Reply("+", b"OK"), Reply("+", b"QUEUED")
 def _is_one_of(words: Sequence[bytes], commands: Sequence[bytes]) -> bool:
     start = [word.upper() for word in words[:3]]
     return any(start[: len(names)] == names for names in map(bytes.split, commands))
+
+
+def sets_state(words: Sequence[bytes]) -> bool:
+    """Return whether a command decides where, as whom or with which guarantees later commands run."""
+    return _is_one_of(words, _SETTING_STATE)
 
 
 class Shell:
@@ -63,6 +69,8 @@ class Shell:
         """
         if _is_one_of(words, _WITHOUT_REPLY):
             raise ValueError("this command has no ordinary reply, so it was not sent")
+        if self.is_in_transaction and _is_one_of(words, _SUBSCRIBING + _UNSUBSCRIBING):
+            raise ValueError("this command has a reply for each channel, so it cannot be sent after MULTI")
         try:
             self._socket.sendall(resp.array([resp.bulk(word) for word in words]))
             yield from self._replies(words)
