@@ -68,8 +68,14 @@ def _cluster_of_up(source: str) -> FoundCluster | None:
         return _cluster_at(url, source, ca)
     if not os.path.exists(DEFAULT_DATA_DIR / URL):
         return None
-    notice = f"ignoring {profile_path()}, because ./{DEFAULT_DATA_DIR} holds a cluster of `comity up`"
-    return FoundCluster(list(DEFAULT_NODES), notice=notice if has_profile() else "")
+    notices = []
+    if has_profile():
+        notices.append(
+            f"ignoring {profile_path()}, because ./{DEFAULT_DATA_DIR} holds a cluster of `comity up`"
+        )
+    if DEFAULT_NODES[0] not in url_and_ca_of(DEFAULT_DATA_DIR)[0]:
+        notices.append(f"the cluster in ./{DEFAULT_DATA_DIR} is stopped; using {','.join(DEFAULT_NODES)}")
+    return FoundCluster(list(DEFAULT_NODES), notice="; ".join(notices))
 
 
 def _with_saved_login(found: FoundCluster, has_scheme: bool) -> FoundCluster:

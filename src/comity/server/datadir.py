@@ -23,11 +23,10 @@ import json
 import os
 import secrets
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from comity.node import NodeLimits
 from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.replacement import read_replacement
 from comity.store.errors import REBUILD_ADVICE
@@ -38,6 +37,9 @@ from comity.system.files import (
     replace_file,
     sync_directory,
 )
+
+if TYPE_CHECKING:  # Clients import this module to find the local cluster, and must not wait for the node.
+    from comity.node import NodeLimits
 
 FORMAT = 1
 """The version of the data directory's layout, which its identity file records."""

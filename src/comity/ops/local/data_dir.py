@@ -86,12 +86,12 @@ def url_of(data: Path) -> str:
 
 def url_and_ca_of(data: Path) -> tuple[str, str]:
     """Return the URL of the local cluster in `data` and the path of its CA certificate, or "" for none."""
-    from comity.server import pki_dir, tls
-
     try:
         url = (data / URL).read_text(encoding="utf-8")
         if not url.startswith("rediss://"):
             return url, ""
+        from comity.server import pki_dir, tls
+
         password = read_password(data / "secrets" / pki_dir.ADMIN_PASSWORD_FILE)
     except (OSError, ValueError):
         return "", ""
