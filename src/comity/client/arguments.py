@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import fields
 from difflib import get_close_matches
 from numbers import Real
@@ -18,6 +18,7 @@ from typing import Any
 from comity.client.options import Options
 from comity.client.topology import DEFAULT_PORT, parse_address
 from comity.client.urls import with_port_from_host
+from comity.parsing.scalars import InvalidValueError, parse_boolean
 
 _RIGHT_FORMS = {
     "url": "use from_url(url)",
@@ -50,6 +51,8 @@ def checked_keywords(given: dict[str, Any], options: Options) -> dict[str, Any]:
         _warn_ignored(differing, "connection_pool has its own settings; pass them to the pool")
         return given
     _check_numbers(given)
+    _check_options(options)
+    _warn_of_false_text(given)
     if given.get("unix_socket_path") is not None:
         unused = [name for name in ("host", "port", "ssl") if given.get(name)]
         _warn_ignored(unused, "the client connects to a Unix socket")
@@ -83,6 +86,14 @@ def advice_for_unknown_keywords(given: Mapping[str, Any], base: type) -> Iterato
 def _warn_ignored(names: list[str], reason: str) -> None:
     if names:
         warnings.warn(f"the client ignores {', '.join(names)}, because {reason}", stacklevel=1)
+
+
+def _warn_of_false_text(given: Mapping[str, Any]) -> None:
+    """Warn of a switch such as "false" from an environment variable, which redis-py takes for true."""
+    for name in ("ssl", "decode_responses"):
+        with suppress(InvalidValueError):
+            if (text := given.get(name)) and isinstance(text, str) and not parse_boolean(text):
+                warnings.warn(f"the string {text!r} counts as true; pass {name}=False", stacklevel=1)
 
 
 def _whole_number(value: Any) -> int | None:
@@ -129,4 +140,20 @@ def _check_numbers(given: Mapping[str, Any]) -> None:
     for name in ("socket_timeout", "socket_connect_timeout"):
         seconds = given.get(name)
         if seconds and (not isinstance(seconds, Real) or seconds < 0):
-            raise ValueError(f"invalid {name} {seconds!r}; pass a number of seconds, such as {name}=2.5")
+            raise _not_seconds(name, seconds)
+    if not isinstance(interval := given.get("health_check_interval") or 0, Real):
+        raise _not_seconds("health_check_interval", interval)
+
+
+def _check_options(options: Options) -> None:
+    for name in ("call_s", "wait_s"):
+        if not isinstance(seconds := getattr(options, name), Real):
+            raise _not_seconds(name, seconds)
+    if options.call_s <= 0:
+        raise ValueError("call_s must be above 0, or no command would be sent")
+    if options.retry and not hasattr(options.retry, "call_with_retry"):
+        raise ValueError("retry must be a Retry of redis-py, such as Retry(NoBackoff(), 3)")
+
+
+def _not_seconds(name: str, value: object) -> ValueError:
+    return ValueError(f"invalid {name} {value!r}; pass a number of seconds, such as {name}=2.5")

@@ -72,7 +72,7 @@ def _parse_nodes(given: Any) -> tuple[str, ...]:
         )
     if not all(isinstance(node, str) for node in nodes):
         raise ValueError(f"invalid nodes {nodes}; pass each address as a 'host:port' string")
-    return tuple(node.strip() for node in nodes)
+    return tuple(node.strip() for node in nodes if node.strip())
 
 
 def _check_level(level: Any) -> None:

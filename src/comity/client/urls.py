@@ -51,7 +51,7 @@ def with_port_from_host(given: dict[str, Any]) -> dict[str, Any]:
     host, port = parse_address(text)
     if not host or not 0 < port < 65536:
         raise ValueError(f"invalid node address {text!r}; use host:port with a port from 1 to 65535")
-    if int(given.get("port", port)) != port:
+    if given.get("port") is not None and int(given["port"]) != port:
         raise ValueError(f"the address {text!r} contradicts port={given['port']}; give the port once")
     return given | {"host": host, "port": port}
 

@@ -42,10 +42,13 @@ def _keywords(url: object, given: dict[str, Any]) -> dict[str, Any]:
         raise ValueError("url must be a string, such as 'localhost:7001' or 'redis://one:7001,two:7001'")
     for name in given:
         if name in (*_ADDRESS_KEYWORDS, "trust") or name.startswith("ssl"):
+            example = "rediss://HOST:PORT?ssl_ca_certs=ca.crt" if "ssl" in name else "redis://HOST:PORT"
             raise ValueError(
-                f"{name} cannot be combined with finding the cluster; pass a URL such as "
-                "'rediss://HOST:PORT?ssl_ca_certs=ca.crt', or use comity.Client or comity.AsyncClient"
+                f"{name} cannot be combined with finding the cluster; pass a URL such as {example!r}, "
+                "or use comity.Client or comity.AsyncClient"
             )
+    unset = {name for name in (*_LOGIN_KEYWORDS, "db") if given.get(name) is None}
+    given = {name: value for name, value in given.items() if name not in unset}
     if url and url.strip():
         found = find_cluster(url, "the URL")
     else:

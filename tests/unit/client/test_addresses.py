@@ -68,6 +68,8 @@ def seeds(client):
         ((), {}, ["localhost:6379"]),
         (("one", 7001), {}, ["one:7001"]),
         (("one", "7001"), {}, ["one:7001"]),
+        (("one:7001",), {"port": None}, ["one:7001"]),
+        ((), {"nodes": "one:1, two:2, ", "wait_s": 0, "call_s": "2s"}, ["one:1", "two:2"]),
         (("0",), {}, ["0:6379"]),
         ((), {"port": 7001, "db": "2", "socket_timeout": None}, ["localhost:7001"]),
         ((), {"nodes": "one:1, two:2", "level": "SESSION"}, ["one:1", "two:2"]),
@@ -108,6 +110,12 @@ def test_keywords_of_redis_py_reach_the_connections(kind):
         ({"db": -1}, "db=1"),
         ({"socket_timeout": "5"}, "socket_timeout=2.5"),
         ({"socket_connect_timeout": timedelta(seconds=5)}, "number of seconds"),
+        ({"health_check_interval": "5"}, "number of seconds"),
+        ({"call_s": None}, "call_s=2.5"),
+        ({"call_s": 0}, "above 0"),
+        ({"call_s": timedelta(seconds=5)}, "call_s=2.5"),
+        ({"wait_s": None}, "wait_s=2.5"),
+        ({"retry": 3}, "Retry"),
         ({"level": "strong"}, "linearizable"),
         ({"url": "redis://:secret@one"}, "from_url"),
         ({"startup_nodes": []}, "nodes="),
@@ -135,6 +143,14 @@ def test_argument_that_cannot_work_is_rejected_with_the_right_form(kind, given, 
 def test_argument_without_effect_causes_a_warning(kind, given, ignored):
     with pytest.warns(UserWarning, match=f"ignores {ignored}, because"):
         kind(**given)
+
+
+@both_clients
+@pytest.mark.parametrize("name", ["ssl", "decode_responses"])
+def test_switch_that_is_the_text_false_causes_a_warning(kind, name):
+    kind(**{name: "true"})
+    with pytest.warns(UserWarning, match=f"pass {name}=False"):
+        kind(**{name: "False"})
 
 
 @both_clients

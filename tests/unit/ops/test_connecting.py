@@ -112,6 +112,7 @@ def test_keywords_override_what_was_found(connect, monkeypatch):
     monkeypatch.setenv("COMITY_URL", "rediss://ada:secret@one:1/2?socket_timeout=3")
     names = ("username", "password", "db", "socket_timeout", "ssl_ca_certs")
     assert settings(connect(), *names) == ["ada", "secret", 2, 3, "ca.crt"]
+    assert settings(connect(username=None, password=None, db=None), *names[:3]) == ["ada", "secret", 2]
     assert settings(connect(password="other", db=0, socket_timeout=1), *names) == [
         None,
         "other",
@@ -126,7 +127,7 @@ def test_keywords_override_what_was_found(connect, monkeypatch):
     [
         ({"url": 7001}, "'localhost:7001'"),
         ({"url": "7001"}, "the URL is '7001'.*127.0.0.1:7001"),
-        ({"port": 7001}, "pass a URL"),
+        ({"port": 7001}, "pass a URL such as 'redis://HOST:PORT'"),
         ({"ssl": True}, "rediss://"),
         ({}, "^COMITY_URL is"),
     ],
