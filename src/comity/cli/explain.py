@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import execute_or_exit, fail
+from comity.cli.errors import fail
 from comity.cli.options import (
     AsJson,
     Consistency,
@@ -18,7 +18,8 @@ from comity.cli.options import (
     Replication,
     Url,
 )
-from comity.ops.redis_connection import parse_options
+from comity.ops.errors import CommandError
+from comity.ops.redis_connection import execute, parse_options
 
 DETAILS_HINT = "Add --details for quorums, data loss, consistency levels and each command."
 
@@ -71,14 +72,13 @@ def explain(
     if not keyspace and not replication:
         fail("explain", "name a keyspace of a running cluster, or describe one with --replication", 2)
     if keyspace and (details or as_json):
-        form = "JSON" if as_json else "TEXT"
-        answer = execute_or_exit("explain", url, "KEYSPACE", "EXPLAIN", keyspace, form)
+        answer = _explain_keyspace(url, keyspace, "JSON" if as_json else "TEXT")
         typer.echo((answer if as_json else "\n".join(answer)).rstrip())
         return
     from comity.keyspaces.explain import as_summary, as_text
 
     if keyspace:
-        explained = json.loads(execute_or_exit("explain", url, "KEYSPACE", "EXPLAIN", keyspace, "JSON"))
+        explained = json.loads(_explain_keyspace(url, keyspace, "JSON"))
     else:
         explained = _explain_configuration(
             replication.lower(), replicas, voters, option, consistency.lower(), protocol
@@ -89,6 +89,17 @@ def explain(
         typer.echo(as_text(explained).rstrip())
     else:
         typer.echo(f"{as_summary(explained)}\n{DETAILS_HINT}")
+
+
+def _explain_keyspace(url: str, keyspace: str, form: str) -> Any:
+    try:
+        return execute(url, "KEYSPACE", "EXPLAIN", keyspace, form)
+    except CommandError as error:
+        from comity.protocols import load
+
+        mode = keyspace.lower()
+        advice = f". For the mode, run `comity explain --replication {mode}`" if mode in load() else ""
+        fail("explain", f"{error}{advice}", error.exit_code)
 
 
 def _explain_configuration(

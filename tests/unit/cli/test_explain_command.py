@@ -9,6 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from comity.cli.main import main
+from comity.ops.errors import CommandError
 from comity.ops.redis_connection import parse_options
 from comity.protocols.engine.contract import EngineError
 
@@ -65,8 +66,22 @@ def test_five_lines_are_printed_and_the_rest_on_request(run: Run, mode: str) -> 
 def test_summary_of_a_keyspace_keeps_its_warnings(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     explained = json.loads(run("explain", "--replication", "raft", "--json").output)
     explained |= {"name": "carts", "ineffective_settings": ["maxmemory has no effect"]}
-    monkeypatch.setattr("comity.cli.explain.execute_or_exit", lambda *_: json.dumps(explained))
+    monkeypatch.setattr("comity.cli.explain.execute", lambda *_: json.dumps(explained))
     assert "\nwarning        maxmemory has no effect\n" in run("explain", "carts").output
+
+
+@pytest.mark.parametrize(("name", "is_mode"), [("Raft", True), ("carts", False)])
+@pytest.mark.parametrize("form", [(), ("--details",), ("--json",)])
+def test_mode_in_the_place_of_a_keyspace_gets_advice(
+    run: Run, monkeypatch: pytest.MonkeyPatch, name: str, is_mode: bool, form: tuple[str, ...]
+) -> None:
+    def one_node(url: str) -> None:
+        raise CommandError("no node is reachable", 1)
+
+    monkeypatch.setattr("comity.ops.redis_connection.one_node", one_node)
+    done = run("explain", name, *form)
+    assert (done.exit_code, "no node is reachable" in done.stderr) == (1, True)
+    assert ("`comity explain --replication raft`" in done.stderr) == is_mode
 
 
 def test_summary_says_that_a_backend_could_not_be_inspected(
