@@ -49,7 +49,8 @@ class Up:
     def greeting(self) -> str:
         """The text that `comity up` prints on stderr before the ready line."""
         return (
-            f"comity up: connect with: redis-cli -h 127.0.0.1 -p {self.base}\n"
+            f"comity up: connect with: comity cli --url 127.0.0.1:{self.base}, "
+            f"or redis-cli -h 127.0.0.1 -p {self.base}\n"
             f"comity up: dashboard: http://127.0.0.1:{self.base + 200}\n"
             f"comity up: for other comity commands: export COMITY_URL={self.url}\n"
         )

@@ -137,7 +137,8 @@ class TourSession:
         self._print("Welcome. The tour is starting a temporary three-node cluster on this machine.", "bold")
         self.playground.reset()
         first = self.playground.endpoints[1]
-        self._print(f"Dashboard: http://{first.admin_address}  Connect: redis-cli -p {first.redis_port}")
+        self._print(f"Dashboard: http://{first.admin_address}")
+        self._print(f"Connect: comity cli --url {first.host}:{first.redis_port}")
         if self.attended:
             self._print(HELP)
         self.remaining_lessons = list(names)

@@ -159,7 +159,7 @@ class Playground:
         if not words:
             raise ValueError(f"expected a command, as in @{node} PING")
         if words[0].lower() in STREAMING_COMMANDS:
-            raise ValueError(f"run that command in another terminal: redis-cli -p {port}")
+            raise ValueError(f"run that command in another terminal: comity cli --url {host}:{port}")
         if node not in self.running:
             raise ValueError(f"node {node} is down; type start to restart it")
         reader, reply = hiredis.Reader(encoding="utf-8", errors="backslashreplace"), False

@@ -354,7 +354,7 @@ class LocalCluster:
             where = "in other directories, comity commands" if is_found_here else "comity commands"
             print_status(f"{where} use the cluster of `comity login` unless you set COMITY_URL")
         if self.secrets is None:
-            print_status(f"connect with: redis-cli -h {host} -p {port}")
+            print_status(f"connect with: comity cli --url {address}, or redis-cli -h {host} -p {port}")
             print_status(f"dashboard: http://{admin}")
             if has_profile() or not (is_found_here or address == DEFAULT_NODES[0]):
                 print_status(f"for other comity commands: export COMITY_URL=redis://{address}")
