@@ -73,12 +73,20 @@ def test_one_page_counts_thousands_of_keys_by_prefix() -> None:
     assert search(keys, "a:*") == ([], [{"prefix": "a:x:", "match": "a:x:*", "count": 2000}])
 
 
+@pytest.mark.parametrize(
+    "prefix", ["celery-task-meta-", "rate_limit_", "/cache/page/", "_kombu.binding.", "my-app:"]
+)
+def test_keys_with_other_separators_share_their_longest_prefix(prefix: str) -> None:
+    keys = [f"{prefix}{number}-a".encode() for number in range(1000)]
+    assert search(keys, "*") == ([], [{"prefix": prefix, "match": f"{prefix}*", "count": 1000}])
+
+
 @pytest.mark.parametrize(("match", "by_prefix"), [("*", False), ("?:*", True), ("*[12]", True)])
 def test_keys_are_grouped_only_on_request_and_for_a_prefix_pattern(match: str, by_prefix: bool) -> None:
     assert search([b"a:b:1", b"a:b:2"], match, by_prefix) == (["a:b:1", "a:b:2"], [])
 
 
-KEY_PARTS = [b":", b"a:", b"*", b"?", b"[", b"]", b"\\", b"\xff", b"\n", b"x2a", b"*" * 600]
+KEY_PARTS = [b":", b"a:", b"-", b"a/", b"*", b"?", b"[", b"]", b"\\", b"\xff", b"\n", b"x2a", b"*" * 600]
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from os.path import commonprefix
 from typing import Any
 
 from comity.formats.escaping import escape, escape_pattern
@@ -30,6 +31,9 @@ MISSING = "none"
 
 _PREFIX_PATTERN = re.compile(rb"(?:[^*?[\\]|\\.)*\*", re.DOTALL)
 """A pattern whose only wildcard is a final `*`."""
+_SEPARATOR = re.compile(rb"[-:_./]")
+_WHOLE_PARTS = re.compile(rb"[^:]*:|.*" + _SEPARATOR.pattern, re.DOTALL)
+"""The text up to the first colon, or else up to the last separator."""
 
 Json = dict[str, Any]
 
@@ -39,31 +43,38 @@ async def search(
 ) -> Json:
     """Return a page of the keys that match, and the next cursor, which is None after the last page.
 
-    With `by_prefix` and a pattern such as `user:*`, keys that are equal up to the next colon are only
-    counted, in `prefixes`. A page may be empty although more follow. Raises `CommandFailed`.
+    With `by_prefix` and a pattern such as `user:*`, keys that are equal up to the next separator are only
+    counted, in `prefixes`. Their prefix includes the further parts that they share, up to a colon. A page may
+    be empty although more follow. Raises `CommandFailed`.
     """
     options = (b"MATCH", pattern, *((b"TYPE", type_name.encode()) if type_name else ()))
     is_grouped = by_prefix and _PREFIX_PATTERN.fullmatch(pattern)
     start = len(re.sub(rb"(?s)\\(.)", rb"\1", pattern[:-1])) if is_grouped else MAX_PREFIX_BYTES
     counts: Counter[bytes] = Counter()
     key_by_row: dict[bytes, bytes] = {}
+    shared_by_row: dict[bytes, bytes] = {}
     count, cursor = PAGE_KEYS, cursor or b"0"
     finished = False
     for _ in range(MAX_SCANS):
         following, found = await session.call(b"SCAN", cursor, *options, b"COUNT", b"%d" % count)
-        rows = [key[: key.find(b":", start, MAX_PREFIX_BYTES) + 1] or key for key in found]
+        rows = [_prefix(_SEPARATOR, key, start) or key for key in found]
         if len({*counts, *rows}) > MAX_DESCRIBED_KEYS and count > PAGE_KEYS:
             count = PAGE_KEYS  # The matches have become dense. Repeat this step with a smaller count.
             continue
         counts.update(rows)
-        key_by_row.update(zip(rows, found, strict=True))
+        for row, key in zip(rows, found, strict=True):
+            key_by_row[row] = key
+            if not key.startswith(shared_by_row.setdefault(row, key[:MAX_PREFIX_BYTES])):
+                shared_by_row[row] = commonprefix([shared_by_row[row], key])  # noqa: RUF071
         cursor, finished = following, following == b"0"
         if finished or len(counts) >= PAGE_KEYS:
             break
         count = min(2 * count, MAX_SCAN_COUNT)
-    # A row without a colon is a key, even if SCAN has returned it twice.
+    # A row without a separator is a key, even if SCAN has returned it twice.
     prefixes = {
-        row for row, total in counts.items() if total > 1 and row.find(b":", start, MAX_PREFIX_BYTES) >= 0
+        row: _prefix(_WHOLE_PARTS, shared_by_row[row], start)
+        for row, total in counts.items()
+        if total > 1 and _prefix(_SEPARATOR, row, start)
     }
     keys = sorted(key for row, key in key_by_row.items() if row not in prefixes)
     described = [key for key in keys if len(key) <= MAX_KEY_BYTES][:MAX_DESCRIBED_KEYS]
@@ -73,11 +84,17 @@ async def search(
     return {
         "keys": [row for row in listed if row["type"] != MISSING],
         "prefixes": [
-            {"prefix": escape(prefix), "match": escape_pattern(prefix) + "*", "count": counts[prefix]}
-            for prefix in sorted(prefixes)
+            {"prefix": escape(prefix), "match": escape_pattern(prefix) + "*", "count": counts[row]}
+            for row, prefix in sorted(prefixes.items())
         ],
         "cursor": None if finished else cursor.decode(),
     }
+
+
+def _prefix(end: re.Pattern[bytes], key: bytes, start: int) -> bytes:
+    """Return a key up to and including the first match of `end` from `start` on, or b"" without a match."""
+    found = end.search(key, start, MAX_PREFIX_BYTES)
+    return key[: found.end()] if found else b""
 
 
 _NO_DETAILS: Json = {"type": None, "ttl_ms": None, "bytes": None, "length": None}
