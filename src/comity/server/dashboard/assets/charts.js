@@ -6,6 +6,8 @@ const HEIGHT = 150;
 const SERIES_COLOURS = 6;
 const DASHES = [[], [6, 3], [2, 3]];
 const TICK_STEPS_S = [10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
+/** These leave out 0.25 and 2.5, whose labels would be rounded. */
+export const VALUE_STEPS = Array.from({ length: 13 }, (_, power) => [1, 2, 5].map((digit) => (digit * 10 ** power) / 10)).flat();
 const MIN_TICK_PX = 64;
 /** Events that are closer together than this share one marker. */
 const MARKER_PX = 7;
@@ -65,7 +67,7 @@ export class Chart {
 
   #build() {
     this.plot?.destroy();
-    const { format, steps, isStepped, minimumTop = 1 } = this.metric;
+    const { format, steps = VALUE_STEPS, isStepped, minimumTop = 1 } = this.metric;
     const { times, nodes, values } = this.content;
     const axis = { stroke: colour("--faint"), grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false }, font: "12px system-ui" };
     const line = (node) => ({
@@ -83,7 +85,7 @@ export class Chart {
       cursor: { y: false, drag: { x: true, setScale: false, dist: 5 } },
       axes: [
         { ...axis, size: 24, splits: timeTicks, values: timeLabels },
-        { ...axis, size: 66, space: 26, ...(steps && { incrs: steps }), values: (_, ticks) => ticks.map((tick) => (tick ? format(tick) : "0")) },
+        { ...axis, size: 66, space: 26, incrs: steps, values: (_, ticks) => ticks.map((tick) => (tick ? format(tick) : "0")) },
       ],
       scales: { x: { range: () => this.content.range }, y: { range: (_, low, high) => [0, Math.max(high ?? 0, minimumTop) * 1.1] } },
       series: [{}, ...nodes.map(line)],

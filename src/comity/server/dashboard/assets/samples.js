@@ -1,13 +1,12 @@
 // Turns the document at /history into the series and the events that the charts show.
 
+import { VALUE_STEPS } from "./charts.js";
 import { describe, groupEvents } from "./event_groups.js";
 import { formatBytes, formatCount, formatMilliseconds } from "./page.js";
 
-const WHOLE_STEPS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
-
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const formatNumber = (value) => (value >= 100_000 || value < 100 ? compact.format(value) : formatCount(value));
-const count = { format: formatNumber, steps: WHOLE_STEPS };
+const count = { format: formatNumber, steps: VALUE_STEPS.filter(Number.isInteger) };
 const bytes = { format: formatBytes, steps: Array.from({ length: 50 }, (_, power) => 2 ** power), minimumTop: 1024 };
 const latency = { format: formatMilliseconds };
 
