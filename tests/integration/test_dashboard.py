@@ -152,6 +152,28 @@ def test_tiles_share_a_row_and_tables_fit(cluster: Cluster, browser: webdriver.C
         browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
 
 
+def test_long_names_do_not_widen_tables(cluster: Cluster, browser: webdriver.Chrome) -> None:
+    name = "w" * 60
+    keyspace = {"name": name, "partition": "range", "shards": [{}, {}]}
+    shard = {"keyspace": keyspace, "start": name * 3, "copies": [], "live": 3, "replicas": 3}
+    drawn = "module.shardTable([data], { groupRate: () => 0, format: String })"
+    evaluate(cluster, browser, "shards.js", f"document.querySelector('main').append(...{drawn})", shard)
+    assert browser.execute_script(MISPLACED_TEXTS) == []
+    assert browser.find_elements(By.CSS_SELECTOR, f"[title={name}]")
+
+
+def test_shards_have_no_traffic_while_no_client_sends_commands(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    rates = (
+        "Object.assign(new module.Rates(), { nodes: new Map([[1, { rate, groups: new Map([[0, 2]]) }]]) })"
+    )
+    assert evaluate(cluster, browser, "figures.js", f"data.map((rate) => {rates}.groupRate(0))", [0, 5]) == [
+        0,
+        2,
+    ]
+
+
 def test_events_are_grouped_and_routine_ones_shown_on_request(
     cluster: Cluster, browser: webdriver.Chrome
 ) -> None:
@@ -169,6 +191,12 @@ def test_events_are_grouped_and_routine_ones_shown_on_request(
     assert browser.find_element(By.CLASS_NAME, "members").text.count(markup) == 3
     assert not browser.find_elements(By.CSS_SELECTOR, "main img")
     browser.refresh()  # Reset the filters.
+
+
+def test_fired_alert_is_listed_as_a_warning(cluster: Cluster, browser: webdriver.Chrome) -> None:
+    event = {"at": "0", "node": 1, "name": "alert", "level": "info", "message": "Alert fired", "fields": {}}
+    rows = "module.render({ cluster: { nodes: [] }, events: [data] }).at(-1)"
+    assert evaluate(cluster, browser, "events.js", f"{rows}.querySelectorAll('.warning').length", event) == 1
 
 
 def test_group_of_events_ends_at_a_pause_and_has_one_kind_and_level(

@@ -1,6 +1,6 @@
 // Derives the state of nodes and shards from the status that the nodes report.
 
-import { element, formatCount, styledText } from "./page.js";
+import { clipped, element, formatCount, styledText } from "./page.js";
 
 export const LEADER_ROLES = new Set(["leader", "primary", "head"]);
 const LEADER_MODES = new Set(["raft", "chain", "primary-backup"]);
@@ -108,6 +108,7 @@ export const keyspaceLabel = ({ name, database }) => (database || name.startsWit
 
 export const availabilityText = ({ reads, writes }) => (reads && writes ? "reads and writes" : reads ? "read-only" : writes ? "write-only" : "unavailable");
 
-export const keyspaceLink = (keyspace) => element("a", { href: `#keyspaces/${encodeURIComponent(keyspace.name)}` }, keyspaceLabel(keyspace));
+export const keyspaceLink = (keyspace) =>
+  clipped(keyspace.name, element("a", { href: `#keyspaces/${encodeURIComponent(keyspace.name)}` }, keyspaceLabel(keyspace)));
 
 export const nodeLink = (node) => element("a", { href: `#nodes/${node}`, class: "unbroken" }, `node ${node}`);

@@ -13,7 +13,8 @@ const expanded = new Set();
 /** Adds what `groupEvents` needs to an event. Its kind has no keyspace, so that a failover of many shards is one row. */
 function described(event) {
   const { at, name, fields, message, node } = event;
-  return { ...event, atMs: at / 1e6, text: describe(name, fields, message, node), kind: describe(name, { ...fields, keyspace: "" }, message, node) };
+  const level = name === "alert" ? "warning" : event.level; // As in the history.
+  return { ...event, level, atMs: at / 1e6, text: describe(name, fields, message, node), kind: describe(name, { ...fields, keyspace: "" }, message, node) };
 }
 
 const matches = ({ atMs, node, name, level, text, fields }) =>

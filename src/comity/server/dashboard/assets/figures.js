@@ -87,8 +87,10 @@ export class Rates {
     return Object.entries(byName).sort(([, a], [, b]) => b.rate - a.rate);
   }
 
-  /** Returns a group's commands per second, summed over all nodes. */
+  /** Returns a group's commands per second, summed over all nodes. A group also counts the commands that the nodes
+   * send for themselves, as when they check the catalogue, but those alone are not traffic. */
   groupRate(group) {
+    if (!this.totalRate()) return 0;
     return [...this.nodes.values()].reduce((total, node) => total + (node.groups.get(group) ?? 0), 0);
   }
 }

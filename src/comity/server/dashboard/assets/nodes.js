@@ -3,7 +3,7 @@
 import { formatKeys, nodeLink, nodeState, sumOf } from "./cluster.js";
 import { percentile } from "./figures.js";
 import { scrubAge, scrubResult } from "./integrity.js";
-import { element, facts, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table, tiles } from "./page.js";
+import { clipped, element, facts, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table, tiles } from "./page.js";
 import { certificateText } from "./problems.js";
 import { shardTable } from "./shards.js";
 import { lagText, lastSeenText, leaderCount, replicasOn } from "./topology.js";
@@ -18,7 +18,7 @@ function nodeTable({ cluster, shards, clusterRates }) {
   const identity = [
     ["Node", ({ node }) => nodeLink(node)],
     ["State", (row) => styledText(...nodeState(row))],
-    ["Zone", ({ labels }) => labels.zone ?? "–"],
+    ["Zone", ({ labels }) => clipped(labels.zone ?? "–")],
     ["Client address", ({ redis }) => address(redis)],
     ["Peer address", ({ peer }) => address(peer)],
     ["Version", live(({ version }) => version)],

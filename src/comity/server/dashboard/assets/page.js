@@ -88,6 +88,9 @@ export const facts = (items) =>
 
 export const styledText = (kind, text) => element("span", { class: kind }, text);
 
+/** Lets a table cut off a long name that a user has chosen, if it lacks the room. */
+export const clipped = (text, content = text) => (text.length > 16 ? element("span", { class: "clipped", title: text }, element("span", {}, content)) : content);
+
 export const formatCount = (value) => Math.round(value).toLocaleString("en");
 
 export const formatEntries = (count) => `${formatCount(count)} ${count === 1 ? "entry" : "entries"}`;

@@ -1,14 +1,14 @@
 // The table of shards, for the pages of keyspaces and nodes.
 
 import { formatKeys, keyspaceLink, nodeLink } from "./cluster.js";
-import { element, formatBytes, formatCount, formatEntries, styledText, table } from "./page.js";
+import { clipped, element, formatBytes, formatCount, formatEntries, styledText, table } from "./page.js";
 
 const MAX_SHARDS = 200;
 
 function keyRangeLabel({ keyspace: { partition, shards }, start }) {
   if (shards.length === 1) return "all";
   if (partition === "hash") return `from\u00a0slot\u00a0${start}`;
-  return start === "" ? "from the first key" : `from ${start}`;
+  return start === "" ? "from the first key" : clipped(`from ${start}`);
 }
 
 function replicaCell({ node, behind, missing, trouble, role }) {
