@@ -268,8 +268,12 @@ def _summary(explained: Mapping[str, Any]) -> list[str]:
     foreign = explained["replication"] == ENGINE
     replicas_text = f"through {counted(replicas, 'node')}" if foreign else counted(replicas, "replica")
     lines = [f"{title}: {explained['replication']}, {level}, {replicas_text}"]
-    stale = here["stale"] and explained["replicas"] > 1
-    lines += _format_row("reads", "may be stale" if stale else "always see the latest acknowledged write")
+    reads = "always see the latest acknowledged write"
+    if replicas > 1 and here["stale"]:
+        reads = "may be stale"
+    elif replicas > 1 and explained["options"].get("lease_reads"):
+        reads = "see the latest acknowledged write, unless a clock drifts too much"
+    lines += _format_row("reads", reads)
     if foreign:
         lines += _format_row("durability", "depends on the external backend")
         lines += _format_row("availability", "any node that can reach the backend serves requests")

@@ -63,6 +63,13 @@ def test_five_lines_are_printed_and_the_rest_on_request(run: Run, mode: str) -> 
     assert run("explain", "--replication", mode, "--details").output.startswith(f"{summary}\n\ndetails\n")
 
 
+def test_summary_says_that_lease_reads_rely_on_clocks(run: Run) -> None:
+    assert "clock" not in run("explain", "--replication", "raft").output
+    text = run("explain", "--replication", "raft", "--option", "lease_reads=true").output
+    assert "clock" in text
+    assert "always" not in text
+
+
 def test_summary_of_a_keyspace_keeps_its_warnings(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     explained = json.loads(run("explain", "--replication", "raft", "--json").output)
     explained |= {"name": "carts", "ineffective_settings": ["maxmemory has no effect"]}
