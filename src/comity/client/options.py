@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
+from decimal import Decimal
 from typing import Any
 
 from redis.utils import str_if_bytes
@@ -83,6 +84,8 @@ def _check_level(level: Any) -> None:
 
 
 def _parse_number(name: str, value: Any) -> Any:
+    if isinstance(value, Decimal):
+        return _NUMBER_TYPES[name](value)
     try:
         value = parse_field(name, _NUMBER_TYPES[name], value)
         if isinstance(value, str) and not value.isdecimal():

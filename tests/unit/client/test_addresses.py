@@ -1,6 +1,7 @@
 """Both clients honor their arguments, or say at once what is wrong. No test connects."""
 
 from datetime import timedelta
+from decimal import Decimal
 
 import pytest
 import redis
@@ -69,6 +70,7 @@ def seeds(client):
         (("one", 7001), {}, ["one:7001"]),
         (("one", "7001"), {}, ["one:7001"]),
         (("one:7001",), {"port": None}, ["one:7001"]),
+        ((), {"nodes": "one:1", "wait_s": Decimal("2.5")}, ["one:1"]),
         ((), {"nodes": "one:1, two:2, ", "wait_s": 0, "call_s": "2s"}, ["one:1", "two:2"]),
         (("0",), {}, ["0:6379"]),
         ((), {"port": 7001, "db": "2", "socket_timeout": None}, ["localhost:7001"]),
