@@ -17,6 +17,8 @@ from pathlib import Path
 import redis
 from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.common.by import By
+from selenium.webdriver.support.ui import WebDriverWait
 
 from comity.chaos.cluster import Cluster
 
@@ -74,6 +76,8 @@ def capture(browser: webdriver.Chrome, path: Path, width: int, height: int, them
     script = f"if (document.documentElement.dataset.theme !== '{theme}') theme.click();"
     browser.execute_script(f"{script} location.hash = '{view}'")
     time.sleep(1.0 if height else 0.2)
+    if view.startswith("traces/"):  # The spans of other nodes arrive with a later poll.
+        WebDriverWait(browser, 30).until(lambda _: len(browser.find_elements(By.CLASS_NAME, "life")) == 3)
     if not height:
         resize(min(MAX_HEIGHT, browser.execute_script("return document.body.scrollHeight")))
     browser.save_screenshot(str(path))
