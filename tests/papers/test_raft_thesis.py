@@ -370,6 +370,15 @@ def test_4_2_3_server_with_live_leader_ignores_vote_requests() -> None:
     cluster.check()
 
 
+def test_4_2_3_leader_grants_no_pre_vote_to_its_predecessor() -> None:
+    cluster = cluster_with_leader()
+    cluster.administer(1, TransferLeadership(2))
+    cluster.run(200 * MS)
+    term = cluster[2].elections.term
+    cluster.receive(2, 1, RequestPreVote(term + 1, cluster[1].log.last, term))
+    assert [reply.granted for reply in sent(cluster, PreVoteReply)] == [False]
+
+
 def test_4_3_joint_change_enters_and_leaves_joint_configuration() -> None:
     start = members_of([1, 2, 3], [4, 5])
     target = apply_change(start, ReplaceMembers((3, 4)))

@@ -6,6 +6,7 @@ from tests.support.protocols.cluster import MS
 from tests.support.protocols.raft_cluster import Cluster, Packet
 
 from comity.protocols.raft import RaftOptions
+from comity.protocols.raft.messages import PreVoteReply, RequestPreVote, RequestVote
 from comity.replica import (
     AddMember,
     Member,
@@ -127,7 +128,16 @@ class FaultRun:
             return
         if self.lossy and stream.chance(0.05):
             network.append(Packet(packet.sender, packet.receiver, packet.message))
+        request = packet.message
+        is_unwanted = cluster.leader() == packet.receiver and (
+            isinstance(request, RequestPreVote) or (isinstance(request, RequestVote) and not request.transfer)
+        )
+        earlier = len(network)
         cluster.deliver(packet)
+        if is_unwanted:
+            assert cluster.leader() == packet.receiver, "a vote request deposed a leader"
+            replies = [each.message for each in network[earlier:] if isinstance(each.message, PreVoteReply)]
+            assert not any(reply.granted for reply in replies), "a leader granted a pre-vote"
 
     def time_passes(self) -> None:
         cluster, stream = self.cluster, self.stream

@@ -105,7 +105,7 @@ class Elections:
         one. It is reset to `LONG_AGO_NS` when the leader seems to have exited or has handed over leadership.
         """
         self.last_leader: NodeId = 0
-        """The leader last heard from, even if the term has advanced since."""
+        """The latest known leader, which may be this replica, even if the term has advanced since."""
         self.max_leader_gap_ns = 0
         """The longest recent gap between messages from the leader. Decays by 1/64 per message."""
         self.quiesced = False
@@ -300,7 +300,7 @@ class Elections:
 
     def become_leader(self, now_ns: int) -> None:
         self.become(now_ns, LEADER, self.node)
-        self.deadline_ns = NEVER
+        self.deadline_ns, self.last_leader = NEVER, self.node
 
     def become_follower(self, now_ns: int, term: int, leader: NodeId, vote: NodeId = 0) -> None:
         """Follow `leader` (0 if unknown) in `term`. If the term is new, record `vote` as our vote in it."""
