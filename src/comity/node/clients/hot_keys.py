@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from heapq import nlargest
 
 from comity.formats.escaping import escape_truncated
-from comity.node.clients.command_info import OnceInfo, without_once
+from comity.node.clients.command_info import without_once
+from comity.node.clients.connection import Connection
 from comity.node.clients.own_traffic import sender_of
-from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
-from comity.store.command_table import arity_fits, keys_of
+from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.state.probe_keys import is_probe_key
 from comity.units import SECOND_NS
 
@@ -53,16 +53,16 @@ class HotKeys:
         self._previous_window: tuple[dict[DatabaseKey, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""
 
-    def sample(self, request: ClientRequest) -> None:
-        """Count an access to the first key of a request, and record the key's size if it is large."""
-        info = request.info.inner if isinstance(request.info, OnceInfo) else request.info
-        if not info.first_key or not request.commands:
+    def sample(self, connection: Connection, args: list[bytes]) -> None:
+        """Count an access to the first key of a command, and record the key's size if it is large."""
+        args = without_once(args)
+        command = find(args[0])
+        if command is None or not command.first_key or not arity_fits(command, len(args)):
             return
-        args = without_once(request.commands[0])
-        keys = keys_of(info.command, args) if arity_fits(info.command, len(args)) else []
-        if not keys or is_probe_key(keys[0]) or sender_of(request.connection, args):
+        keys = keys_of(command, args)
+        if not keys or is_probe_key(keys[0]) or sender_of(connection, args):
             return
-        key = request.connection.database, keys[0]
+        key = connection.database, keys[0]
         self._rotate_window()
         self._samples += 1
         counts = self._counts

@@ -92,19 +92,28 @@ class TraceSampler:
             queued = request.connection.executing_commands
             steps = [replace(request, info=info, commands=[args]) for info, args in queued]
             for step in (request, *steps, request):
-                self.countdown -= 1
-                if self.countdown <= 0:
-                    self._restart_countdown(step)
+                self.count_untraced(step)
             self.sample(request)
 
+    def count_untraced(self, request: ClientRequest) -> None:
+        """Count a request of one command that may be sampled for its key, but starts no trace."""
+        self.countdown -= 1
+        if self.countdown <= 0:
+            self._restart_countdown(request)
+
     def _restart_countdown(self, request: ClientRequest) -> None:
-        passed, self.countdown = self._countdown_start - self.countdown, self._countdown_start
+        # The request's commands after the one that was due count toward the next sample. Otherwise every
+        # sample could fall on the same part of a repeated pipeline.
+        later = -self.countdown % self._countdown_start
+        passed = self._countdown_start - self.countdown - later
+        self.countdown = self._countdown_start - later
         self._commands_since_trace += passed
-        self._commands_since_key_sample += passed
         # Key sampling costs more than a trace, so a higher trace rate does not increase it.
-        if self._commands_since_key_sample >= KEY_SAMPLE_INTERVAL:
-            self._commands_since_key_sample %= KEY_SAMPLE_INTERVAL
-            self.hot_keys.sample(request)
+        due, self._commands_since_key_sample = divmod(
+            self._commands_since_key_sample + passed, KEY_SAMPLE_INTERVAL
+        )
+        for args in request.commands[-1 - later :: -KEY_SAMPLE_INTERVAL][:due]:
+            self.hot_keys.sample(request.connection, args)
 
     def sample(self, request: ClientRequest) -> None:
         """Before a request executes, count it for hot key detection if a sample is due, and start its span if

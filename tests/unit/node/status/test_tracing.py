@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 import pytest
+from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 
@@ -166,12 +167,26 @@ def test_hot_and_large_keys_are_reported(cluster: Cluster, monkeypatch: pytest.M
     assert not any(key.startswith("cold") for key in found)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("depth", [16, 300])
+@pytest.mark.parametrize("other", [("GET",), ("OBJECT", "ENCODING"), ("INCR",), ("EVAL", "return 1", "1")])
+def test_hot_keys_do_not_favour_a_position_in_the_pipeline(depth: int, other: tuple[str, ...]) -> None:
+    cluster = started(1)
+    client, third = Client(cluster), depth // 3
+    pipeline = [("GET", "first")] * third + [(*other, "last")] * (depth - third)
+    for _ in range(15_000 // depth):
+        client.pipeline(*pipeline)
+    cluster.run(10_000)
+    shares = {key.key: key.share for key in cluster.hosts[1].cluster_status.local_status().keys}
+    assert shares == pytest.approx({"first": 1 / 3, "last": 2 / 3}, abs=0.15)
+
+
 def test_idle_client_with_a_pending_trace_does_not_cause_sampling_of_others(cluster: Cluster) -> None:
     idle = cluster.connect(2)
     cluster.send(2, idle, ("COMITY.TRACE", PARENT))
     seen: list[object] = []
     keys: Any = cluster.hosts[2].clients.sampler.hot_keys
-    keys.sample = seen.append
+    keys.sample = lambda _, args: seen.append(args)
     for _ in range(200):
         cluster.call(2, ("GET", "a"))
     assert len(seen) < 6

@@ -182,4 +182,5 @@ class ReplyOrder(Commands):
         txn.request.commands = [txn.command]
         connection.release_bytes(txn.request.size)
         info.calls += 1
+        self.clients.sampler.count_untraced(txn.request)
         return txn
