@@ -65,7 +65,7 @@ async def search(
         for row, key in zip(rows, found, strict=True):
             key_by_row[row] = key
             if not key.startswith(shared_by_row.setdefault(row, key[:MAX_PREFIX_BYTES])):
-                shared_by_row[row] = commonprefix([shared_by_row[row], key])  # noqa: RUF071
+                shared_by_row[row] = commonprefix([shared_by_row[row], key]) or b""  # noqa: RUF071
         cursor, finished = following, following == b"0"
         if finished or len(counts) >= PAGE_KEYS:
             break
