@@ -103,7 +103,16 @@ def piped(capsys, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "line", [b"select 99", b"AUTH ada no", b"HELLO 3 AUTH ada no", b"MULTI 1", b"WATCH", b"CLIENT ONCE"]
+    "line",
+    [
+        b"select 99",
+        b"AUTH ada no",
+        b"HELLO 3 AUTH ada no",
+        b"MULTI 1",
+        b"WATCH",
+        b"COMITY.PIN",
+        b"COMITY.SESSION no",
+    ],
 )
 def test_input_stops_at_a_failed_command_that_later_lines_rely_on(store, piped, line):
     code, _, err = piped(b"NOSUCH\nSET before 1\n%b\nSET after 1\n" % line)
