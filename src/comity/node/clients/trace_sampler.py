@@ -65,8 +65,7 @@ class TraceSampler:
 
     def _configure(self) -> None:
         self._trace_one_in = self.context.settings.number("comity-trace-one-in")
-        self._countdown_start = min(KEY_SAMPLE_INTERVAL, self._trace_one_in or KEY_SAMPLE_INTERVAL)
-        self.countdown, self._next_trace_ns = min(self.countdown, self._countdown_start), 0
+        self.countdown = self._countdown_start = self._next_trace_ns = 0
 
     def on_disconnect(self, connection: Connection) -> None:
         """End the span of a closed connection, if it has one."""
@@ -102,18 +101,18 @@ class TraceSampler:
             self._restart_countdown(request)
 
     def _restart_countdown(self, request: ClientRequest) -> None:
-        # The request's commands after the one that was due count toward the next sample. Otherwise every
-        # sample could fall on the same part of a repeated pipeline.
-        later = -self.countdown % self._countdown_start
-        passed = self._countdown_start - self.countdown - later
-        self.countdown = self._countdown_start - later
+        """Sample the keys that are due, and count down to the next key sample or trace."""
+        passed, one_in = self._countdown_start - self.countdown, self._trace_one_in
         self._commands_since_trace += passed
-        # Key sampling costs more than a trace, so a higher trace rate does not increase it.
-        due, self._commands_since_key_sample = divmod(
-            self._commands_since_key_sample + passed, KEY_SAMPLE_INTERVAL
-        )
+        # Key sampling costs more than a trace, so a higher trace rate does not increase it. It counts
+        # commands, not requests, or it would favour one part of a repeated pipeline.
+        due, later = divmod(self._commands_since_key_sample + passed, KEY_SAMPLE_INTERVAL)
         for args in request.commands[-1 - later :: -KEY_SAMPLE_INTERVAL][:due]:
             self.hot_keys.sample(request.connection, args)
+        self._commands_since_key_sample = later
+        until_trace = one_in - self._commands_since_trace if self._commands_since_trace < one_in else one_in
+        self.countdown = min(KEY_SAMPLE_INTERVAL - later, until_trace or KEY_SAMPLE_INTERVAL)
+        self._countdown_start = self.countdown
 
     def sample(self, request: ClientRequest) -> None:
         """Before a request executes, count it for hot key detection if a sample is due, and start its span if

@@ -168,11 +168,12 @@ def test_hot_and_large_keys_are_reported(cluster: Cluster, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("depth", [16, 300])
+@pytest.mark.parametrize(("depth", "trace_one_in"), [(16, 0), (300, 1000), (20, 100)])
 @pytest.mark.parametrize("other", [("GET",), ("OBJECT", "ENCODING"), ("INCR",), ("EVAL", "return 1", "1")])
-def test_hot_keys_do_not_favour_a_position_in_the_pipeline(depth: int, other: tuple[str, ...]) -> None:
+def test_hot_keys_do_not_favour_a_position_in_the_pipeline(depth, trace_one_in, other):
     cluster = started(1)
     client, third = Client(cluster), depth // 3
+    client(f"CONFIG SET comity-trace-one-in {trace_one_in}")
     pipeline = [("GET", "first")] * third + [(*other, "last")] * (depth - third)
     for _ in range(15_000 // depth):
         client.pipeline(*pipeline)
