@@ -40,7 +40,7 @@ class RaftOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
     quiet_ns: int = 1000 * MILLISECOND_NS
     """The idle time after which a group quiesces, stopping its heartbeats and timers; 0 for never. Requires
-    `pre_vote` and `check_quorum`. The `default` keyspace never quiesces.
+    `pre_vote` and `check_quorum`. The metadata group never quiesces.
     """
     lease_reads: bool = False
     """Whether a leader with a valid lease serves reads without a heartbeat round (thesis 6.4.1). Safe only
