@@ -46,9 +46,9 @@ find_python() {
     for name in $(python_of "$(present_program)") python3 python3.14 python3.13 python3.12 python3.11; do
         python=$(readlink -f "$(command -v "$name")") || continue
         case $python in /home/* | /root/* | /tmp/*) continue ;; esac
-        if "$python" -I -S -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then return; fi
+        if "$python" -I -S -c 'import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null; then return; fi
     done
-    fail "install Python 3.11 or later outside /home and /root, with its venv module (on Debian, python3-venv)"
+    fail "install Python 3.11 to 3.14 outside /home and /root, with its venv module (on Debian, python3-venv)"
 }
 
 # put FOLDER REQUIREMENT [PIP_OPTION] reads a tar archive of wheels. A virtual environment cannot be moved, so
