@@ -49,7 +49,7 @@ def cli(
     Without a command, it reads one from each line of input, with the quoting of redis-cli. All of them use
     one connection, so MULTI and SELECT work. SUBSCRIBE and MONITOR print messages until Ctrl-C.
 
-    An error reply goes to standard error and, except at the prompt, gives exit code 1. Piped input goes on
+    An error reply goes to standard error and, except at the prompt, gives exit code 1. Piped input continues
     after an error, unless later lines rely on the failed command, such as SELECT, AUTH or MULTI. A lost
     connection ends the session, and no command is sent twice.
 
