@@ -17,6 +17,7 @@ def test_any_text_stays_text_in_toml():
     assert tomllib.loads(f"a = {toml_string(text)}") == {"a": text}
 
 
+@pytest.mark.slow
 def test_settings_name_the_first_usable_host_of_each_node(tmp_path):
     init(tmp_path, ["1=[fd00::1],a", "2=*.db,bücher.example", "3=c"], 'a "b"\\')
     certs.revoke("node 3", tmp_path)
@@ -27,11 +28,13 @@ def test_settings_name_the_first_usable_host_of_each_node(tmp_path):
     assert not [path for path in tmp_path.rglob("*") if path.stat().st_mode & 0o077]
 
 
+@pytest.mark.slow
 def test_nodes_that_share_a_host_get_only_their_secrets(tmp_path):
     init(tmp_path)
     assert {each.suffix for each in (tmp_path / "node-1").iterdir()} == {".crt", ".key", ".acl"}
 
 
+@pytest.mark.slow
 def test_new_backup_target_changes_no_key(tmp_path):
     init(tmp_path, ["1=a"])
     init(tmp_path, backup="s3://bucket/first")
@@ -68,6 +71,7 @@ def test_backup_that_could_not_run_gets_no_folder(tmp_path, node, target):
     assert not (tmp_path / "backup").exists()
 
 
+@pytest.mark.slow
 def test_repeat_for_the_same_backup_outdates_no_copy(tmp_path):
     init(tmp_path, ["1=a"], backup="/srv/backup")
     before = (tmp_path / "backup/backup.env").read_text()
@@ -101,6 +105,7 @@ def test_node_rejects_an_identity_that_it_cannot_store(flags):
         load(None, flags, {}).host_config("")
 
 
+@pytest.mark.slow
 def test_repeated_node_id_is_reported(tmp_path, capsys):
     init(tmp_path, ["1=a", "1=b", "3=c"])
     assert "names node 1 again" in capsys.readouterr().err

@@ -28,6 +28,7 @@ def test_restore_hint_names_the_tls_option_only_if_the_cluster_had_users(cluster
     assert option not in restore._start_hint(Path("d"), cluster, "", has_users=False)
 
 
+@pytest.mark.slow
 def test_certs_issue_says_that_the_node_also_needs_the_encryption_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -71,6 +71,7 @@ def test_well_formed_requests_are_read_whole_and_byte_by_byte(
     assert feed_all([data[at : at + 1] for at in range(len(data))]) == (commands, None)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("data", "text"), REFUSED)
 def test_malformed_request_gives_redis_error_message(data: bytes, text: str) -> None:
     expected: tuple[list[list[bytes]], str] = ([], f"Protocol error: {text}")
@@ -208,6 +209,7 @@ def test_every_cut_of_well_formed_requests_gives_the_same_commands(
 # -- limits
 
 
+@pytest.mark.slow
 def test_long_arrays_match_reference_parser() -> None:
     for random in map(Random, range(300)):
         choices = [b"", b"abc", b"$3", b"\r", b"v" * 100, b"v" * 600, b"a\r\n$1\r\nb"]

@@ -57,6 +57,7 @@ def measured(
     return reads, writes
 
 
+@pytest.mark.slow_after_first
 @kinds
 @pytest.mark.parametrize("replicas", [1, 2, 3, 4])
 def test_measured_round_trips_are_within_documented_range(

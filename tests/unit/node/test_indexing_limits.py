@@ -51,7 +51,7 @@ def test_too_much_indexing_rejects_the_whole_transaction(run, on, elsewhere):
     assert found(client) == 60
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [multi, script])
 @pytest.mark.parametrize("on", WRITES)
 @pytest.mark.parametrize("elsewhere", [[], ["SET other:k 1"]])

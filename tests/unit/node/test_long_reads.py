@@ -48,6 +48,7 @@ def test_pipeline_keeps_its_order_around_a_long_read(cluster, level):
     assert cluster.received(1, connection) == b":1000\r\n" + REPLY + b":1001\r\n:1\r\n"
 
 
+@pytest.mark.slow
 def test_other_clients_write_during_a_full_description_of_a_stream(cluster, monkeypatch):
     monkeypatch.setattr(replica, "LARGE_STREAM_ELEMENTS", 100)
     info = ("XINFO", "STREAM", "s", "FULL", "COUNT", 0)
@@ -61,6 +62,7 @@ def test_other_clients_write_during_a_full_description_of_a_stream(cluster, monk
     assert OK + cluster.received(1, connection) + OK == logged
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("copies", [1, 4])
 @pytest.mark.parametrize(
     ("before", "read"),
@@ -182,6 +184,7 @@ def test_proxied_read_ends_when_nobody_waits_for_it(cluster, leaver):
     assert not cluster.hosts[server].context.timeout_extension.ns
 
 
+@pytest.mark.slow
 def test_other_clients_write_during_a_long_part_of_an_mget(cluster):
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k"), within_ms=3000) == OK
     value = b"v" * (4 << 20)

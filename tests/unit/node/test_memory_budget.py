@@ -33,7 +33,7 @@ def cached_keys(host):
     return [len(cache.hot.keys() | cache.cold.keys()) for cache in caches]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "quorum"])
 def test_shards_share_the_limit_and_a_busy_one_takes_what_idle_ones_leave(mode):
     host, client = node_with_keyspaces(f"REPLICATION {mode}")
@@ -63,7 +63,7 @@ def test_rows_of_large_collections_count_toward_the_limit():
     assert 0 < sum(node.weight for each in rows for node in (each.hot | each.cold).values()) <= POOL_BYTES
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["SET %d value", "HSET %d name value", "ZADD %d 1 one", "RPUSH %d one"])
 def test_cached_size_of_a_small_value_is_close_to_its_memory(command):
     replica = Replica(Log())
@@ -100,6 +100,7 @@ def test_unique_scripts_are_evicted_before_those_that_are_called_by_name():
     assert first(f"EVALSHA {sha} 0") == second(f"EVALSHA {sha} 0") == -1
 
 
+@pytest.mark.slow
 def test_logs_of_all_shards_have_one_limit():
     host, client = node_with_keyspaces(retained_log_bytes=400_000)
     for step in range(200):

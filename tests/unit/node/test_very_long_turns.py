@@ -1,5 +1,6 @@
 """A node that reports progress is not suspected, even after the longest estimate."""
 
+import pytest
 from tests.support.memory_client import OK, Client, started
 
 from comity.node.runtime.timeout_extension import MAX_EXTENSION_NS, TimeoutExtension
@@ -7,6 +8,7 @@ from comity.node.runtime.timers import TimerQueue
 from comity.units import SECOND_NS
 
 
+@pytest.mark.slow
 def test_leader_is_kept_while_its_turn_reports_progress_and_replaced_once_that_stops():
     cluster = started(3)
     leader, began_ns = cluster.elect(), cluster.now_ns

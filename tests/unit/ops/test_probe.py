@@ -84,6 +84,7 @@ def test_stale_reads_are_detected_and_history_is_saved(pool: ThreadPoolExecutor,
     assert probe.max_staleness_ms > 0
 
 
+@pytest.mark.slow
 def test_interrupted_probe_leaves_no_partial_history(pool, tmp_path, monkeypatch) -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt

@@ -156,6 +156,7 @@ def test_idle_rate_still_checks_each_of_many_keyspaces_regularly(cluster):
     assert sorted(cluster.bursts) == cluster.keyspaces
 
 
+@pytest.mark.slow
 def test_refresh_follows_added_and_replaced_members(cluster):
     cluster.start()
     cluster.add_node(4)

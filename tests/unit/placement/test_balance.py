@@ -151,6 +151,7 @@ def test_node_with_a_third_of_the_speed_gets_a_third_of_the_work(nodes: int, rep
     assert max(busy.values()) < 1.2 * min(busy.values())
 
 
+@pytest.mark.slow
 def test_load_noise_causes_no_moves_once_balanced() -> None:
     speeds = {1: 1.0, 2: 1.0, 3: 1.0, 4: 1 / 3}
     rng = random.Random(7)

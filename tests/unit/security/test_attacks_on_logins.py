@@ -101,6 +101,7 @@ def test_large_request_behind_a_login_is_served_only_if_that_succeeds(
     assert closed.is_closed(1, connection) == (password == "wrong")
 
 
+@pytest.mark.slow
 def test_connection_that_never_logs_in_is_closed(closed: AclCluster) -> None:
     """Clients open connections and never log in."""
     connections = [closed.connect(2) for _ in range(50)]

@@ -40,6 +40,7 @@ def peer_rejection(node: TlsNode, client_cert: tuple[str, str] | None, hello: He
     return decode_rejection(frames[0]) if frames else "silence"
 
 
+@pytest.mark.slow
 def test_client_with_password_is_served(node: TlsNode) -> None:
     with node.connect(node.node.redis_port) as connection:
         assert answer(connection, login(node), ("PING",)).startswith(b"+OK\r\n")
@@ -248,6 +249,7 @@ def test_encrypted_node_writes_no_plaintext_to_disk(tmp_path: Path) -> None:
     assert not [path for path in files if node.password.encode() in path.read_bytes()]
 
 
+@pytest.mark.slow
 def test_tls_works_without_a_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     with running_tls_node(tmp_path) as node, node.connect(node.node.redis_port) as connection:

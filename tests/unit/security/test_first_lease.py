@@ -4,6 +4,7 @@ import pytest
 from tests.support.acl_cluster import AclCluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [(2,), (1, 2, 3)], ids=["one", "all"])
 def test_node_serves_as_soon_as_it_is_ready(restarted):
     cluster = AclCluster()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.acl_cluster import AclCluster
 
 
+@pytest.mark.slow
 def test_starting_node_asks_an_unknown_user_to_retry() -> None:
     cluster = AclCluster()
     cluster.kill(3)

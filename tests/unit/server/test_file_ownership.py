@@ -35,6 +35,7 @@ def renew_and_revoke(directory: Path) -> Callable[[], object]:
     return lambda: (pki.renew(100_000), pki.issue_node(2, ["localhost"]), pki.revoke("node 1"))
 
 
+@pytest.mark.slow_after_first
 @as_root
 @pytest.mark.parametrize("prepare", [rotate_data_key, renew_and_revoke])
 def test_root_leaves_the_files_of_a_service_to_the_service(tmp_path, monkeypatch, prepare):

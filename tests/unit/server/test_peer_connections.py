@@ -385,6 +385,7 @@ def test_messages_queued_behind_large_one_are_dropped_over_buffer_limit(
     run(body)
 
 
+@pytest.mark.slow
 def test_reconnect_backs_off_when_peer_closes_every_connection() -> None:
     async def body() -> None:
         dialled = 0

@@ -92,6 +92,7 @@ def test_silent_address_is_skipped_and_does_not_count_as_refused() -> None:
         asyncio.run(dialing.connect_to_any(["closed", "silent"], connect, 0.01))
 
 
+@pytest.mark.slow
 def test_async_client_connects_after_a_slow_lookup() -> None:
     async def body() -> None:
         received = bytearray()

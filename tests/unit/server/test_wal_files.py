@@ -227,6 +227,7 @@ def test_repeated_extend_preallocates_once(tmp_path: Path) -> None:
     assert (tmp_path / "1.wal").stat().st_size == 2 * PREALLOCATE_BYTES
 
 
+@pytest.mark.slow
 def test_preallocation_uses_fallocate_only_after_large_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -106,7 +106,7 @@ def test_returning_async_replica_progresses_after_losing_acknowledged_writes(see
     assert result.violation is None
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["primary-backup-async", "gossip", "quorum", "chain-registers"])
 def test_simulation_of_any_protocol_can_be_recorded(protocol: str) -> None:
     assert protocol in {*TRIALS, *VARIANTS}

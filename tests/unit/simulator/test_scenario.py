@@ -63,6 +63,7 @@ def test_frame_latency_follows_topology() -> None:
     assert min(each.arrival_ns - each.sent_ns for each in over_the_ocean) // 1_000_000 == 43
 
 
+@pytest.mark.slow
 def test_example_schedule_fails_only_with_its_mutant() -> None:
     options = ScenarioOptions(schedule=str(CASES / "new-then-old.story"))
     case = options.apply_to(Plan(protocol="abd", source=saved_case(ABD).source, nodes=0)).case(7)

@@ -150,6 +150,7 @@ def test_client_that_keeps_sending_stays_connected(layout, delay_ms):
     assert [(each.receive(0), is_closed(each)) for each in clients] == [([*range(1, 9)], False)] * 3
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("ending", ["recovery", "departure", "limit"])
 def test_pipeline_waits_for_its_only_unavailable_shard(ending):
     cluster = waiting_cluster("CONFIG SET comity-balance no", "KEYSPACE CREATE k REPLICAS 1")
@@ -272,7 +273,7 @@ def random_push(rng, key, number):
     )
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_partitions_never_repeat_or_reorder_writes(seed):
     rng = random.Random(seed)

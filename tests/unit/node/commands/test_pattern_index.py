@@ -1,5 +1,6 @@
 """The index of patterns finds what trying every pattern finds."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -11,6 +12,7 @@ def names(alphabet):
     return st.lists(st.text(alphabet, max_size=4).map(str.encode), max_size=40)
 
 
+@pytest.mark.slow
 @given(names("ab*?[]\\"), names("ab]\\"))
 def test_index_agrees_with_trying_every_pattern(toggled, channels):
     index, patterns = PatternIndex(), []

@@ -113,6 +113,7 @@ def test_block_ends_open_transactions_and_blocked_consumers_but_not_expiry():
     )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("disconnects", [False, True])
 @pytest.mark.parametrize("write", ["SET slow:k 1", "MSET k 1 slow:k 1", ("FCALL", "f", 1, "slow:k")])
 def test_block_waits_for_a_write_in_flight(write, disconnects):
@@ -357,6 +358,7 @@ def test_standby_is_promoted_while_a_node_is_down():
     assert admin.pipeline("COMITY.WRITES PROMOTE", "SET k 1") == [OK, OK]
 
 
+@pytest.mark.slow
 def test_block_waits_for_a_departed_client_whose_deadline_has_restarted():
     admin = with_keyspaces(slow="REPLICAS 3")
     cluster, writer = admin.cluster, Client(admin.cluster, other_node(admin))

@@ -40,6 +40,7 @@ def fill_wal(cluster: Cluster, prefix: str = "") -> None:
     cluster.run(400)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", MODES)
 def test_dropped_keyspace_pins_no_wal_segment(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)
@@ -251,6 +252,7 @@ def test_consistency_change_is_acknowledged_once_every_node_uses_it() -> None:
     assert all(host.router.by_name[b"k"].level == "linearizable" for host in cluster.hosts.values())
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_reducing_replicas_removes_dead_nodes_first(kind: str) -> None:
     cluster = Cluster(3)

@@ -38,6 +38,7 @@ class SlowCluster(Cluster):
         return [row.split()[-1] for row in rows if b"k" in row.split()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2])
 def test_create_and_drop_outwait_a_short_stall(node: int) -> None:
     cluster = SlowCluster()
@@ -69,6 +70,7 @@ def test_long_creation_continues_in_the_background(is_node_down: bool, within_ms
     assert set(cluster.states()) == {b"creating"}
 
 
+@pytest.mark.slow
 def test_keyspace_is_not_reopened_after_its_drop_is_acknowledged() -> None:
     cluster = SlowCluster()
     assert cluster.call(1, CREATE, within_ms=1000) == cluster.call(1, ("SET", "k:a", "old")) == OK

@@ -55,6 +55,7 @@ class NamedDisks(Cluster):
         return before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("formats", [SUPPORTED, FORMAT_7], ids=["finalized", "not finalized"])
 def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_directory(formats):
     cluster = started(

@@ -204,6 +204,7 @@ def test_node_removed_while_down_learns_of_it_and_can_be_added_again() -> None:
     assert cluster.call(gone, ("SET", "a", 1), within_ms=1000) == OK
 
 
+@pytest.mark.slow
 def test_node_id_with_an_empty_data_directory_cannot_be_added_again() -> None:
     cluster = Cluster(3)
     cluster.elect()

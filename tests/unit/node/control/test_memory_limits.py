@@ -83,6 +83,7 @@ def test_maxmemory_of_default_applies_after_default_is_sharded():
     assert 16 <= db("DBSIZE") <= 19
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["gossip", "quorum", "paxos"])
 def test_leaderless_eviction_continues_with_a_replica_down_and_keeps_the_newest_keys(mode):
     db = cache(mode, 1)

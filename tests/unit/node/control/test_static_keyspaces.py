@@ -268,7 +268,7 @@ def test_keyspace_configured_twice_is_rejected() -> None:
         )
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", range(0, 60, 4))
 def test_each_keyspace_is_created_once_whenever_the_leader_crashes(after_ms: int) -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))

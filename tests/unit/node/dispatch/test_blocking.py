@@ -222,6 +222,7 @@ def test_blocking_works_in_paxos_and_chain_keyspaces(replication: str) -> None:
     assert found == [reply("q:l", str(number)) for number in range(1, 5)]
 
 
+@pytest.mark.slow
 def test_large_entries_at_the_ends_of_streams_hide_no_new_ones(cluster: Cluster) -> None:
     for key in "abc":
         cluster.call(1, ("XADD", key, "1-1", "f", "x" * 5_000_000), within_ms=500)

@@ -61,6 +61,7 @@ def test_command_waits_quietly_across_shards_and_wakes_at_once(sharded, node, fi
     assert sharded.write(f"EXISTS {key};EXISTS {{c}}") == [command[0] == "X", "KEY" in command]
 
 
+@pytest.mark.slow_after_first
 @at_any_node
 def test_earlier_keys_have_priority(sharded, node):
     worker = sharded.worker(node, "BLPOP {a} {b} {c} 0")
@@ -86,6 +87,7 @@ def test_invalid_command_fails_across_shards(sharded, node, command, error):
     assert sharded.worker(node, command).receive()[0].startswith(error)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", ["BRPOP {a} {b} 0", "BLMOVE {b} {c} LEFT LEFT 0"])
 def test_competing_workers_get_each_job_once(sharded, command):
     random, jobs = Random(1), [b"%02d" % at for at in range(12)]
@@ -126,6 +128,7 @@ def test_job_that_moves_between_shards_during_a_peek_is_found():
     assert has_job(worker.receive())
 
 
+@pytest.mark.slow
 def test_clients_stay_blocked_through_a_reshard():
     cluster, names = Queues(), count()
     workers = {
@@ -152,6 +155,7 @@ def test_push_that_overtakes_a_message_wakes_the_client(kind):
     assert has_job(worker.receive(within_ms=20))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("fault", ["lost notice", "killed", "frozen"])
 def test_subscription_outlives_its_replica(fault):
     cluster = Queues(deadline_ms=5000)
@@ -168,6 +172,7 @@ def test_subscription_outlives_its_replica(fault):
     assert has_job(worker.receive())
 
 
+@pytest.mark.slow_after_first
 @at_any_node
 @pytest.mark.parametrize("is_half_closed", [False, True])
 def test_job_that_is_pushed_after_a_worker_has_left_stays(node, is_half_closed):
@@ -218,7 +223,7 @@ def popping_in_an_outage(node, shards=1):
     return cluster, worker
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("node", ["leader", "follower", "no replica"])
 def test_pop_that_may_be_in_the_log_waits_for_its_outcome(node, shards):
@@ -256,6 +261,7 @@ def test_pop_is_not_resent_after_its_client_has_left():
     assert host.router.replicas[cluster.group("q:a").number].idle
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("shards", [1, 3])
 def test_waiters_with_nothing_in_the_log_get_clusterdown(shards):
     cluster = Queues(shards)

@@ -80,6 +80,7 @@ def test_many_clients_whose_attempts_fail_at_once_get_one_error_each(monkeypatch
         assert cluster.received(1, client.connection) == OVERLOADED
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("has_replica", [True, False])
 @pytest.mark.parametrize(
     ("command", "single", "write"),
@@ -107,6 +108,7 @@ def test_wrong_type_of_another_key_is_reported_once_there_is_data(has_replica, c
     assert has_data(second.receive())
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "change",
     [

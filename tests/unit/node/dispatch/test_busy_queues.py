@@ -176,6 +176,7 @@ def replies_to(cluster, client):
     return parse_replies(cluster.received(client.node, client.connection), error=str)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2])
 def test_returning_workers_are_served_in_arrival_order(node):
     cluster, rng, taken = DistantCluster(), random.Random(node), 0

@@ -114,6 +114,7 @@ def test_login_that_is_refused_for_load_closes_the_connection(login, monkeypatch
     assert admin("GET k") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("users", "database", "keys"), [(False, 0, "k"), (True, 0, "k"), (False, 1, "k"), (False, 0, "k wide:k")]
 )
@@ -140,6 +141,7 @@ def test_exec_after_a_watch_that_was_skipped_for_lack_of_memory_does_not_commit(
     assert client("GET k") is None
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("remedy", "reply"), [("WATCH k", [OK]), ("UNWATCH", [OK]), ("WATCH other", None)])
 def test_failed_watch_must_be_repeated_or_withdrawn(remedy, reply):
     cluster, _, client = cluster_with_follower()

@@ -54,6 +54,7 @@ def test_flushall_in_a_transaction_covers_a_database_that_the_node_has_not_heard
     assert writer("EXISTS k") == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("known_database", [0, 2])
 def test_flushall_in_a_script_covers_a_database_that_the_node_has_not_heard_of(

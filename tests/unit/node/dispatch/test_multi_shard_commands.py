@@ -182,6 +182,7 @@ def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> N
     assert cluster.received(2, connection) == counted + rest
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
 def test_pipelined_reads_go_to_all_shards_in_parallel_and_reply_in_order(kind: str) -> None:
     cluster = sharded(kind)

@@ -40,6 +40,7 @@ def migrate(cluster: Cluster, mode: str) -> None:
     assert call(cluster, 1, "KEYSPACE", "LIST")[1][:2] == [b"k", mode.encode()]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_created(mode: str) -> None:
     cluster = with_long_key(mode, replicas=2)
@@ -82,6 +83,7 @@ def test_a_string_over_the_gossip_limit_survives_a_migration_into_gossip() -> No
     assert call(cluster, 2, "STRLEN", "k:large") == (5 << 20) + 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_a_long_key_is_in_a_backup(mode: str) -> None:
     backup = BackupHarness(with_long_key(mode))

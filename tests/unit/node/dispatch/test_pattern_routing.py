@@ -35,6 +35,7 @@ def expected_keys(name: str) -> list[bytes]:
     return sorted(b"%s:%d" % (name.encode(), number) for number in range(28))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("name", [*MODES, "two"])
 def test_keys_with_a_keyspace_prefix_lists_that_keyspace_on_every_node(

@@ -31,7 +31,7 @@ def replies_to(commands, pipelined):
     return client.pipeline(*commands) if pipelined else list(map(client, commands))
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("lock", LOCKS_K)
 @pytest.mark.parametrize("request_text", REQUESTS)
 def test_commands_behind_a_retried_request_run_after_it(lock, request_text):

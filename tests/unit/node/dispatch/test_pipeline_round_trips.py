@@ -140,6 +140,7 @@ def test_generated_pipelines_equal_their_commands_sent_one_by_one(shards):
             assert found == expected, seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 4])
 def test_long_script_leaves_its_pipeline_and_everything_runs_once(shards):
     client = new_client(shards)

@@ -64,6 +64,7 @@ def test_park_timeout_does_not_overtake_the_executed_start_of_a_proxied_pipeline
     assert client.receive()[0] == 11
 
 
+@pytest.mark.slow
 def test_cross_shard_command_behind_a_rerouted_one_is_executed_once(monkeypatch):
     cluster = settled_cluster(Cluster(3))
     client, admin = Client(cluster), Client(cluster, 2)
@@ -89,6 +90,7 @@ def test_cross_shard_command_behind_a_rerouted_one_is_executed_once(monkeypatch)
     assert (replies[:3], admin("LRANGE new:{x}to 0 -1")) == ([None, b"a", 1], [b"a"])
 
 
+@pytest.mark.slow
 def test_oversized_byzantine_command_is_rejected_after_the_earlier_writes():
     cluster = ByzantineCluster(open_=True)
     cluster.run(1000)

@@ -56,6 +56,7 @@ def cluster():
     return cluster_with_keys(KEYSPACES)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("pattern", ["*", *(f"{name}:*" for name in KEYSPACES)])
 def test_scan_with_short_cursors_returns_each_key_once(cluster, pattern):
     expected = sorted(call(cluster, "KEYS", pattern))

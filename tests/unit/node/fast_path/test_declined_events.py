@@ -370,6 +370,7 @@ def test_deposed_leader_takes_no_step_for_a_command(cluster, monkeypatch, comman
     assert {peer for peer, _ in output.frames} <= {cluster.follower.config.node}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("path", "value", "is_entering"),
     [

@@ -72,7 +72,7 @@ class Cache(Cluster):
         return self.run_all(node, ("KEYS", "c:hot*")).count(b"hot")
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "definition", ["", *(pytest.param(each, marks=pytest.mark.slow) for each in ("SHARDS 2", "REPLICAS 2"))]
 )
@@ -92,6 +92,7 @@ def test_keys_that_are_only_inspected_are_evicted():
     assert Cache().hot_keys_left([[("TTL", key) for key in HOT]]) == 0
 
 
+@pytest.mark.slow
 def test_stream_whose_last_write_is_hidden_from_watch_is_evicted():
     cache = Cache()
     cache.run_all(1, ("XADD", "c:stream", "*", "field", VALUE))
@@ -110,6 +111,7 @@ def test_new_leader_knows_the_reads_that_the_old_one_served():
     assert cache.hot_keys_left([]) == len(HOT)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("policy", "newest", "expected"),
     [

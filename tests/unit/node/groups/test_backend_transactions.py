@@ -78,6 +78,7 @@ def test_transactions_scripts_and_commands_on_several_keys_work(cluster: Backend
     )
 
 
+@pytest.mark.slow_after_first
 @NODES_WITH_AND_WITHOUT_REPLICA
 @pytest.mark.parametrize(
     ("before", "between", "is_aborted"),
@@ -122,6 +123,7 @@ def test_commit_checks_what_was_only_read(
     assert len(commits) == 3
 
 
+@pytest.mark.slow_after_first
 @NODES_WITH_AND_WITHOUT_REPLICA
 @pytest.mark.parametrize(("max_rows", "commit_count"), [(400, 1), (10, 20)])
 def test_pipelined_scripts_share_a_commit_if_it_fits(node: int, max_rows: int, commit_count: int) -> None:
@@ -275,6 +277,7 @@ def test_value_of_an_earlier_release_is_divided_by_its_first_change(cluster: Bac
     assert pipe(cluster, "LRANGE far:q 0 -1", node=2).splitlines()[2::2] == push[3:]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "removal", ["SET far:q text", "DEL far:q", "RENAME far:text far:q", "PEXPIRE far:q 1"]
 )

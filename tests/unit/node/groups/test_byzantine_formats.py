@@ -56,6 +56,7 @@ def request_of_node_4(kind: int, payload: bytes) -> Request:
     return replace(request, signature=sign(signing_key_of(4), request.digest(bytes(32))))
 
 
+@pytest.mark.slow
 def test_amendment_raises_the_format_on_all_replicas_and_replay_keeps_earlier_results() -> None:
     cluster = ByzantineCluster()
     assert cluster.order("SET vault:a 1", "SET vault:a 3 IFEQ 1") == b"+OK\r\n" + SYNTAX_ERROR
@@ -87,6 +88,7 @@ def test_replica_that_missed_the_change_catches_up_with_its_old_charter_file(wri
     assert cluster.log(4).digest() == cluster.log(2).digest()
 
 
+@pytest.mark.slow
 def test_replica_that_cannot_read_the_format_stops_until_it_is_upgraded() -> None:
     cluster = ByzantineCluster(formats=Formats(1, NEWEST - 1))
     cluster.order("SET vault:a 1")

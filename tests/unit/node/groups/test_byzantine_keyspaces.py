@@ -69,6 +69,7 @@ def test_command_larger_than_a_block_is_rejected_and_blocks_nothing() -> None:
     assert cluster.call(1, ("SET", "vault:a", bytes(3 << 20))) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_request_of_an_unknown_or_removed_client_is_not_executed() -> None:
     cluster = ByzantineCluster()
     assert cluster.order("SET vault:a 1", asking=cluster.session(b"s", signing_key_of("stranger"))) is None

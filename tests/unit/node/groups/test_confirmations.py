@@ -47,6 +47,7 @@ class ShardedCluster(Cluster):
         return [peer for peer, body in queries if messages.decode(TermQuery, body).terms]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("count", [1, 3, 5])
 def test_reads_of_all_shards_ask_one_majority_once_and_wake_no_shard(count):
     cluster = ShardedCluster(count)
@@ -110,6 +111,7 @@ def test_refused_reads_make_no_other_shard_linger():
     assert cluster.call(2, ("GET", other), within_ms=0) == MISSING
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_link_down", [False, True])
 def test_follower_that_reaches_only_its_leader_reads_through_it(is_link_down):
     cluster = ShardedCluster(5)

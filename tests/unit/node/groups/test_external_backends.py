@@ -40,6 +40,7 @@ def cluster(request: pytest.FixtureRequest) -> BackendCluster:
     return cluster
 
 
+@pytest.mark.slow_after_first
 def test_write_delayed_past_the_cutover_executes_at_the_new_location(cluster: BackendCluster) -> None:
     connection, cluster.delayed = cluster.connect(3), []
     cluster.send(3, connection, ("SET", "far:a", "late"))
@@ -62,6 +63,7 @@ def test_read_does_not_share_a_backend_call_that_began_before_it(cluster: Backen
     assert (cluster.received(3, first), cluster.received(3, second)) == (b"$1\r\n1\r\n", b"$1\r\n2\r\n")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("error", "reported"),
     [
@@ -132,6 +134,7 @@ def test_wiped_backend_is_an_error_and_not_an_empty_keyspace(cluster: BackendClu
     assert (reported["replication"], reported["state"]) == ("engine", "active")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("value", [b"", b"junk", b"\x01" + bytes(16) + b"junk", b"\xee" * 40])
 def test_corrupt_row_returns_an_error_and_can_be_overwritten(cluster: BackendCluster, value: bytes) -> None:
     place = place_of(b"far:a")
@@ -141,6 +144,7 @@ def test_corrupt_row_returns_an_error_and_can_be_overwritten(cluster: BackendClu
     assert cluster.ask("SET far:a 2") == OK
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("roots", "held"),
     [

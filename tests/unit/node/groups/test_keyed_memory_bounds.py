@@ -107,6 +107,7 @@ def test_large_values_created_by_many_clients_are_throttled() -> None:
     check_bounds(cluster)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_repeated_reads_of_a_large_value_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)
@@ -120,6 +121,7 @@ def test_repeated_reads_of_a_large_value_are_throttled(kind: str) -> None:
     check_bounds(cluster)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["paxos", "gossip"])
 def test_small_updates_of_a_large_value_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)
@@ -130,6 +132,7 @@ def test_small_updates_of_a_large_value_are_throttled(kind: str) -> None:
     check_bounds(cluster)
 
 
+@pytest.mark.slow
 def test_replication_messages_of_one_turn_are_split_at_the_frame_limit() -> None:
     bounds = NodeLimits(frame_bytes=1 << 20)
     cluster = cluster_with("quorum", bounds=bounds)
@@ -142,6 +145,7 @@ def test_replication_messages_of_one_turn_are_split_at_the_frame_limit() -> None
     assert cluster.largest["frame"] <= 1 << 20
 
 
+@pytest.mark.slow
 def test_reads_of_large_remote_values_succeed_or_get_tryagain() -> None:
     """The sizes are unknown until the values arrive, so excess reads are rejected without effect."""
     cluster = cluster_with("quorum", "OPTION", "n", "1", nodes=3)
@@ -168,6 +172,7 @@ def test_oversized_mget_is_rejected_before_its_reply_is_built() -> None:
     check_bounds(cluster, command_bytes=30 * VALUE)
 
 
+@pytest.mark.slow
 def test_throttled_command_that_times_out_is_a_definite_failure() -> None:
     cluster = cluster_with("paxos", bounds=NodeLimits(register_bytes=1))
     cluster.cut = {(1, 2), (1, 3), (2, 1), (3, 1)}

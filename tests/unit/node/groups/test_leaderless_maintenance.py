@@ -47,7 +47,7 @@ def test_expired_keys_are_reclaimed_unread_after_a_restart_and_other_keys_stay(m
         nodes.until(lambda: sum(name[:1] == b"k" for _, name, _ in cells.peek_walk()) == 2)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_keys_that_alter_brought_are_reclaimed(mode):
     nodes = Nodes("gossip" if mode == "paxos" else "paxos")
@@ -72,7 +72,7 @@ def test_expired_hash_fields_are_reclaimed_in_paxos():
     assert nodes.ask(2, "HSET", "k:some", "d", "new") == 1
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_a_replica_that_missed_a_newer_write_does_not_delete_it(mode):
     nodes = Nodes(mode)
@@ -105,6 +105,7 @@ def test_reclaiming_in_quorum_does_not_bring_back_an_older_value(options):
     assert nodes.ask(3, "GET", "k:0") is None
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_one_clock_that_is_a_day_ahead_reclaims_nothing(mode, monkeypatch):
     monkeypatch.setattr(
@@ -164,6 +165,7 @@ def test_no_new_message_is_sent_before_the_upgrade_is_finalized():
 # -- listing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_a_node_that_was_down_lists_the_current_keys(mode, monkeypatch):
     monkeypatch.setattr(key_walks, "PAGE_RECORDS", 8)
@@ -187,6 +189,7 @@ def test_a_quorum_keyspace_with_fewer_copies_than_nodes_lists_all_keys():
     assert [nodes.scan(node) for node in (1, 2, 3)] == [names(range(20))] * 3
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_a_node_that_has_just_joined_lists_all_keys(mode):
     nodes = Nodes(mode)
@@ -216,6 +219,7 @@ def test_scan_filters_by_type(mode):
     assert [nodes.scan(1, "TYPE", name) for name in ("string", "hash", "set")] == [[b"k:0"], [b"k:1"], []]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_flushall_at_a_node_that_was_down_empties_only_the_default_keyspace(mode):
     nodes = Nodes(mode)
@@ -228,6 +232,7 @@ def test_flushall_at_a_node_that_was_down_empties_only_the_default_keyspace(mode
     assert sorted(nodes.ask(3, "KEYS", "*")) == names(range(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_a_sharded_keyspace_lists_and_reclaims_at_a_node_that_was_down(mode):
     nodes = Nodes(mode, "SHARDS", 2)

@@ -50,6 +50,7 @@ def test_pipeline_replies_as_if_its_commands_were_sent_one_by_one(mode: str) -> 
             assert cluster.received(node, connection) == expected, (level, node)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 3])
 @pytest.mark.parametrize(
     ("mode", "level", "started"),
@@ -67,6 +68,7 @@ def test_write_waits_for_earlier_keys_unless_eventual(mode: str, level: str, sta
     assert cluster.received(node, connection) == OK * 4
 
 
+@pytest.mark.slow
 def test_eventual_gossip_read_stays_behind_a_write_that_waits_for_its_session() -> None:
     cluster = cluster_with("gossip")
     cluster.cut = {(1, 2), (2, 1)}

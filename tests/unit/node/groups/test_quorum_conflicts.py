@@ -340,6 +340,7 @@ def test_backup_reports_siblings_before_the_upgrade_and_copies_them_after_it(tmp
     assert len(backup.image(points[-1]).siblings_of("k")[b"k:a"]) == 2
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "options", "warns"),
     [

@@ -74,6 +74,7 @@ def test_stopping_node_first_sends_its_publications() -> None:
     assert len(cluster.received(2, subscriber)) > MB
 
 
+@pytest.mark.slow
 def test_write_block_waits_for_a_proxied_write_that_timed_out_in_the_queue() -> None:
     cluster = with_keyspaces_on_node_1()
     cluster.free_ns[2, 1] = cluster.now_ns + 6 * SECOND_NS  # The link stalls, but stays open.

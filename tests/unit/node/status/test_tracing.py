@@ -81,6 +81,7 @@ def test_proxied_cross_shard_transaction_forms_one_span_tree(cluster: Cluster) -
     assert {step["node"] for step in steps if step["name"] == "WAL write"} == replica_nodes
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("replication", ["quorum", "paxos", "gossip", "chain", "primary-backup"])
 def test_every_replication_mode_is_traced_and_leaves_no_open_span(cluster: Cluster, replication: str) -> None:
     create(cluster, "k", "REPLICATION", replication)

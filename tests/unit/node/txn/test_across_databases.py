@@ -192,6 +192,7 @@ def test_copy_names_its_target_database_in_any_pipeline(cluster, client):
     assert (get(cluster, 0, "b"), get(cluster, 2)) == (b"v", b"w")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "error"),
     [
@@ -241,6 +242,7 @@ def test_select_of_a_script_in_a_transaction_ends_with_the_script(cluster, clien
     assert (get(cluster, 0), get(cluster, 1)) == (b"zero", b"one")
 
 
+@pytest.mark.slow
 def test_long_script_selects_a_database(cluster, client):
     text = "for i = 1, 5000000 do end redis.call('SELECT', 1) return redis.call('INCR', 'k')"
     assert evaluate(client, text) == 1
@@ -278,6 +280,7 @@ def test_leaderless_database_rejects_transfers_transactions_and_swaps():
     assert client("GET k") == b"v"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("text", "replies", "sizes"),
     [

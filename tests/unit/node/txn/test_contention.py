@@ -66,12 +66,13 @@ class Load:
         return took_ms
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", [SCRIPT, UNDECLARED, MULTI], ids=["script", "undeclared", "multi"])
 def test_distant_nodes_take_turns(commands):
     assert Load(sharded(30), [(1 + number % 4, commands) for number in range(16)]).finish() < 4000
 
 
+@pytest.mark.slow
 def test_time_in_an_advancing_queue_does_not_count():
     cluster = sharded(30, bounds=NodeLimits(request_deadline_ns=1500 * MILLISECOND_NS))
     assert Client(cluster)("CONFIG SET notify-keyspace-events KA") == OK  # The scripts run one by one.
@@ -82,6 +83,7 @@ def test_time_in_an_advancing_queue_does_not_count():
     assert load.finish() > 1500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, GATEWAY])
 def test_script_is_not_starved_by_ordinary_writes(node):
     cluster = sharded(10)
@@ -93,6 +95,7 @@ def test_script_is_not_starved_by_ordinary_writes(node):
     assert not any(host.context.script_rejections for host in cluster.hosts.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, GATEWAY])
 def test_scripts_on_the_same_keys_share_a_commit_but_not_their_failures(node):
     cluster = sharded()
@@ -110,6 +113,7 @@ def test_scripts_on_the_same_keys_share_a_commit_but_not_their_failures(node):
         assert (first, last) == ([first[1]] * 4, [first[1] + 1] * 4)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, GATEWAY])
 @pytest.mark.parametrize(
     "step", ["redis.call('HINCRBY', KEYS[1], i, 1)", "redis.call('HGET', KEYS[1], i) + 1"]

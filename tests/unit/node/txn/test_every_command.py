@@ -104,7 +104,7 @@ def outcome(client, words, pipeline):
     return replies, client(["EVAL", DUMP, len(keys), *keys])
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "way"),
     [

@@ -173,6 +173,7 @@ def unfit_hosts() -> Iterator[tuple[HostFacts | None, str]]:
         yield replace(BLANK, node=replace(BLANK.node, **facts)), reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("facts", "reason"), list(unfit_hosts()))
 def test_unfit_host_is_refused_by_every_task_that_takes_one(world: World, facts, reason: str) -> None:
     world.hosts[4] = facts
@@ -182,6 +183,7 @@ def test_unfit_host_is_refused_by_every_task_that_takes_one(world: World, facts,
     assert reason in world.refusal(plan_replace, 3, FOURTH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "port", [("10.0.0.4", 6379), ("10.0.0.4", 6479), ("10.0.0.4", 6579), ("10.0.0.2", 6479)]
 )
@@ -190,6 +192,7 @@ def test_blocked_port_is_named(world: World, port: tuple[str, int]) -> None:
     assert f"cannot reach {port[0]}:{port[1]}" in world.refusal(plan_add, FOURTH)
 
 
+@pytest.mark.slow
 def test_login_that_leads_to_another_node_is_refused(world: World) -> None:
     world.down.add(3)
     world.hosts[3] = world.hosts[2]
@@ -198,6 +201,7 @@ def test_login_that_leads_to_another_node_is_refused(world: World) -> None:
     assert "is node 2, not node 3" in world.refusal(plan_renew, 400)
 
 
+@pytest.mark.slow
 def test_install_warns_of_two_nodes_and_rejects_a_shared_host(world: World) -> None:
     new = world.path.with_name("new")
     assert "either" in world.plan(plan_install, [FOURTH, NewHost.parse("10.0.0.5")], path=new).warnings[0]
@@ -205,6 +209,7 @@ def test_install_warns_of_two_nodes_and_rejects_a_shared_host(world: World) -> N
     assert "belongs to the cluster" in world.refusal(plan_install, [FOURTH])
 
 
+@pytest.mark.slow
 def test_install_starts_a_node_without_data_only_while_it_is_unfinished(world: World) -> None:
     assert "install and start" not in world.steps(plan_install, [])
     world.hosts[3] = BLANK
@@ -213,6 +218,7 @@ def test_install_starts_a_node_without_data_only_while_it_is_unfinished(world: W
     assert world.steps(plan_install, []).count("install and start node") == 1
 
 
+@pytest.mark.slow
 def test_unfinished_install_does_not_start_a_node_that_has_lost_its_data(world: World, monkeypatch) -> None:
     monkeypatch.setattr(Host, "install", lambda *_, **__: "")
     monkeypatch.setattr(Deployment, "lock", lambda _: None)
@@ -227,6 +233,7 @@ def test_unfinished_install_does_not_start_a_node_that_has_lost_its_data(world: 
     assert "comity deploy rebuild 2" in world.refusal(plan_install, [])
 
 
+@pytest.mark.slow
 def test_install_asks_before_it_starts_an_earlier_cluster_empty(world: World) -> None:
     world.hosts |= dict.fromkeys((1, 2, 3), BLANK)
     assert not world.plan(plan_install, []).losses
@@ -234,6 +241,7 @@ def test_install_asks_before_it_starts_an_earlier_cluster_empty(world: World) ->
     assert "will start empty" in world.plan(plan_install, []).losses[0]
 
 
+@pytest.mark.slow
 def test_no_task_takes_away_the_majority_of_the_cluster_or_of_a_shard(world: World) -> None:
     for down, shard in (({2}, [1, 2, 3]), (set(), [3]), (set(), [1, 3])):
         world.down, world.shards = down, {"orders": {"protocol": "raft", "nodes": shard}}
@@ -241,6 +249,7 @@ def test_no_task_takes_away_the_majority_of_the_cluster_or_of_a_shard(world: Wor
         assert "the cluster needs node 3" in world.refusal(plan_replace, 3, FOURTH)
 
 
+@pytest.mark.slow
 def test_writes_that_only_a_lost_node_may_hold_need_agreement(world: World) -> None:
     world.shards = {"carts": {"protocol": "gossip", "nodes": [1, 2, 3]}}
     assert not world.plan(plan_replace, 3, FOURTH).losses
@@ -251,6 +260,7 @@ def test_writes_that_only_a_lost_node_may_hold_need_agreement(world: World) -> N
             plan.run(print, lambda: False, pytest.fail)
 
 
+@pytest.mark.slow
 def test_rebuild_continues_where_it_was_interrupted(world: World) -> None:
     assert "pass --force" in world.refusal(plan_rebuild, 3)
     world.down = {3, 1003}
@@ -266,6 +276,7 @@ def test_rebuild_continues_where_it_was_interrupted(world: World) -> None:
     assert "add node 2003" in world.steps(plan_rebuild, 3, force=True)
 
 
+@pytest.mark.slow
 def test_replace_continues_where_it_was_interrupted(world: World) -> None:
     assert "add node 4 " in world.steps(plan_replace, 3, FOURTH)
     assert "comity deploy rebuild 3" in world.refusal(plan_replace, 3, NewHost.parse("10.0.0.3"))
@@ -280,12 +291,14 @@ def test_replace_continues_where_it_was_interrupted(world: World) -> None:
     assert "not a member" in world.refusal(plan_replace, 3, NewHost.parse("10.0.0.5"))
 
 
+@pytest.mark.slow
 def test_host_of_a_removed_node_is_reused_under_a_new_id(world: World) -> None:
     world.members["voters"] = [1, 2]
     steps = world.steps(plan_add, NewHost.parse("10.0.0.3"))
     assert steps.startswith("move aside the files of node 3 on 10.0.0.3, which was removed\nadd node 4 ")
 
 
+@pytest.mark.slow
 def test_host_that_is_off_holds_up_neither_a_replacement_nor_a_renewal(world: World) -> None:
     world.down, world.hosts[3] = {3}, None
     assert "stays off" in world.plan(plan_replace, 3, FOURTH).warnings[0]
@@ -296,6 +309,7 @@ def test_host_that_is_off_holds_up_neither_a_replacement_nor_a_renewal(world: Wo
             plan.steps[-1].action()
 
 
+@pytest.mark.slow
 def test_renew_delivers_only_what_a_host_lacks(world: World) -> None:
     assert "deliver" not in world.steps(plan_renew, 30)
     world.pki.issue_node(2, ["10.0.0.2"])
@@ -305,6 +319,7 @@ def test_renew_delivers_only_what_a_host_lacks(world: World) -> None:
     assert world.steps(plan_renew, 30).count("deliver") == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evidence", ["responds", "settings", "revocation"])
 def test_outdated_copy_of_the_directory_is_refused(world: World, monkeypatch, evidence: str) -> None:
     old = shutil.copytree(world.path, world.path.with_name("old"))
@@ -321,6 +336,7 @@ def test_outdated_copy_of_the_directory_is_refused(world: World, monkeypatch, ev
         world.plan(*task)
 
 
+@pytest.mark.slow
 def test_backup_is_removed_from_a_host_of_its_own_when_it_moves(world: World) -> None:
     found = ServiceFacts(installed_id="backup", authority=(world.path / "ca.crt").read_text())
     world.hosts[5] = replace(BLANK, backup=found)
@@ -331,6 +347,7 @@ def test_backup_is_removed_from_a_host_of_its_own_when_it_moves(world: World) ->
         assert sum("10.0.0.5" in step.text for step in plan.steps) == removals
 
 
+@pytest.mark.slow
 def test_interrupted_move_of_the_backup_remembers_its_former_host(world: World, monkeypatch) -> None:
     def begin(chosen: str = "", ssh_user: str = "") -> Plan:
         deployment, plan = Deployment(world.path, print, 1, ssh_user, chosen), Plan("")
@@ -353,6 +370,7 @@ def test_interrupted_move_of_the_backup_remembers_its_former_host(world: World, 
     assert "10.0.0.6" in begin("root@10.0.0.1").warnings[0]
 
 
+@pytest.mark.slow
 def test_install_takes_only_the_wheel_that_a_complete_cluster_has(world: World, monkeypatch) -> None:
     wheel = world.path.with_name("comity-1.0-py3-none-any.whl")
     zipfile.ZipFile(wheel, "w").close()
@@ -371,11 +389,13 @@ def test_install_takes_only_the_wheel_that_a_complete_cluster_has(world: World, 
     assert "does not exist" in world.refusal(plan_install, [], package=wheel.with_name("missing"))
 
 
+@pytest.mark.slow
 def test_removed_node_keeps_running_while_a_shard_needs_it(world: World) -> None:
     world.members["voters"], world.shards = [1, 2], {"orders": {"protocol": "raft", "nodes": [3]}}
     assert "the cluster needs node 3" in world.refusal(plan_add, NewHost.parse("10.0.0.3"))
 
 
+@pytest.mark.slow
 def test_uninstall_asks_and_leaves_another_cluster_alone(world: World) -> None:
     world.change(2, authority="theirs")
     plan = world.plan(plan_uninstall)
@@ -383,6 +403,7 @@ def test_uninstall_asks_and_leaves_another_cluster_alone(world: World) -> None:
     assert [step.text[:11] for step in plan.steps[:-1]] == ["stop node 1", "stop node 3"]
 
 
+@pytest.mark.slow
 def test_learner_takes_the_vote_of_a_node_in_one_change(world: World) -> None:
     world.members["learners"], world.down = [4], {4}
     assert next_change(world.state(), [4], [3]) == "node 4 has not connected to the leader"
@@ -393,6 +414,7 @@ def test_learner_takes_the_vote_of_a_node_in_one_change(world: World) -> None:
     assert next_change(world.state(), [4]) == {"action": "promote", "node": 4}
 
 
+@pytest.mark.slow
 def test_node_that_was_cut_off_holds_up_no_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     seen = [NodeStatus(node, "", {"ready": node != 3, "groups": {}}) for node in (1, 2, 3)]
     monkeypatch.setattr(Cluster, "_query_members", lambda _: seen)
@@ -401,6 +423,7 @@ def test_node_that_was_cut_off_holds_up_no_wait(world: World, monkeypatch: pytes
     assert not cluster.unsettled(down=[3])
 
 
+@pytest.mark.slow
 def test_leader_is_asked_before_a_node_that_may_be_removed(world: World, monkeypatch) -> None:
     state = ClusterState(NodeStatus(2, "10.0.0.2:6379", {}), {}, [])
     monkeypatch.setattr("comity.ops.deploy.cluster.query_cluster_state", lambda _: state)
@@ -409,12 +432,14 @@ def test_leader_is_asked_before_a_node_that_may_be_removed(world: World, monkeyp
     assert cluster.url.startswith("rediss://10.0.0.2:6379,10.0.0.1:6379,10.0.0.3:6379?")
 
 
+@pytest.mark.slow
 def test_second_task_is_refused_while_the_first_runs(world: World) -> None:
     with Deployment(world.path, print, 1).locked():
         assert "another comity deploy" in world.refusal(plan_renew, 30)
     world.plan(plan_renew, 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", ['"old"', "'old'", '"""\\\n1=a,\\\n2=b"""'])
 def test_members_are_edited_and_nothing_else(world: World, members: str) -> None:
     nodes = [Deployment(world.path, print, 1).node_at(node, f"h{node % 1000}") for node in (1002, 3, 1003)]
@@ -434,6 +459,7 @@ def test_invalid_host_is_rejected(text: str) -> None:
         NewHost.parse(text)
 
 
+@pytest.mark.slow
 def test_text_stays_text_and_secrets_stay_out_of_the_arguments(world: World, monkeypatch) -> None:
     text, calls = "/var/a b'\"$(exit)`exit`%n\\", []
     monkeypatch.setattr(Host, "_execute", lambda _, *call: calls.append(call))
@@ -451,6 +477,7 @@ NEW_HOSTS = [NewHost.parse(f"10.0.0.{host}") for host in (4, 5, 6)]
 SPREAD = {"a": {"protocol": "raft", "nodes": [1, 3, 5]}, "b": {"protocol": "raft", "nodes": [2, 4, 6]}}
 
 
+@pytest.mark.slow
 @two_per_host
 def test_nodes_of_a_host_share_only_their_label(world: World) -> None:
     first, second = (config.load(str(world.path / f"node-{n}/comity.toml"), {}, {}) for n in (3, 4))
@@ -477,6 +504,7 @@ def test_nodes_of_a_host_share_only_their_label(world: World) -> None:
     assert node_settings.additions(text.replace("machine=", "zone=a,machine="), nodes[3]) == ["labels"]
 
 
+@pytest.mark.slow
 @two_per_host
 def test_install_shards_only_a_new_cluster_and_refuses_what_cannot_work(world: World) -> None:
     new = {"path": world.path.with_name("new"), "per_host": 2}
@@ -502,6 +530,7 @@ def test_install_shards_only_a_new_cluster_and_refuses_what_cannot_work(world: W
     assert "cannot reach 10.0.0.5:6480" in world.refusal(plan_install, NEW_HOSTS, **new)
 
 
+@pytest.mark.slow
 @two_per_host
 def test_add_gives_a_host_the_nodes_that_it_lacks(world: World) -> None:
     assert "add node 8 on 10.0.0.4 as a learner, and start it\nlet nodes 7, 8" in world.steps(
@@ -519,6 +548,7 @@ def test_add_gives_a_host_the_nodes_that_it_lacks(world: World) -> None:
     ]
 
 
+@pytest.mark.slow
 @two_per_host
 def test_joining_node_revokes_only_its_predecessor(world: World, monkeypatch) -> None:
     for kind, name in (
@@ -534,6 +564,7 @@ def test_joining_node_revokes_only_its_predecessor(world: World, monkeypatch) ->
     assert sorted(current_hosts(deployment.pki)) == [1, 2, 3, 4, 6, 7]
 
 
+@pytest.mark.slow
 @two_per_host
 def test_replace_takes_a_whole_host_and_only_while_the_others_suffice(world: World) -> None:
     world.shards = SPREAD
@@ -561,6 +592,7 @@ def test_replace_takes_a_whole_host_and_only_while_the_others_suffice(world: Wor
     assert allowed_nodes_after(state, nodes[:2], nodes[2:]) == {"a": {1, 8}, "b": {1, 7, 8}}
 
 
+@pytest.mark.slow
 @two_per_host
 def test_rebuild_stops_only_its_node_and_names_a_neighbour_that_is_down(world: World) -> None:
     world.shards = SPREAD
@@ -573,6 +605,7 @@ def test_rebuild_stops_only_its_node_and_names_a_neighbour_that_is_down(world: W
     assert "comity deploy rebuild 6" in world.plan(plan_rebuild, 5).warnings[0]
 
 
+@pytest.mark.slow
 @two_per_host
 def test_rebuilt_node_votes_only_once_its_machine_is_known(world: World, monkeypatch) -> None:
     monkeypatch.setattr(Cluster, "open_admin_ports", lambda _: None)
@@ -592,6 +625,7 @@ def test_backup_may_not_be_in_the_data_of_any_node(directory: str) -> None:
     assert backup.archive_directory("/var/lib/comity-backup/archive")
 
 
+@pytest.mark.slow
 @two_per_host
 def test_renew_and_uninstall_reach_every_node_and_the_backup_once(world: World) -> None:
     found = ServiceFacts(installed_id="backup", authority=(world.path / "ca.crt").read_text())

@@ -238,6 +238,7 @@ def test_restore_replaces_every_node_of_each_host_and_lets_other_hosts_vote_firs
         assert sorted(current_hosts(PkiDirectory(world.directory))) == [1, 2, 3, 4, 7, 8]
 
 
+@pytest.mark.slow
 def test_backup_that_cannot_be_restored_stops_nothing(world):
     world.is_restorable = False
     with pytest.raises(CommandError, match="segment is missing"):
@@ -246,6 +247,7 @@ def test_backup_that_cannot_be_restored_stops_nothing(world):
     assert list(current_hosts(PkiDirectory(world.directory))) == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_second_restore_needs_other_options_or_again_and_asks(world):
     world.restore()
     assert not world.plan().losses
@@ -253,6 +255,7 @@ def test_second_restore_needs_other_options_or_again_and_asks(world):
     assert world.plan(at="10m ago").losses
 
 
+@pytest.mark.slow
 def test_restore_fails_as_long_as_a_keyspace_is_missing(world, monkeypatch):
     world.restored_keys = {"orders": 1}
     for _ in range(2):
@@ -278,6 +281,7 @@ def test_restore_that_left_the_old_cluster_running_begins_anew(world):
     assert world.plan().steps[0].text.startswith("restore the backup")
 
 
+@pytest.mark.slow
 def test_started_restore_continues_only_with_its_options_and_its_data(world):
     run_until(world.plan(), "let node")
     with pytest.raises(CommandError, match="may have accepted writes"):
@@ -297,6 +301,7 @@ def test_no_task_starts_nodes_in_the_middle_of_a_restore(world, stage):
         assert "restore is unfinished" in result.output, task
 
 
+@pytest.mark.slow
 def test_unfinished_restore_takes_another_target_for_its_backup(world):
     run_until(world.plan(target="file:///srv/taken"), "start a backup")
     with pytest.raises(CommandError, match="needs a new target"):
@@ -307,6 +312,7 @@ def test_unfinished_restore_takes_another_target_for_its_backup(world):
     assert not world.plan(target="file:///srv/new").losses
 
 
+@pytest.mark.slow
 def test_old_record_is_not_taken_for_a_new_restore(world, monkeypatch):
     def wait_a_day() -> None:
         later_s = time.time() + 86_400
@@ -331,6 +337,7 @@ def test_outdated_copy_of_the_directory_stops_nothing(world):
         world.plan(source=TARGET)
 
 
+@pytest.mark.slow
 def test_rebuilt_node_returns_to_its_first_id_and_lost_hosts_must_be_left_out(world):
     pki = PkiDirectory(world.directory)
     pki.issue_node(1001, ["host1"])

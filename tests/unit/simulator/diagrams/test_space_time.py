@@ -42,6 +42,7 @@ def test_recording_does_not_change_result() -> None:
     assert record(case).result == run_case(case)
 
 
+@pytest.mark.slow
 def test_recording_captures_leaders_frames_faults_and_operations(recording: Recording) -> None:
     assert len(recording.leader_spans) >= 2
     assert recording.leader_spans[0].end_ns > 0, "the leader's span ends at its crash"
