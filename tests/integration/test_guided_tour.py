@@ -101,7 +101,7 @@ def test_tour_handles_arbitrary_input_and_stops_its_nodes_on_signal(tmp_path: Pa
         output = ""
         while not re.search("enough.*Enter", output, re.DOTALL) and (line := tour.stdout.readline()):
             output += line
-        port = int(re.findall(r"-p\s(\d+)", output)[0])
+        port = int(re.findall(r"--url\s\S+:(\d+)", output)[0])
         assert bind_error("127.0.0.1", port)
         tour.send_signal(ending)
         status = tour.wait(60)
