@@ -53,16 +53,20 @@ class HotKeys:
         self._previous_window: tuple[dict[DatabaseKey, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""
 
-    def sample(self, connection: Connection, args: list[bytes]) -> None:
-        """Count an access to the first key of a command, and record the key's size if it is large."""
-        args = without_once(args)
-        command = find(args[0])
-        if command is None or not command.first_key or not arity_fits(command, len(args)):
-            return
-        keys = keys_of(command, args)
-        if not keys or is_probe_key(keys[0]) or sender_of(connection, args):
-            return
-        key = connection.database, keys[0]
+    def sample(self, connection: Connection, commands: Sequence[list[bytes]]) -> None:
+        """Count an access to the first key of each command. Measure only one key, because that is a read."""
+        key = None
+        for args in map(without_once, commands):
+            command = find(args[0])
+            if command is None or not command.first_key or not arity_fits(command, len(args)):
+                continue
+            keys = keys_of(command, args)
+            if keys and not (is_probe_key(keys[0]) or sender_of(connection, args)):
+                self._count(key := (connection.database, keys[0]))
+        if key is not None:
+            self._measure(key)
+
+    def _count(self, key: DatabaseKey) -> None:
         self._rotate_window()
         self._samples += 1
         counts = self._counts
@@ -73,6 +77,8 @@ class HotKeys:
             # the new key inherits the lowest count, so a frequent key is never missed.
             rarest = min(counts, key=counts.__getitem__)
             counts[key] = counts.pop(rarest) + 1
+
+    def _measure(self, key: DatabaseKey) -> None:
         size = self.key_size(*key)
         if size >= LARGE_KEY_BYTES:
             self.large_keys[key] = size, self.context.now_ns

@@ -107,8 +107,8 @@ class TraceSampler:
         # Key sampling costs more than a trace, so a higher trace rate does not increase it. It counts
         # commands, not requests, or it would favour one part of a repeated pipeline.
         due, later = divmod(self._commands_since_key_sample + passed, KEY_SAMPLE_INTERVAL)
-        for args in request.commands[-1 - later :: -KEY_SAMPLE_INTERVAL][:due]:
-            self.hot_keys.sample(request.connection, args)
+        if due:
+            self.hot_keys.sample(request.connection, request.commands[-1 - later :: -KEY_SAMPLE_INTERVAL])
         self._commands_since_key_sample = later
         until_trace = one_in - self._commands_since_trace if self._commands_since_trace < one_in else one_in
         self.countdown = min(KEY_SAMPLE_INTERVAL - later, until_trace or KEY_SAMPLE_INTERVAL)
