@@ -16,6 +16,7 @@ if ROOT not in sys.path:
 
 pytest_plugins = [
     "pytester",
+    "tests.cpu_times",
     "tests.forks",
     "tests.isolation",
     "tests.shared_clusters",
