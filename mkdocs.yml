@@ -159,4 +159,5 @@ nav:
       - Life of a command: contributing/life-of-a-command.md
       - Source guide: contributing/source-guide.md
       - Generated operator: contributing/generated-operator.md
+      - Checking the manual: contributing/checking-the-manual.md
       - Design decisions: decisions/README.md
