@@ -10,6 +10,7 @@ import typer
 from comity.cli.options import Address, AsJson, Backend, Jobs, diagram_suffix_check
 from comity.cli.simulate_2pc import TWO_PHASE_MODES, simulate_two_phase
 from comity.cli.simulate_all import simulate_every_mode
+from comity.cli.simulate_conflicts import TWO_PHASE, usage_errors
 from comity.cli.simulate_mutants import hunt_mutants
 from comity.cli.simulate_options import ScenarioOptions
 from comity.cli.simulate_report import Simulations
@@ -163,84 +164,42 @@ def simulate(
     """
     if protocol and not replication and protocol in _mode_names():
         replication, protocol = protocol, ""
-    refused = transactions and replication not in ("", "raft")
-    if transactions:
-        replication = "raft-transactions"
-    simulations = Simulations(replication or "raft", start_seed, jobs, backend, out, not no_shrink, as_json)
+    mode = "raft-transactions" if transactions else replication
+    simulations = Simulations(mode or "raft", start_seed, jobs, backend, out, not no_shrink, as_json)
     simulations.set_scheduler_address(address)
-    if refused:
+    if transactions and replication not in ("", "raft"):
         simulations.usage_error("--transactions uses several replication modes; omit --replication")
+    workloads = {
+        "generated": change_feed or search or generated,
+        "load": load,
+        "crowd": crowd,
+        "bystanders": bystanders,
+    }
+    given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
+    given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}
+    given |= {"--replication": mode, TWO_PHASE: mode in TWO_PHASE_MODES, "byzantine": mode == "byzantine"}
+    given |= {"--protocol": protocol, "--all": everything, "--transactions": transactions, "--mixed": mixed}
+    given |= {"--faults": faults, "--without": without, "--topology": topology, "--schedule": schedule}
+    given |= {"--mutants": mutants, "--mutant": mutant, "--byzantine": byzantine, "--lies": lies}
+    given |= {"--seed": seed is not None, "--replay": replay, "--diagram": diagram, "--history": history}
+    if reason := next(usage_errors(given), None):
+        simulations.usage_error(reason)
     if protocol:
-        if everything or transactions or replication in TWO_PHASE_MODES:
-            simulations.usage_error("--protocol cannot be combined with --all, --transactions or two-phase")
         simulations.source = protocol
-        simulations.protocol = replication or simulations.load_custom_protocol().trials[0]
+        simulations.protocol = mode or simulations.load_custom_protocol().trials[0]
     simulations.scenario = ScenarioOptions(faults, without, topology, schedule)
-    if (chosen := simulations.scenario.arguments) and (
-        mutants or replay is not None or replication in TWO_PHASE_MODES
-    ):
-        simulations.usage_error(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
-    for option, is_chosen in (("--change-feed", change_feed), ("--search", search)):
-        if is_chosen and (mixed or mutant or generated is False):
-            simulations.usage_error(f"{option} cannot be combined with --mixed, --mutant or --no-generated")
-    generated = change_feed or search or generated
-    simulations.mixed, simulations.generated = mixed, generated
-    simulations.feeds, simulations.searches = change_feed, search
-    if load and (generated or mixed):
-        simulations.usage_error("--load cannot be combined with --generated or --mixed")
-    simulations.load = False if load is None and (generated is not None or mixed) else load
-    if crowd and (generated or load or mixed):
-        simulations.usage_error("--crowd cannot be combined with --generated, --load or --mixed")
-    simulations.crowd = False if crowd is None and (generated is not None or mixed) else crowd
-    if bystanders and (generated or load or crowd or mixed):
-        simulations.usage_error(
-            "--bystanders cannot be combined with --generated, --load, --crowd or --mixed"
-        )
-    simulations.bystanders = False if bystanders is None and (generated is not None or mixed) else bystanders
-    parts = {"--load": load, "--crowd": crowd, "--bystanders": bystanders, "--generated": generated}
-    only = next((option for option, is_chosen in parts.items() if is_chosen), "")
-    if only and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
-        simulations.usage_error(f"{only} cannot be combined with --all, --mutants, --replay or two-phase")
-    if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):
-        simulations.usage_error(
-            "--mixed cannot be combined with --mutants, --mutant, --replay, two-phase or byzantine"
-        )
-    if replication in TWO_PHASE_MODES:
-        if everything or mutants or mutant or byzantine or replay is not None or history is not None:
-            simulations.usage_error(f"{replication} supports only --seeds, --seed, --diagram and --json")
-        if diagram is not None and seed is None:
-            simulations.usage_error("--diagram requires --seed")
+    simulations.mixed, simulations.feeds, simulations.searches = mixed, change_feed, search
+    simulations.select_workloads(**workloads)
+    if mode in TWO_PHASE_MODES:
         simulate_two_phase(simulations, seeds, seed, diagram)
     simulations.validate(mutant)
-    if everything and (replication or mutant or seed is not None or replay is not None):
-        simulations.usage_error("--all cannot be combined with --replication, --mutant, --seed or --replay")
-    one = seed is not None or replay is not None
-    if diagram is not None and not one:
-        simulations.usage_error("--diagram requires --seed or --replay")
-    if history is not None and not one:
-        simulations.usage_error("--history requires --seed or --replay")
-    if seed is not None and replay is not None:
-        simulations.usage_error("--seed cannot be combined with --replay")
-    if (byzantine or lies) and (everything or mutants or mutant or replay is not None):
-        simulations.usage_error(
-            "--byzantine and --lies cannot be combined with --all, --mutants, --mutant or --replay"
-        )
     if mutants:
-        if one or mutant:
-            simulations.usage_error("--mutants cannot be combined with --seed, --replay or --mutant")
-        hunt_mutants(simulations, replication)
+        hunt_mutants(simulations, mode)
     if everything:
         simulate_every_mode(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
     plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_byzantine_nodes(plan, byzantine, tuple(filter(None, lies.split(","))))
-    if only and not plan.can_generate:
-        modes = (
-            "raft, chain or primary-backup" if load or crowd or change_feed or search else "a built-in mode"
-        )
-        simulations.usage_error(
-            f"{only} requires {'raft' if bystanders else modes}, and cannot be combined with --mutant, "
-            "--byzantine, --topology or --schedule"
-        )
+    simulations.require_suitable_workload(plan)
     if seed is not None:
         simulations.run_one(simulations.case_to_show(plan, seed), diagram, window, title, history)
     elif replay is not None:

@@ -14,6 +14,7 @@ from rich.console import Console
 
 from comity.chaos import exit_codes
 from comity.cli.progress import pluralize, progress_with_eta, seed_summary
+from comity.cli.simulate_conflicts import either
 from comity.cli.simulate_files import write_case, write_diagram, write_histories
 from comity.cli.simulate_options import ScenarioOptions, confidence_rows
 from comity.parsing import MAX_CASE_BYTES, read_json
@@ -84,14 +85,8 @@ class Simulations:
         self.as_json = as_json
         self.mixed = False
         """Whether --mixed was passed, which runs a rolling upgrade with mixed node versions in every seed."""
-        self.generated: bool | None = None
-        """True for --generated, False for --no-generated, and None if both parts of each seed run."""
-        self.load: bool | None = None
-        """The same for the load workload."""
-        self.crowd: bool | None = None
-        """The same for the crowd workload."""
-        self.bystanders: bool | None = None
-        """The same for the bystander workload."""
+        self.workloads: dict[str, Any] = {}
+        """The value of `Plan` for each workload's option: "no", "also" or "only"."""
         self.feeds = False
         """Whether --change-feed was passed."""
         self.searches = False
@@ -161,6 +156,26 @@ class Simulations:
                 f"{source}protocol {case.protocol} cannot be started (seed {case.seed}): {cause}"
             )
 
+    def select_workloads(self, **options: bool | None) -> None:
+        """Take each workload's option: True to run only it, False to leave it out, or None."""
+        is_narrowed = options["generated"] is not None or self.mixed
+        for name, value in options.items():
+            default = "no" if is_narrowed and name != "generated" else "also"
+            self.workloads[name] = {True: "only", False: "no", None: default}[value]
+
+    def require_suitable_workload(self, plan: Plan) -> None:
+        """Exit with a usage error if the plan cannot run the only workload that was asked for."""
+        from comity.simulator.workload_table import WORKLOADS
+
+        for name, value in self.workloads.items():
+            if value == "only" and not plan.can_generate:
+                suits_all = name == "generated" and not (self.feeds or self.searches)
+                modes = "a built-in mode" if suits_all else either(WORKLOADS[name].protocols)
+                self.usage_error(
+                    f"--{name} requires {modes}, and cannot be combined with --mutant, --byzantine, "
+                    "--topology or --schedule"
+                )
+
     def plan(self, nodes: int, duration_ms: int, rate: int, mutant: str) -> Plan:
         """Return the simulation parameters that all seeds share, with the scenario options applied."""
         from comity.simulator.campaign import Plan
@@ -173,12 +188,9 @@ class Simulations:
             per_second=rate,
             mutant=mutant,
             mixed=self.mixed,
-            generated="also" if self.generated is None else "only" if self.generated else "no",
-            load="also" if self.load is None else "only" if self.load else "no",
-            crowd="also" if self.crowd is None else "only" if self.crowd else "no",
-            bystanders="also" if self.bystanders is None else "only" if self.bystanders else "no",
             feeds=self.feeds,
             searches=self.searches,
+            **self.workloads,
         )
         try:
             return self.scenario.apply_to(plan)
@@ -604,18 +616,16 @@ def _format_case_size(case: Case) -> str:
 
 
 def _rerun_arguments(plan: Plan, seed: int) -> str:
+    from comity.simulator.workload_table import OPTIONS
+
     words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
     words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
     if plan.source:
         words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
-    if plan.load == "only":
-        words.append("--load")
-    elif plan.crowd == "only":
-        words.append("--crowd")
-    elif plan.bystanders == "only":
-        words.append("--bystanders")
+    if alone := [each for each in OPTIONS if each != "generated" and getattr(plan, each) == "only"]:
+        words.append(f"--{alone[0]}")
     elif plan.feeds or plan.searches:
         words += ["--change-feed"] * plan.feeds + ["--search"] * plan.searches
     elif plan.generated != "also":

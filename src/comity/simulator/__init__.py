@@ -6,12 +6,12 @@ random generator or a real disk. From the top layer down (`pyproject.toml` has t
 - `campaign` runs many seeds, optionally restricted to a `scenario`, and reports their `coverage`. `preflight`
   first checks that the protocol starts. `shrinking` minimizes a failing case, which `schedule_text` and
   `diagrams` present. `two_phase` compares two variants of two-phase commit.
-- `generate` derives a case from a seed, and chooses the simulation that runs it.
+- `generate` derives a case from a seed, and runs it. `workload_table` lists the further workloads.
 - Each further workload has its own plan, clients and checks. `rounds` sends random `commands`, and compares
   the replies with the `model` of one Redis server. `modes` checks the guarantees of paxos, quorum, gossip,
   byzantine and engine keyspaces. `load` checks progress on limited hardware. `crowds` brings the shortcuts of
-  a busy node under faults. `bystanders` checks that trouble stays in its shard. The last two are set up by
-  the operator of `operated`.
+  a busy node under faults. `bystanders` checks that trouble stays in its shard. All use the operator of
+  `harness`.
 - `mutants` are deliberate bugs that the checks must find. `plugins` registers external protocols.
 - `simulation` runs the basic clients of `workloads` under `faults`, with optional `scrubs`, and checks their
   histories. `byzantine_simulation` extends it to keyspaces with a charter.

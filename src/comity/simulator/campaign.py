@@ -10,40 +10,28 @@ from typing import Any, Literal
 
 import msgspec
 
-from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
-from comity.simulator.bystanders.plan import bystander_case
 from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
-from comity.simulator.crowds.plan import crowd_case
 from comity.simulator.errors import Violation
 from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
-from comity.simulator.load.plan import load_case
-from comity.simulator.modes.plan import MODES, mode_case
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
-from comity.simulator.rounds.backend_plan import backend_case
-from comity.simulator.rounds.deployments import with_deployment
-from comity.simulator.rounds.plan import (
-    PROTOCOLS,
-    generated_case,
-    with_long_requests,
-    with_slow_hardware,
-    with_suitable_faults,
-)
+from comity.simulator.rounds.plan import PROTOCOLS
 from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
-from comity.simulator.sim_profiles import RAFT, Trial, trial_of
+from comity.simulator.sim_profiles import Trial, trial_of
 from comity.simulator.simulation import Result
+from comity.simulator.workload_table import OPTIONS, WORKLOADS, Parameters, Workload, selected_by, workload_of
 from comity.system.limits import usable_cpus
 from comity.workers import Notify, silent, spread
 
 COLLECT_EVERY = 50_000
 """Net container allocations between two collections of the youngest garbage collector generation."""
 
-LOAD_EVERY_SEEDS = 4
-"""One seed in this many has a load part. It shares no factor with the number of themes, so all occur."""
+LOAD_EVERY_SEEDS = WORKLOADS["load"].every_seeds
+"""One seed in this many has a load part."""
 
 _COUNTS = (
     *("simulated_ms", "events", "elections", "entries", "messages", "restarts"),
@@ -95,10 +83,19 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def can_generate(self) -> bool:
         """Whether the further workloads suit the protocol and the other parameters."""
         is_fixed = self.source or self.mutant or self.liars or self.choice.story or self.choice.topology
-        if self.bystanders == "only":
-            return self.protocol == RAFT and not is_fixed
-        needs_log = self.feeds or self.searches or "only" in (self.load, self.crowd)
-        return self.protocol in (PROTOCOLS if needs_log else PROTOCOLS + MODES) and not is_fixed
+        if is_fixed or ((self.feeds or self.searches) and self.protocol not in PROTOCOLS):
+            return False
+        return all(
+            self.protocol in self._main_workload(each).protocols for each in self._alone or ["generated"]
+        )
+
+    @property
+    def _alone(self) -> list[str]:
+        """The options that ask for their workload in place of the basic case."""
+        return [option for option in OPTIONS if getattr(self, option) == "only"]
+
+    def _main_workload(self, option: str) -> Workload:
+        return selected_by(option, self.protocol)[-1]
 
     @property
     def trial(self) -> Trial:
@@ -110,14 +107,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def case(self, seed: int) -> Case:
         """Generate the case for `seed`, deterministically. Raises `KeyError` for an unknown mutant."""
         include(self.source)
-        if self.load == "only":
-            return self.load_case(seed)
-        if self.crowd == "only":
-            return self.crowd_case(seed)
-        if self.bystanders == "only":
-            return self.bystander_case(seed)
-        if self.generated == "only":
-            return self.generated_case(seed)
+        if self._alone:
+            return self._part(self._main_workload(self._alone[0]), seed)
         if not self.mutant:
             case = case_of(
                 seed,
@@ -131,75 +122,63 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 case = _with_optional_features(case)
             return self.choice.applied(with_liars(case, self.liars, self.lies))
         case = self.choice.applied(mutant_case(mutant_named(self.mutant), seed))
-        case = with_suitable_faults(case) if case.rounds and case.protocol in PROTOCOLS else case
+        if (workload := workload_of(case)) and workload.fit_faults:
+            case = workload.fit_faults(case)
         return case if self.bug else msgspec.structs.replace(case, mutant="")
 
     def generated_case(self, seed: int) -> Case:
         """Return the generated part of `seed`. It has a cluster of its own size."""
-        mixed = self._mixed_if_allowed()
-        if self.protocol in MODES:
-            return self._with_allowed_faults(mode_case(seed, self.protocol, self.duration_ms, mixed))
-        case = generated_case(seed, self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
-        case = with_long_requests(with_slow_hardware(with_deployment(case)))
-        return with_suitable_faults(self.choice.applied(case))
+        return self._part(self._main_workload("generated"), seed)
 
     def backend_case(self, seed: int) -> Case:
         """Return the part of an `engine` seed that the model checks."""
-        case = backend_case(seed, self.duration_ms, self._mixed_if_allowed())
-        return self._with_allowed_faults(with_long_requests(case))
-
-    def _mixed_if_allowed(self) -> bool | None:
-        allowed, without = self.choice.only, self.choice.without
-        return self.mixed if "upgrade" not in without and (allowed is None or "upgrade" in allowed) else None
+        return self._part(WORKLOADS["backend"], seed)
 
     def load_case(self, seed: int) -> Case:
         """Return the load part of `seed`."""
-        return self._with_allowed_faults(load_case(seed, self.protocol))
+        return self._part(WORKLOADS["load"], seed)
 
     def crowd_case(self, seed: int) -> Case:
         """Return the crowd part of `seed`. It has a cluster of its own size."""
-        return self._with_allowed_faults(crowd_case(seed, self.protocol, self.duration_ms))
+        return self._part(WORKLOADS["crowd"], seed)
 
     def bystander_case(self, seed: int) -> Case:
         """Return the bystander part of `seed`. It has a cluster and a duration of its own."""
-        return self._with_allowed_faults(bystander_case(seed))
+        return self._part(WORKLOADS["bystanders"], seed)
 
-    def _with_allowed_faults(self, case: Case) -> Case:
-        """Remove the faults that the user's choice excludes, but add none."""
-        kinds, allowed = (
-            {"loss", "duplicate", "reorder", *(each.kind for each in case.faults)},
-            self.choice.only,
+    def _part(self, workload: Workload, seed: int) -> Case:
+        """Return a workload's case for `seed`, with the faults that the user's choice allows."""
+        allowed, without = self.choice.only, self.choice.without
+        may_upgrade = "upgrade" not in without and (allowed is None or "upgrade" in allowed)
+        mixed = self.mixed if may_upgrade else None
+        case = workload.case(
+            seed, Parameters(self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
         )
-        excluded = set() if allowed is None else kinds - allowed
-        return Choice(without=self.choice.without | excluded).applied(case)
+        if workload.fit_faults:
+            return workload.fit_faults(self.choice.applied(case))
+        if allowed is not None:
+            without |= {"loss", "duplicate", "reorder", *(each.kind for each in case.faults)} - allowed
+        return Choice(without=without).applied(case)
 
     def further_cases(self, seed: int) -> Iterator[Case]:
         """Yield the parts of `seed` that run after `case`."""
-        is_alone = "only" in (self.load, self.crowd, self.bystanders)
-        if self.can_generate and self.protocol == ENGINE and self.generated != "no":
-            yield self.backend_case(seed)
-        if not self.can_generate or self.protocol in MODES or is_alone:
+        if not self.can_generate or any(option != "generated" for option in self._alone):
             return
-        if self.generated == "also":
-            yield self.generated_case(seed)
-        if self.crowd == "also":
-            yield self.crowd_case(seed)
-        if self.bystanders == "also" and self.protocol == RAFT:
-            yield self.bystander_case(seed)
-        if self.load == "also" and seed % LOAD_EVERY_SEEDS == LOAD_EVERY_SEEDS - 1:
-            yield self.load_case(seed)
+        for workload in WORKLOADS.values():
+            if (
+                self.protocol in workload.protocols
+                and getattr(self, workload.option) in workload.follows_if
+                and (seed + 1) % workload.every_seeds == 0
+            ):
+                yield self._part(workload, seed)
 
     def failing_case(self, seed: int, violation: Violation) -> Case:
         """Return the case of `seed` in which `run_seed` has found a violation."""
-        if violation.is_backend and not self.mutant:
-            return self.backend_case(seed)
-        if violation.is_load and not self.mutant:
-            return self.load_case(seed)
-        if violation.is_crowd and not self.mutant:
-            return self.crowd_case(seed)
-        if violation.is_bystander and not self.mutant:
-            return self.bystander_case(seed)
-        return self.generated_case(seed) if violation.is_generated and not self.mutant else self.case(seed)
+        for option in () if self.mutant else OPTIONS:
+            for workload in selected_by(option, self.protocol):
+                if getattr(violation, workload.violation_flags[-1]):
+                    return self._part(workload, seed)
+        return self.case(seed)
 
 
 def _with_optional_features(case: Case) -> Case:

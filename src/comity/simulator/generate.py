@@ -8,34 +8,25 @@ import msgspec
 
 from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
-from comity.simulator.bystanders.plan import bystander_case
-from comity.simulator.bystanders.simulation import BystanderSimulation
 from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
 from comity.simulator.byzantine.charters import IDEAL_SIGNATURE_PATCHES
 from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
 from comity.simulator.byzantine_simulation import ByzantineSimulation, as_byzantine_case
-from comity.simulator.crowds.plan import crowd_case
-from comity.simulator.crowds.simulation import CrowdSimulation
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
 from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.faults.write_bursts import plan_write_bursts
-from comity.simulator.load.plan import load_case
-from comity.simulator.load.simulation import LoadSimulation
-from comity.simulator.modes.plan import MODES, mode_case
-from comity.simulator.modes.simulation import ByzantineModeSimulation, ModeSimulation
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.crashes import blame_crash, noting_crashes
 from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.plugins import include
-from comity.simulator.rounds.backend_plan import backend_case
-from comity.simulator.rounds.plan import generated_case
 from comity.simulator.rounds.simulation import RoundsSimulation
 from comity.simulator.rounds.thresholds import replacements_for
 from comity.simulator.settings import Case, Fault, Settings
 from comity.simulator.sim_profiles import trial_of
 from comity.simulator.simulation import Result, Simulation
+from comity.simulator.workload_table import workload_for, workload_of
 from comity.simulator.workloads.plan import clients_of, operations_of
 
 QUICK_TURNS_US = (20, 400)
@@ -149,19 +140,8 @@ def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fa
 
 def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
-    if mutant.load:
-        return msgspec.structs.replace(load_case(seed, mutant.protocol, mutant.load), mutant=mutant.name)
-    if mutant.bystanders:
-        return msgspec.structs.replace(bystander_case(seed), mutant=mutant.name)
-    if mutant.crowd:
-        return msgspec.structs.replace(crowd_case(seed, mutant.protocol), mutant=mutant.name)
-    if mutant.generated and mutant.protocol == ENGINE:
-        return msgspec.structs.replace(backend_case(seed, mutant.duration_ms, None), mutant=mutant.name)
-    if mutant.generated and mutant.protocol in MODES:
-        return msgspec.structs.replace(mode_case(seed, mutant.protocol), mutant=mutant.name)
-    if mutant.generated:
-        case = generated_case(seed, mutant.protocol, feeds=mutant.feeds, searches=mutant.searches)
-        return msgspec.structs.replace(case, mutant=mutant.name)
+    if workload := workload_for(mutant):
+        return msgspec.structs.replace(workload.mutant_case(seed, mutant), mutant=mutant.name)
     case = case_of(
         seed,
         nodes=mutant.nodes,
@@ -184,25 +164,15 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
     return msgspec.structs.replace(with_liars(case, bool(mutant.lies), mutant.lies), mutant=mutant.name)
 
 
-def _simulation_type(case: Case) -> type[Simulation]:
-    if trial_of(case.protocol).chartered:
-        return ByzantineModeSimulation if case.rounds else ByzantineSimulation
-    if case.rounds:
-        return ModeSimulation if case.protocol in MODES and not case.settings.backend else RoundsSimulation
-    if case.bystanders:
-        return BystanderSimulation
-    if case.crowd:
-        return CrowdSimulation
-    return LoadSimulation if case.load else Simulation
-
-
 def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> Result:
     """Run a case, inserting its mutant if it names one. `attach` is called with the simulation before it
     starts.
     """
     include(case.source)
     crashes: list[str] = []
-    kind = _simulation_type(case)
+    workload = workload_of(case)
+    basic = ByzantineSimulation if trial_of(case.protocol).chartered else Simulation
+    kind = workload.simulation if workload else basic
     patches = replacements_for(case.settings.thresholds) + (
         () if kind is RoundsSimulation else IDEAL_SIGNATURE_PATCHES
     )
@@ -214,7 +184,10 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
         result = simulation.run()
     if isinstance(simulation, RoundsSimulation):
         result = simulation.checked(result)
-    # The mutant of an external protocol may be meant to crash.
-    if result.violation is None or mutant is None or case.source:
+    if (violation := result.violation) is None:
         return result
-    return msgspec.structs.replace(result, violation=blame_crash(result.violation, crashes))
+    if workload:
+        violation = msgspec.structs.replace(violation, **dict.fromkeys(workload.violation_flags, True))
+    if mutant and not case.source:  # The mutant of an external protocol may be meant to crash.
+        violation = blame_crash(violation, crashes)
+    return msgspec.structs.replace(result, violation=violation)

@@ -15,7 +15,8 @@ from comity.node.status.verdict import HEALTHY, HealthVerdict, judge
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.lost_disk import replace_disk
-from comity.simulator.operated import OperatedSimulation
+from comity.simulator.harness.observer import Observer
+from comity.simulator.runtime.cluster import Cluster
 from comity.units import SECOND_NS
 
 CAUSES = frozenset(
@@ -40,10 +41,10 @@ class Truth(NamedTuple):
 class HealthDrill:
     """Runs on a cluster with three voters that is at rest, and leaves it in the fault."""
 
-    def __init__(self, simulation: OperatedSimulation) -> None:
-        self._simulation, self._cluster = simulation, simulation.cluster
-        voters = simulation.observer.hosts[0].metadata_group.members.voters
-        stream = SeededRng(simulation.case.seed, "health drill")
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        voters = Observer(cluster).hosts[0].metadata_group.members.voters
+        stream = SeededRng(cluster.case.seed, "health drill")
         self._witness, self._victim, self._other = stream.shuffled(sorted(voters))
         self._blocked: set[int] = set()
         """The nodes whose Redis port the operator cannot reach."""
@@ -57,7 +58,7 @@ class HealthDrill:
                 *(self._lose_disk, self._crash_majority, self._cut_off, self._block_client_port),
                 *(self._lose_most_disks, self._crash, self._freeze),
             )
-            fault = faults[self._simulation.case.seed % len(faults)]
+            fault = faults[self._cluster.case.seed % len(faults)]
             self._expect(fault.__name__.strip("_").replace("_", " "), fault())
 
     # -- faults
@@ -108,7 +109,7 @@ class HealthDrill:
         self._expect("a restart", Truth(set(), set()))
         for node in nodes:
             processes[node].crash()
-            replace_disk(processes[node], self._simulation.case.seed)
+            replace_disk(processes[node], self._cluster.case.seed)
         for node in nodes:
             processes[node].boot()
 

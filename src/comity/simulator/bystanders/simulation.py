@@ -13,12 +13,12 @@ from comity.simulator.bystanders.client import Listener, PipelineClient
 from comity.simulator.bystanders.ledger import Call, Ledger
 from comity.simulator.bystanders.plan import FRAGILE, PREFIXES, VOTERS
 from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.harness.operator import Operator
+from comity.simulator.harness.request_client import Request
 from comity.simulator.health_drill import HealthDrill
-from comity.simulator.load.commands import Request
-from comity.simulator.operated import OperatedSimulation
 from comity.simulator.settings import Case, Fault, Operation
 from comity.simulator.sim_profiles import NAME
-from comity.simulator.simulation import Result
+from comity.simulator.simulation import Result, Simulation
 from comity.units import MILLISECOND_NS
 
 MAX_WAIT_NS = 1_000 * MILLISECOND_NS
@@ -26,11 +26,12 @@ MAX_WAIT_NS = 1_000 * MILLISECOND_NS
 CHECK_EVERY_NS = 100 * MILLISECOND_NS
 
 
-class BystanderSimulation(OperatedSimulation):
+class BystanderSimulation(Simulation):
     """Runs a case that has `bystanders`."""
 
     def __init__(self, case: Case) -> None:
         super().__init__(case)
+        self._operator = Operator(self)
         assert case.bystanders is not None
         self._workload = case.bystanders
         self._ledger = Ledger()
@@ -65,10 +66,10 @@ class BystanderSimulation(OperatedSimulation):
         return self.began_ns + round(at_ms * MILLISECOND_NS)
 
     def _prepare(self) -> None:
-        self.join_gateways()
+        self._operator.join_gateways()
         for words in self._setup():
-            self.administer([Request(words)])
-            self.wait_for_rest()
+            self._operator.administer([Request(words)])
+            self._operator.wait_for_rest()
         for kind in ("transfer", "gather-leaders"):
             self.nemesis.inject(Fault(at_ms=0, kind=kind, nodes=(self._workload.leader,)))
         self.nemesis.injected_counts.clear()  # Those were part of the setup.
@@ -107,22 +108,21 @@ class BystanderSimulation(OperatedSimulation):
 
     def _recover(self) -> None:
         self.nemesis.heal()
-        self.extend_deadline()
+        self._operator.extend_deadline()
         while waiting := [each.in_flight[0] for each in self._connections.values() if each.in_flight]:
-            self.wait(f"{waiting[0]} has no reply")
-        self.wait_for_rest()
+            self._operator.wait(f"{waiting[0]} has no reply")
+        self._operator.wait_for_rest()
         lists: dict[str, list[str]] = {}
 
         def store(key: str, _: str, reply: Any) -> None:
             lists[key] = reply
 
         keys = sorted({key for call in self._ledger.appends for key in call.keys})
-        self.administer([Request(("LRANGE", key, 0, -1), partial(store, key)) for key in keys])
+        self._operator.administer([Request(("LRANGE", key, 0, -1), partial(store, key)) for key in keys])
         messages = {each.node: each.messages for each in self._listeners if each.connection}
         self._ledger.check_whole(lists, messages)
-        HealthDrill(self).run(with_fault=bool(self.case.faults))
+        HealthDrill(self.cluster).run(with_fault=bool(self.case.faults))
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes = Counter(call.outcome for call in self._ledger.calls)
-        violation = violation and msgspec.structs.replace(violation, is_bystander=True)
         return msgspec.structs.replace(super()._result(violation, unknown), operations=dict(outcomes))

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-import msgspec
-
 from comity.replica import SeededRng
 from comity.simulator.crowds import ledger
 from comity.simulator.crowds.client import CLIENT_KEYS, STORED_KEYS, CrowdClient, TransactionClient
-from comity.simulator.errors import Violation, ViolationFound
-from comity.simulator.load.commands import Request
+from comity.simulator.errors import ViolationFound
+from comity.simulator.harness.operator import Operator
+from comity.simulator.harness.request_client import Request
 from comity.simulator.model.data import Data
-from comity.simulator.operated import OperatedSimulation
 from comity.simulator.settings import Case, Client, Operation
-from comity.simulator.simulation import Result
+from comity.simulator.simulation import Simulation
 from comity.units import DAY_MS, MILLISECOND_NS
 
 LARGE_VALUES, LARGE_VALUE_BYTES = 2, 1_200
@@ -23,13 +21,14 @@ _COLLECTIONS = (("HSET", "field"), ("RPUSH",), ("SADD",), ("ZADD", 1))
 """The commands that create a collection, without the key and the last argument."""
 
 
-class CrowdSimulation(OperatedSimulation):
+class CrowdSimulation(Simulation):
     """Runs a case that has a `crowd`."""
 
     def __init__(self, case: Case) -> None:
         self._pairs = ledger.PairLedger()
         self._transacting = {each.client for each in case.operations if each.kind in (*ledger.KINDS, "cas")}
         super().__init__(case)
+        self._operator = Operator(self)
         assert case.crowd is not None
         self._crowd = case.crowd
         self._stored: Data = {}
@@ -40,17 +39,17 @@ class CrowdSimulation(OperatedSimulation):
         return CrowdClient(self.cluster, plan, self.collection_checker)
 
     def _prepare(self) -> None:
-        self.join_gateways()
+        self._operator.join_gateways()
         super()._prepare()
         users = sorted({client.user for client in self.case.clients if client.user})
         logins = [("ACL", "SETUSER", user, "on", "nopass", "+@all", f"~{CLIENT_KEYS}*") for user in users]
-        self.administer([Request(words) for words in (*logins, *self._storing_commands())])
+        self._operator.administer([Request(words) for words in (*logins, *self._storing_commands())])
         self._stored = self._stored_keys()
 
     def _storing_commands(self) -> Iterator[tuple[object, ...]]:
         """Yield the commands for strings and small collections. Half of them have a TTL."""
         stream = SeededRng(self.case.seed, "stored keys")
-        now_ms = max(self.observer.times_ms())
+        now_ms = max(self._operator.observer.times_ms())
         # In few cases, because a deposed leader serves no reads once a key is due, which hides other bugs.
         expires_soon = stream.chance(0.25)
         for number in range(self._crowd.stored_keys):
@@ -68,11 +67,11 @@ class CrowdSimulation(OperatedSimulation):
 
     def _stored_keys(self) -> Data:
         """Return the stored keys that outlast the run. This also checks the replicas' derived state."""
-        self.wait_for_rest()
-        late_ms = max(self.observer.times_ms()) + DAY_MS // 2
+        self._operator.wait_for_rest()
+        late_ms = max(self._operator.observer.times_ms()) + DAY_MS // 2
         return {
             key: stored
-            for key, stored in self.observer.data().items()
+            for key, stored in self._operator.observer.data().items()
             if key[1].startswith(STORED_KEYS.encode()) and not 0 < stored.expires_ms < late_ms
         }
 
@@ -88,7 +87,7 @@ class CrowdSimulation(OperatedSimulation):
         super()._schedule(scripts, began_ns)
         self.world.run_until(began_ns + max(times_ns) + 1)
         while any(client.queued_operations or client.in_flight for client in self.clients.values()):
-            self.wait("some scripts have no reply")
+            self._operator.wait("some scripts have no reply")
 
     def _restore_members(self) -> bool:
         """No fault removes a member, and a gateway must not become a voter."""
@@ -96,13 +95,10 @@ class CrowdSimulation(OperatedSimulation):
 
     def _recover(self) -> None:
         super()._recover()
-        self.extend_deadline()
+        self._operator.extend_deadline()
         self._run_scripts()
         found = self._stored_keys()
         for key in sorted(found.keys() | self._stored.keys()):
             if (before := self._stored.get(key)) != (after := found.get(key)):
                 raise ViolationFound("data", f"no client wrote {key[1]!r}, but {before} has become {after}")
-        self._pairs.check(self.observer.data())
-
-    def _result(self, violation: Violation | None, unknown: int) -> Result:
-        return super()._result(violation and msgspec.structs.replace(violation, is_crowd=True), unknown)
+        self._pairs.check(self._operator.observer.data())

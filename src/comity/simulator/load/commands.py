@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
+from comity.simulator.harness.request_client import Request
 from comity.simulator.load.ledger import Ledger
 from comity.simulator.settings import Load, Traffic
 
@@ -15,12 +16,6 @@ FIELD_BYTES = 60
 OWN_KEYS = 4
 """The number of keys that a client of the kind "set" overwrites."""
 READ_SCRIPT = "local all = {} for at, key in ipairs(KEYS) do all[at] = redis.call('GET', key) end return all"
-
-
-class Request(NamedTuple):
-    words: Sequence[object]
-    on_reply: Callable[[str, Any], None] = lambda *_: None
-    """Takes the outcome ("ok", "fail" or "info") and the reply. Raises `ViolationFound`."""
 
 
 class Commands:

@@ -13,7 +13,7 @@ from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
 from comity.replica.logged import LoggedCore
 from comity.simulator.errors import ViolationFound
-from comity.simulator.load.client import LoadClient
+from comity.simulator.harness.request_client import RequestClient
 from comity.simulator.load.ledger import VALUE_LABEL
 from comity.simulator.load.scale import SCALE
 from comity.simulator.runtime.cluster import Cluster
@@ -84,7 +84,7 @@ class ProgressChecks:
                     self._sent_values.add((source, target, serial))
                     self._first_bytes += int(size)
 
-    def sample(self, light_clients: Sequence[LoadClient]) -> None:
+    def sample(self, light_clients: Sequence[RequestClient]) -> None:
         """Check the cluster's state. Call this every `SAMPLE_NS`."""
         now_ns, hosts = self._world.now_ns, self._hosts()
         self._applied.appendleft(reduce(or_, map(_applied_indexes, hosts)))

@@ -8,8 +8,9 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from comity.simulator.errors import Violation, ViolationFound
-from comity.simulator.load.client import LoadClient
-from comity.simulator.load.commands import HASH_FIELDS, Commands, Request
+from comity.simulator.harness.operator import Operator
+from comity.simulator.harness.request_client import Request, RequestClient
+from comity.simulator.load.commands import HASH_FIELDS, Commands
 from comity.simulator.load.ledger import Ledger
 from comity.simulator.load.plan import STORED_VALUE_BYTES
 from comity.simulator.load.progress import SAMPLE_NS, ProgressChecks
@@ -31,14 +32,15 @@ class LoadSimulation(Simulation):
 
     def __init__(self, case: Case) -> None:
         super().__init__(case)
+        self._operator = Operator(self, 5 * MILLISECOND_NS)
         assert case.load is not None
         self._load = case.load
         # The shards of `default` cannot be given options.
         self._prefix = f"{NAME}:" if case.load.shards > 1 else self.cluster.trial.prefix
         self._ledger = Ledger()
-        self._operator = LoadClient(self.cluster, 1, _fail_when_idle)
-        self._load_clients: list[LoadClient] = []
-        self._light_clients: list[LoadClient] = []
+        self._lone_client = RequestClient(self.cluster, 1, _fail_when_idle)
+        self._load_clients: list[RequestClient] = []
+        self._light_clients: list[RequestClient] = []
         self._end_ns = 0
 
     def _start(self) -> None:
@@ -59,28 +61,22 @@ class LoadSimulation(Simulation):
             for _ in range(traffic.clients):
                 self._add_client(traffic, checks)
         while self.world.now_ns < self._end_ns:
-            self._advance(checks)
+            self.world.run_until(self.world.now_ns + SAMPLE_NS)
+            checks.sample(self._light_clients)
             if self.case.faults and not checks.is_recovering:
                 self._end_ns = min(self._end_ns, self.world.now_ns + AFTER_CATCH_UP_NS)
         checks.check_caught_up()
+        self._operator.extend_deadline()
         while waiting := sum(len(client.unanswered) for client in self._load_clients):
-            self._advance(checks)
-            self._check_deadline(self._end_ns, f"{waiting} requests have no reply")
+            self._operator.wait(f"{waiting} requests have no reply", SAMPLE_NS)
+            checks.sample(self._light_clients)
         checks.check_traffic()
-
-    def _advance(self, checks: ProgressChecks) -> None:
-        self.world.run_until(self.world.now_ns + SAMPLE_NS)
-        checks.sample(self._light_clients)
-
-    def _check_deadline(self, since_ns: int, problem: str) -> None:
-        if self.world.now_ns > since_ns + self.case.recovery_ms * MILLISECOND_NS:
-            raise ViolationFound("liveness", f"{problem} after {self.case.recovery_ms} ms")
 
     def _commands(self, name: str) -> Commands:
         return Commands(self._load, self._ledger, self._prefix, name, self.case.seed)
 
     def _add_client(self, traffic: Traffic, checks: ProgressChecks) -> None:
-        client = LoadClient(self.cluster, traffic.node, checks.on_error)
+        client = RequestClient(self.cluster, traffic.node, checks.on_error)
         commands = self._commands(f"{traffic.kind}{len(self._load_clients)}")
         self._load_clients.append(client)
         is_light = traffic.kind == "light"
@@ -99,11 +95,10 @@ class LoadSimulation(Simulation):
 
     def _send_in_turn(self, requests: Iterable[Request]) -> None:
         for request in requests:
-            sent_ns = self.world.now_ns
-            self._operator.send([request])
-            while self._operator.unanswered:
-                self.world.run_until(self.world.now_ns + 5 * MILLISECOND_NS)
-                self._check_deadline(sent_ns, f"{request.words[0]} has no reply")
+            self._operator.extend_deadline()
+            self._lone_client.send([request])
+            while self._lone_client.unanswered:
+                self._operator.wait(f"{request.words[0]} has no reply")
 
     def _reshard(self) -> None:
         trial = self.cluster.trial
@@ -114,10 +109,7 @@ class LoadSimulation(Simulation):
         self._settle()
 
     def _settle(self) -> None:
-        began_ns = self.world.now_ns
-        while (reason := self._convergence_blocker()) is not None:
-            self.world.run_until(self.world.now_ns + SECOND_NS)
-            self._check_deadline(began_ns, reason)
+        self._operator.wait_while(self._convergence_blocker, SECOND_NS)
 
     def _setup(self) -> Iterator[Request]:
         load, commands, prefix = self._load, self._commands("setup"), self._prefix
@@ -140,7 +132,6 @@ class LoadSimulation(Simulation):
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes = sum((client.outcomes for client in self._load_clients), Counter[str]())
-        violation = violation and msgspec.structs.replace(violation, is_load=True)
         return msgspec.structs.replace(super()._result(violation, unknown), operations=dict(outcomes))
 
 

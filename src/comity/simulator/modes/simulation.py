@@ -9,7 +9,7 @@ and all nodes must return the same data.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import product
 from typing import NamedTuple
 
@@ -24,6 +24,8 @@ from comity.replica import EVENTUAL, LINEARIZABLE, SeededRng
 from comity.simulator.byzantine_simulation import ByzantineSimulation
 from comity.simulator.commands.steps import Command, Pipeline, Step, command, wire
 from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.harness.operator import Operator
+from comity.simulator.harness.step_client import StepClient
 from comity.simulator.modes.availability import Shard, serves_alone, shard_of, sides_of
 from comity.simulator.modes.calls import CART, CLOCK_SKEW_NS, PREFIX, SIBLINGS, Call, registers_of
 from comity.simulator.modes.checks import check_reads
@@ -31,10 +33,9 @@ from comity.simulator.modes.client import SessionClient
 from comity.simulator.modes.histories import record_history
 from comity.simulator.modes.ledger import Ledger
 from comity.simulator.modes.plan import LASTING_MS, REMOVALS, ROUND_MS
-from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.runtime.network import LINK_TIMEOUT_NS
 from comity.simulator.settings import Case, Fault, Round, Session
-from comity.simulator.sim_profiles import NAME
+from comity.simulator.sim_profiles import NAME, trial_of
 from comity.simulator.simulation import Result, Simulation
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -68,6 +69,7 @@ class ModeSimulation(Simulation):
 
     def __init__(self, case: Case) -> None:
         super().__init__(case)
+        self._operator = Operator(self, POLL_NS)
         options = case.settings.options
         has_siblings = options.get("conflicts") == "siblings"
         self.ledger = Ledger(QuorumOptions(**options).max_siblings if has_siblings else 0)
@@ -86,7 +88,7 @@ class ModeSimulation(Simulation):
     def _start(self) -> None:
         self.nemesis.heal()
         self._prepare()
-        self._wait_until(self._rest_blocker)
+        self._operator.wait_while(self._rest_blocker)
         for step in self.case.rounds[0].setup:
             if (reply := self._administer(step))[:1] == b"-":
                 raise ViolationFound("reply", f"the setup failed: {reply!r}")
@@ -144,18 +146,18 @@ class ModeSimulation(Simulation):
 
     # -- clients
 
-    def _start_client(self, plan: Round, number: int) -> SessionClient | GeneratedClient:
+    def _start_client(self, plan: Round, number: int) -> SessionClient | StepClient:
         session, pause_ns = plan.sessions[number], plan.pause_ms * MILLISECOND_NS
         stream = SeededRng(self.case.seed, f"client {plan.at_ms} {number}")
         if not session.is_checked:
-            return GeneratedClient(self.cluster, number, session, stream, pause_ns)
+            return StepClient(self.cluster, number, session, stream, pause_ns)
         new = SessionClient(self.cluster, session.level, self.ledger.calls)
         client = self._session_clients.setdefault((number, session.level), new)
         client.start(session, stream, pause_ns)
         return client
 
-    def _await_clients(self, clients: Sequence[SessionClient | GeneratedClient]) -> None:
-        self._wait_until(
+    def _await_clients(self, clients: Sequence[SessionClient | StepClient]) -> None:
+        self._operator.wait_while(
             lambda: next((f"node {each.node} does not reply" for each in clients if not each.is_done), None)
         )
         for client in clients:
@@ -173,9 +175,8 @@ class ModeSimulation(Simulation):
         return [call for client in clients for call in client.latest]
 
     def _administer(self, step: Step) -> bytes:
-        operator = GeneratedClient(self.cluster, 0, Session(node=1, steps=(step,)), self._stream, 0)
-        self._await_clients([operator])
-        return operator.histories[0].exchanges[-1].reply or b"-"
+        self._operator.extend_deadline()
+        return self._operator.ask(step, self._stream)
 
     def _change_during_fault(self, step: Step) -> None:
         end_ns = self.world.now_ns + CHANGE_NS
@@ -229,13 +230,6 @@ class ModeSimulation(Simulation):
 
     # -- rest
 
-    def _wait_until(self, blocker: Callable[[], str | None]) -> None:
-        end_ns = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
-        while reason := blocker():
-            if self.world.now_ns > end_ns:
-                raise ViolationFound("liveness", f"after {self.case.recovery_ms} ms, {reason}")
-            self.world.run_until(self.world.now_ns + POLL_NS)
-
     def _rest_blocker(self) -> str | None:
         if self._restore_members():
             return "there is no leader, or not all nodes are voters"
@@ -269,14 +263,14 @@ class ModeSimulation(Simulation):
         """Wait until the replicas must agree, and read all data at every node."""
         if self._is_at_rest:
             return
-        self._wait_until(self._rest_blocker)
+        self._operator.wait_while(self._rest_blocker)
         guarantees = shard_of(self.cluster, PREFIX).guarantees
         # Where no digests show convergence, only its promised time does, which is approximate.
         is_timed = self.ledger.calls and not self.cluster.trial.converges
         self.world.run_until(
             self.world.now_ns + CLOCK_SKEW_NS + (2 * guarantees.convergence_ns if is_timed else 0)
         )
-        self._wait_until(lambda: self._rest_blocker() or self._catch_up_blocker())
+        self._operator.wait_while(lambda: self._rest_blocker() or self._catch_up_blocker())
         registers = (key for level in LEVELS for key in registers_of(level))
         self._layouts.append({key: shard_of(self.cluster, key) for key in (*PROBE_KEYS, *registers)})
         shard = self._layouts[-1][PROBE_KEYS[0]]
@@ -335,13 +329,18 @@ class ModeSimulation(Simulation):
         return super()._check_histories()
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
-        result = super()._result(violation and replace(violation, is_generated=True), unknown)
+        result = super()._result(violation, unknown)
         outcomes = Counter(call.outcome for call in self.ledger.calls)
         return replace(result, operations=dict(outcomes), rounds=self._rounds)
 
 
 class ByzantineModeSimulation(ByzantineSimulation, ModeSimulation):
     """The same for a keyspace that a charter defines, which the operator amends."""
+
+
+def mode_simulation(case: Case) -> ModeSimulation:
+    """Return the simulation that suits the case's mode."""
+    return ByzantineModeSimulation(case) if trial_of(case.protocol).chartered else ModeSimulation(case)
 
 
 def _require_success(calls: Sequence[Call]) -> None:

@@ -11,9 +11,9 @@ from comity.keyspaces.indexes import find_alias, indexes_of
 from comity.simulator.commands.queries import ALIAS, Aggregate, CreateIndex, Search
 from comity.simulator.commands.steps import Disconnect, Pipeline, Step, wire
 from comity.simulator.errors import ViolationFound
+from comity.simulator.harness.observer import MODELLED_DATABASES
 from comity.simulator.model.data import Key
 from comity.simulator.model.history import SearchHistory
-from comity.simulator.rounds.observer import MODELLED_DATABASES
 from comity.simulator.rounds.thresholds import FIRST_BATCH_ROWS
 from comity.simulator.settings import Case
 from comity.store.state.index_definition import Definition

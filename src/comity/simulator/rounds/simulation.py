@@ -21,17 +21,18 @@ from comity.simulator.commands.shrinking import show
 from comity.simulator.commands.steps import Step, command, wire
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.faults.injector import BACKEND_FAULTS
+from comity.simulator.harness.observer import MODELLED_DATABASES
+from comity.simulator.harness.operator import Operator
+from comity.simulator.harness.step_client import StepClient
 from comity.simulator.model import allowed
 from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import FeedEvents
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.search import Undecided, find_fault
 from comity.simulator.model.server import FLUSHES, NULLS, Model, Request, Rules
-from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.rounds.consumer import Consumer
 from comity.simulator.rounds.feed_audit import FeedAudit
 from comity.simulator.rounds.indexes import SearchSteps
-from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
 from comity.simulator.runtime.external_backend import BASIC, ETCD
 from comity.simulator.scrubs import check_final_scrub, schedule_scrubs
 from comity.simulator.settings import Case, Fault, Round, Session
@@ -57,30 +58,26 @@ class RoundsSimulation(Simulation):
     def __init__(self, case: Case) -> None:
         super().__init__(case)
         self.histories: list[RoundHistory] = []
-        self._observer = Observer(self.cluster)
+        self._operator = Operator(self, POLL_NS)
+        self._observer = self._operator.observer
         self._model = Model()
         self._outcomes: Counter[str] = Counter()
         self._data: Data = {}
         self._audits: list[FeedAudit] = []
         self._feed_counts: Counter[str] = Counter()
         self._search_steps = SearchSteps(case)
-        self._deadline_ns = 0
         self._hides_outages = HIDE_OUTAGES in case.rounds[0].setup
         self._is_lossy = bool(case.settings.loss or case.settings.reorder)
 
     def _start(self) -> None:
         for process in self.cluster.processes.values():
             process.boot()
-        self._extend_deadline()
-        for node in self.case.settings.gateways:
-            while node not in self._observer.hosts[0].metadata_group.members.everyone():
-                self.nemesis.add_learner(node)
-                self._wait(f"gateway {node} has not joined", 10 * POLL_NS)
+        self._operator.join_gateways()
         self._rest(POLL_NS)
         self.began_ns = self.world.now_ns
         ends = [*(each.at_ms for each in self.case.rounds[1:]), self.case.duration_ms + 1]
         for each, end_ms in zip(self.case.rounds, ends, strict=True):
-            self._extend_deadline()
+            self._operator.extend_deadline()
             for step in each.setup:
                 self._administer(step)
             if not self.histories:
@@ -95,42 +92,18 @@ class RoundsSimulation(Simulation):
         if self.case.settings.scrub_ms:
             check_final_scrub(self.cluster)
 
-    def _extend_deadline(self) -> None:
-        self._deadline_ns = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
-
-    def _wait(self, reason: str, duration_ns: int = POLL_NS) -> None:
-        if self.world.now_ns > self._deadline_ns:
-            raise ViolationFound("liveness", f"{self.case.recovery_ms} ms after a round began, {reason}")
-        self.world.run_until(self.world.now_ns + duration_ns)
-
     def _rest(self, quiet_ns: int) -> None:
         """Wait until nothing has happened for `quiet_ns`, and read the data."""
-        before = None
-        while True:
-            now = self._observer.progress()
-            if isinstance(now, str):
-                self._wait(now)
-            elif now != before:
-                self._wait("the logs keep growing", quiet_ns)
-            elif reason := self._observer.unapplied_entries():
-                self._wait(reason)
-            else:
-                break
-            before = now
+        self._operator.wait_for_quiet(quiet_ns)
         self._data = self._observer.data()
 
     def _administer(self, step: Step) -> None:
         """Send an operator's command until it succeeds, and let it take effect everywhere."""
         while True:
-            session = Session(node=1, steps=(step,))
-            operator = GeneratedClient(self.cluster, 0, session, SeededRng(self.case.seed, "operator"), 0)
-            while not operator.is_done:
-                self._wait(f"{show(step)} has no reply")
-            operator.close()
-            reply = operator.histories[0].exchanges[-1].reply or b"-"
+            reply = self._operator.ask(step, SeededRng(self.case.seed, "operator"))
             if reply[:1] != b"-" or b"there is a keyspace" in reply:
                 break
-            self._wait(f"{show(step)} fails: {reply!r}", 10 * POLL_NS)
+            self._operator.wait(f"{show(step)} fails: {reply!r}", 10 * POLL_NS)
         self._rest(POLL_NS)
 
     def _run_round(self, plan: Round, faults: list[Fault]) -> None:
@@ -147,7 +120,7 @@ class RoundsSimulation(Simulation):
             delay_ns = int(fault.at_ms * MILLISECOND_NS) % FAULTY_PAUSE_NS
             self.world.after(delay_ns, self.nemesis.inject, fault)
         clients = [
-            GeneratedClient(
+            StepClient(
                 self.cluster,
                 number,
                 session,
@@ -214,21 +187,21 @@ class RoundsSimulation(Simulation):
             process.crash_in_turn = False
             process.boot()
         while reason := self._pending_repair():
-            self._wait(reason)
+            self._operator.wait(reason)
 
-    def _finish(self, clients: list[GeneratedClient], quiet_ns: int) -> None:
+    def _finish(self, clients: list[StepClient], quiet_ns: int) -> None:
         """Run until the clients are done and the cluster is at rest. End the waits that have no timeout."""
         while busy := [client for client in clients if not client.is_done]:
             if all(map(self._blocked_request, busy)):
                 self._rest(quiet_ns)
                 if all(map(self._blocked_request, busy)):
                     self._check_sleeper(busy[0], quiet_ns)
-            self._wait(f"{[each.words[0] for each in busy[0].unanswered]} have no reply")
+            self._operator.wait(f"{[each.words[0] for each in busy[0].unanswered]} have no reply")
         for client in clients:
             client.close()
         self._rest(quiet_ns)
 
-    def _blocked_request(self, client: GeneratedClient) -> Request | None:
+    def _blocked_request(self, client: StepClient) -> Request | None:
         """Return the command for which a client's node keeps it waiting without a timeout, if it does."""
         host = self.cluster.processes[client.node].host
         waiter = host.blocked_clients.waiters.get(client.connection) if host else None
@@ -236,7 +209,7 @@ class RoundsSimulation(Simulation):
             return None
         return Request([waiter.args], waiter.request.connection.database)
 
-    def _check_sleeper(self, client: GeneratedClient, quiet_ns: int) -> None:
+    def _check_sleeper(self, client: StepClient, quiet_ns: int) -> None:
         """Check that a blocked client gets data if there is some. If there is none, end its wait."""
         exchange, deadline_ns = client.unanswered[0], self.world.now_ns + WAKE_UP_NS
         while exchange in client.unanswered and (request := self._blocked_request(client)):
@@ -258,7 +231,7 @@ class RoundsSimulation(Simulation):
                     f"{request.commands[0]} stays blocked although it would get {reply!r}",
                     client.node,
                 )
-            self._wait("a client stays blocked", 5 * POLL_NS)
+            self._operator.wait("a client stays blocked", 5 * POLL_NS)
             self._rest(quiet_ns)
 
     def _start_audits(self) -> None:
@@ -274,7 +247,7 @@ class RoundsSimulation(Simulation):
         for consumer in consumers:
             consumer.catch_up()
         while any(consumer.is_reading for consumer in consumers):
-            self._wait("a consumer has not reached the end of its feed")
+            self._operator.wait("a consumer has not reached the end of its feed")
 
     def _read_feeds(self, before: Data) -> list[FeedEvents]:
         """Return the events since the data was `before`, of the feeds whose consumers have missed none."""
@@ -285,8 +258,8 @@ class RoundsSimulation(Simulation):
         return [FeedEvents(audit.covers, events) for audit, events in found.items() if events is not None]
 
     def _end_audits(self) -> None:
-        self._extend_deadline()
-        self._wait("expired keys remain", RECLAIM_NS)
+        self._operator.extend_deadline()
+        self._operator.wait("expired keys remain", RECLAIM_NS)
         late = [audit.late_consumer() for audit in self._audits]
         self._catch_up([consumer for consumer in late if consumer])
         for feed in self._read_feeds(self._data):
@@ -360,10 +333,7 @@ class RoundsSimulation(Simulation):
                 break
         return msgspec.structs.replace(
             result,
-            violation=violation
-            and msgspec.structs.replace(
-                violation, is_generated=True, is_backend=bool(self.case.settings.backend)
-            ),
+            violation=violation,
             operations=dict(self._outcomes),
             feeds=dict(self._feed_counts),
             searches=dict(sum((each.searches.counts for each in self.histories), Counter[str]())),

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import combinations, islice, pairwise, product
 from typing import Any
 
@@ -15,9 +15,6 @@ from msgspec.structs import replace
 from comity.simulator.diagrams.recording import record
 from comity.simulator.settings import Case, Client, Delay, Fault, Settings
 from comity.simulator.simulation import Result, Simulation
-
-Reduction = Callable[[Case, Result], Iterator[Case]]
-"""A function that yields candidates, given a failing case and its result."""
 
 MAX_INDIVIDUAL_ITEMS = 16
 """Limits the costlier reductions: most that try items one by one or in pairs skip a case with more items than

@@ -11,10 +11,10 @@ import msgspec
 
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
-from comity.simulator.modes.plan import MODES
 from comity.simulator.settings import Case
-from comity.simulator.shrinking import bystanders, load, reductions, rounds
+from comity.simulator.shrinking import reductions
 from comity.simulator.simulation import Result, Simulation
+from comity.simulator.workload_table import Reduction, ShrinkStep, workload_of
 
 Item = TypeVar("Item")
 Run = Callable[[Case, Callable[[Simulation], None] | None], Result]
@@ -110,18 +110,8 @@ class _Shrinker:
 
     def reduce(self) -> None:
         """Apply all reductions in rounds until none helps, starting with those that make runs cheaper."""
-        if self.case.rounds:
-            self._reduce_rounds()
-            return
-        if self.case.bystanders:
-            before = None
-            while self.case != before:
-                before = self.case
-                self._apply(bystanders.fewer_operations)
-            return
-        if self.case.load:
-            self._minimise_list("faults")
-            self._apply(load.less_traffic)
+        if (workload := workload_of(self.case)) and workload.reductions:
+            self._repeat(workload.reductions)
             return
         self._apply(reductions.earlier_end)
         while True:
@@ -142,17 +132,15 @@ class _Shrinker:
                 break
         self._apply(reductions.closer_operations, reductions.earlier_end, reductions.rounder_times)
 
-    def _reduce_rounds(self) -> None:
+    def _repeat(self, steps: Sequence[ShrinkStep]) -> None:
         before = None
         while self.case != before:
             before = self.case
-            self._apply(rounds.fewer_rounds)
-            self._minimise_list("faults")
-            if self.case.protocol in MODES and not self.case.settings.backend:
-                self._apply(rounds.fewer_sessions, rounds.fewer_steps)
-            else:
-                self._apply(rounds.fewer_sessions, rounds.simpler_steps, rounds.less_setup)
-            self._apply(rounds.fewer_thresholds, reductions.milder_settings)
+            for step in steps:
+                if step == "faults":
+                    self._minimise_list("faults")
+                else:
+                    self._apply(reductions.milder_settings if step == "settings" else step)
 
     def _spend_run(self) -> None:
         if self.runs >= self._max_runs or self._expired():
@@ -182,7 +170,7 @@ class _Shrinker:
             self._progress(self.runs, self.case)
         return self.case is candidate
 
-    def _apply(self, *several: reductions.Reduction) -> None:
+    def _apply(self, *several: Reduction) -> None:
         """Try each reduction's candidates in order.
 
         After a success, regenerate the candidates from the smaller case and continue at the same index.

@@ -1,4 +1,4 @@
-"""Looks into the nodes between two rounds: whether they are at rest, and what data they hold."""
+"""Looks into the nodes: whether they are at rest, and what data they hold."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.simulator.errors import ViolationFound
+from comity.simulator.harness.backend_rows import stored_keys
+from comity.simulator.harness.derived_state import find_stale_state
 from comity.simulator.model.data import LIBRARIES, Data, Key, Stored, freeze
-from comity.simulator.rounds.backend_rows import stored_keys
-from comity.simulator.rounds.derived_state import find_stale_state
 from comity.simulator.runtime.cluster import Cluster
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.state.probe_keys import is_probe_key

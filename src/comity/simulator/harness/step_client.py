@@ -22,7 +22,7 @@ MAX_DISCONNECT_NS = 4 * MILLISECOND_NS
 """The longest time between a client's last command and its disconnect."""
 
 
-class GeneratedClient(RespConnection):
+class StepClient(RespConnection):
     """Runs one session. After a lost connection it continues at the next node with the next step."""
 
     def __init__(

@@ -1,20 +1,26 @@
-"""A client of the load workload, which pipelines requests and checks their replies."""
+"""A client that pipelines requests and checks their replies."""
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import hiredis
 
 from comity.formats import resp
 from comity.simulator.errors import ViolationFound
-from comity.simulator.load.commands import Request
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.connection import RespConnection
 
 
-class LoadClient(RespConnection):
+class Request(NamedTuple):
+    words: Sequence[object]
+    on_reply: Callable[[str, Any], None] = lambda *_: None
+    """Takes the outcome ("ok", "fail" or "info") and the reply. Raises `ViolationFound`."""
+
+
+class RequestClient(RespConnection):
     """One connection, which moves to the next node if its own is down.
 
     `on_error` gets the node, the time at which the failed request was sent, and a description.

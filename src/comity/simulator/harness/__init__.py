@@ -1,0 +1,1 @@
+"""What the further workloads share: the operator, its view into the nodes, and two kinds of client."""
