@@ -26,6 +26,9 @@ the last segment is incomplete, and everything else that does not verify is corr
 - bytes that do not verify, followed by a frame that does: corruption;
 - the last frame cut short by the end of the file, or with a block never written: torn, and truncated;
 - the last frame complete and not verifying: corruption.
+
+Checksums alone could not tell the two apart if several unsynced frames reached the disk in any order. A torn
+frame still counts as corruption if its header is missing and one of its values holds a copy of a later frame.
 """
 
 from __future__ import annotations
