@@ -42,6 +42,7 @@ from comity.units import SECOND_NS
 
 MAX_COMMANDS = 256
 MAX_BYTES = 128 << 10
+"""A combined pipeline ends at `MAX_COMMANDS` commands, or at this size."""
 MAX_PLAIN_RUN = 16
 """A combined pipeline ends after this many plain commands in a row, which share a round trip anyway."""
 MIN_WAITS = 3
