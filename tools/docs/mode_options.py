@@ -28,6 +28,7 @@ Set an option when you [create a keyspace](../concepts/replication-modes.md#keys
 `4MiB`. A bare number has the unit in the option's name. The options of a `byzantine` keyspace are part of its
 [charter](../operating/byzantine-keyspaces.md).
 """
+LOG_MODES = ("chain", "primary-backup", "raft")
 UNITS = {"ns": {"s": 10**9, "ms": 10**6}, "bytes": {"MiB": 1 << 20, "KiB": 1 << 10}}
 
 
@@ -54,17 +55,30 @@ def as_typed(name: str, value: object) -> str:
     return str(value).lower()
 
 
+def rows(options: type[msgspec.Struct]) -> list[str]:
+    """Return a table row for each option."""
+    found = []
+    for name, text in descriptions(options).items():
+        default = as_typed(name, getattr(options(), name))
+        found.append(f"| `{name}` | {f'`{default}`' if default else 'none'} | {text} |")
+    return found
+
+
 def page() -> str:
-    """Return the page, with a table for each built-in mode."""
+    """Return the page, with a table for each built-in mode and one for the rows that `LOG_MODES` share."""
+    tables = {
+        mode: rows(protocol.options)
+        for mode, protocol in sorted(load().items())
+        if protocol.options.__module__.startswith("comity.protocols.")
+    }
+    shared = [row for row in tables["raft"] if all(row in tables[mode] for mode in LOG_MODES)]
+    for mode in LOG_MODES:
+        own = [row for row in tables[mode] if row not in shared]
+        tables[mode] = [*own, "", "This mode also has the options for [log replication](#log-replication)."]
+    tables["Log replication"] = shared
     lines = [INTRODUCTION]
-    for mode, protocol in sorted(load().items()):
-        if not protocol.options.__module__.startswith("comity.protocols."):
-            continue
-        lines += [f"## {mode}", "", "| Option | Default | Meaning |", "|---|---|---|"]
-        for name, text in descriptions(protocol.options).items():
-            default = as_typed(name, getattr(protocol.options(), name))
-            lines.append(f"| `{name}` | {f'`{default}`' if default else 'none'} | {text} |")
-        lines.append("")
+    for heading, table in tables.items():
+        lines += [f"## {heading}", "", "| Option | Default | Meaning |", "|---|---|---|", *table, ""]
     return "\n".join(lines)
 
 
