@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tools.docs.mode_options import as_typed
 
 from comity.node import NodeLimits
 from comity.node.runtime.dynamic_config import IGNORED_SETTINGS, SETTINGS
@@ -29,9 +30,7 @@ def shown(name: str, value: object) -> str:
     return "(empty)" if value in ("", {}, ()) else str(value)
 
 
-@pytest.mark.parametrize(
-    ("struct", "prefix"), [(ServerConfig, ""), (NodeLimits, "bounds."), (RaftOptions, "raft.")]
-)
+@pytest.mark.parametrize(("struct", "prefix"), [(ServerConfig, ""), (NodeLimits, "bounds.")])
 def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct], prefix: str) -> None:
     page = (PAGES / "configuration.md").read_text()
     default = struct()
@@ -39,6 +38,13 @@ def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct
         value = shown(field.name, getattr(default, field.name))
         name = next((name for name, old in ALIASES.items() if old == field.name), field.name)
         assert f"| `{prefix}{name}` | {value} |" in page
+
+
+def test_every_raft_setting_is_described_among_the_mode_options() -> None:
+    assert "(mode-options.md#raft)" in (PAGES / "configuration.md").read_text()
+    tables = (PAGES / "mode-options.md").read_text().partition("## raft")[2]
+    for name, value in msgspec.structs.asdict(RaftOptions()).items():
+        assert f"| `{name}` | `{as_typed(name, value)}` |" in tables
 
 
 def test_every_runtime_setting_is_described_with_its_default() -> None:
