@@ -91,8 +91,12 @@ def _section(name: str, command: Any) -> Iterator[str]:
     """Yield the section of a command. Subcommands form a list, and share one table of options."""
     yield from (f"### `comity {name}`", "")
     inner = {part: each for part, each in getattr(command, "commands", {}).items() if not each.hidden}
+    usages = {part: [*map(_usage, _parameters(name, each))] for part, each in inner.items()}
+    shared = _shared_options([*usages.values()])
+    if shared:
+        yield from (f"Every subcommand also accepts `{' '.join(shared)}`.", "")
     for part, each in inner.items():
-        usage = " ".join([name, part, *map(_usage, _parameters(name, each))])
+        usage = " ".join([name, part, *(word for word in usages[part] if word not in shared)])
         yield f"- `{usage}`: {' '.join(' '.join(_description(each)).split())}"
     if not inner:
         yield "\n\n".join(_description(command))
@@ -106,6 +110,13 @@ def _section(name: str, command: Any) -> Iterator[str]:
         yield from (f"See the [examples](../{EXAMPLES[name]}).", "")
     if rows := _rows(name, inner or {name: command}):
         yield from _table("Option", rows)
+
+
+def _shared_options(usages: list[list[str]]) -> list[str]:
+    """Return the optional flags that all of several subcommands have."""
+    if not usages[1:]:
+        return []
+    return [word for word in usages[0] if word.startswith("[--") and all(word in each for each in usages)]
 
 
 def _description(command: Any) -> list[str]:
