@@ -86,11 +86,11 @@ The commands of a pipeline go to all shards in parallel, except for
 - `KEYS`, `SCAN` and `RANDOMKEY` order keys by hash. A `SCAN` cursor is a position in that order, so it never
   expires and works on any node. `RANDOMKEY` returns the first key after a random position.
 - The cursors of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN` are below 2^46, so they are exact as JavaScript and Lua
-  numbers. During a rolling upgrade from format 8 or earlier, they have 64 bits until it is finalized.
+  numbers.
 - `SCAN 0` without `COUNT` examines 128 keys, so it returns a small database in one call. `HSCAN`, `SSCAN` and
   `ZSCAN` return a collection of up to 512 elements and 80 kB in one call, whatever the `COUNT`.
 - Such a collection is listed in Redis's order: by insertion, ascending for a set of integers, and by score in
-  `ZSCAN`. `gossip` keyspaces and data from before format 10 have no order of insertion.
+  `ZSCAN`. `gossip` keyspaces have no order of insertion.
 - `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot. Inside `MULTI`, they
   cover only `default`, unless the transaction spans shards.
 - A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
@@ -99,21 +99,13 @@ The commands of a pipeline go to all shards in parallel, except for
   after they migrate to a new keyspace.
 - In `paxos` and `quorum` keyspaces, these commands merge the keys of enough replicas to include every
   acknowledged write, and return `-CLUSTERDOWN` if too few replicas respond. They can show a write that is
-  still in progress. At the level `eventual`, they use the replicas that respond within 100 ms. Before cluster
-  format version 8, they show only the keys of the replica that receives the command.
+  still in progress. At the level `eventual`, they use the replicas that respond within 100 ms.
 - In `gossip` keyspaces, they show the keys that `GET` would find on that replica.
 - In `paxos`, `quorum` and `gossip` keyspaces, `DBSIZE` is an estimate above 10,000 keys in a shard.
 - `KEYSPACE INFO name` reports in `keys` how many keys the node stores. In leaderless keyspaces the count is
   an estimate above 500 keys, and `keys_exact` is then false. It is null while the writes that wait for an
   absent replica far outnumber the keys. `INFO keyspace` then uses the last count, and adds `uncounted`, the
   number of such replicas.
-
-### Expiration
-
-- In `paxos`, `quorum` and `gossip` keyspaces, expired keys and hash fields are reclaimed in the background,
-  starting two seconds after they expire by the clocks of a majority of the replicas. `gossip` waits until
-  every replica is reachable, and `quorum` keeps a tombstone for `tombstone_grace_ns`. Reclaiming needs
-  cluster format version 8 and pauses during a migration.
 
 ### Other differences
 
