@@ -7,6 +7,7 @@ from tests.support.state_machines import Log, Replica, words
 
 from comity.store.limits import StoreLimits
 from comity.store.machine import long_read
+from comity.store.machine.state_machine import ReadStop
 from comity.store.types.strings import hyperloglogs
 
 MEMBER_READS = ("HMGET", "SMISMEMBER", "ZMSCORE", "GEOPOS", "GEOHASH")
@@ -29,9 +30,8 @@ MEMBER_READS = ("HMGET", "SMISMEMBER", "ZMSCORE", "GEOPOS", "GEOHASH")
 def test_only_the_costly_form_becomes_a_long_read(short, long):
     replica = Replica(Log(), limits=StoreLimits())
     replica.run(words("SET few abc"), [b"SET", b"many", b"ab" * 5000])
-    assert replica.machine.read([words(short)], 2, stops_at_long=True)
-    assert replica.machine.read([words(long)], 2, stops_at_long=True) == []
-    assert replica.machine.stopped_at_long_read
+    assert replica.machine.try_read([words(short)], 2)[0]
+    assert replica.machine.try_read([words(long)], 2) == ([], ReadStop([]))
 
 
 def test_read_of_many_keys_loads_none_on_the_loop_and_sees_the_state_at_its_start(monkeypatch):

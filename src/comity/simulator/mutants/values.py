@@ -70,7 +70,7 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
     _host_init(self, *arguments, **options)
     for group in self.router.log_replicas():
         machine = group.machine
-        machine.read = partial(read, machine.read, vars(machine)["_context"])  # type: ignore[method-assign]
+        machine.try_read = partial(read, machine.try_read, vars(machine)["_context"])  # type: ignore[method-assign]
 
 
 def ignore_disconnect(self: BlockedClients, connection: Any) -> None:

@@ -21,6 +21,7 @@ from comity.simulator.runtime.environment import Environment
 from comity.simulator.runtime.metered_engine import MeteredEngine
 from comity.simulator.runtime.process import LONG_TASK_DELAYS_US, Process
 from comity.store.engines import Engine
+from comity.store.machine.state_machine import ReadStop
 from comity.store.payloads.batches import Answer
 from comity.units import MICROSECOND_NS
 
@@ -92,19 +93,19 @@ class LimitedProcess(Process):
         if not isinstance(group, LogReplica) or "apply" in vars(group.machine):
             return
         machine, command_us = group.machine, self._hardware.command_us
-        apply, read = machine.apply, machine.read
+        apply, read = machine.apply, machine.try_read
 
         def charged_apply(index: int, term: int, payload: bytes) -> list[Answer]:
             answers = apply(index, term, payload)
             self._charge(machine.last_entry_command_count * command_us)
             return answers
 
-        def charged_read(*arguments: Any, **options: Any) -> list[bytes]:
-            replies = read(*arguments, **options)
+        def charged_read(*arguments: Any, **options: Any) -> tuple[list[bytes], ReadStop | None]:
+            replies, stop = read(*arguments, **options)
             self._charge(len(replies) * command_us)
-            return replies
+            return replies, stop
 
-        vars(machine).update(apply=charged_apply, read=charged_read)
+        vars(machine).update(apply=charged_apply, try_read=charged_read)
 
     # -- the event loop
 

@@ -99,6 +99,13 @@ _NEWEST_FORMAT = SUPPORTED.newest
 _name_of = itemgetter(0)
 
 
+class ReadStop(msgspec.Struct, frozen=True):
+    """Why `StateMachine.try_read` has abandoned the command after its last reply."""
+
+    missed_records: list[bytes]
+    """The engine keys that the command needs from a slow disk. If there are none, the command is long."""
+
+
 class StateMachine:
     """The replicated data of one group, stored in an engine that it shares with other groups.
 
@@ -155,16 +162,12 @@ class StateMachine:
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
         self.on_progress = on_progress
         """Called during long commands; see `Rows.on_progress`."""
-        self.stopped_at_long_read = False
-        """Whether the last `read` has stopped before a command that is long, or lacks `missed_records`."""
-        self.missed_records: list[bytes] = []
-        """The engine keys that the command at which a `read` has last stopped needs from a slow disk."""
         self._abandonable: tuple[Sequence[list[bytes]], list[bytes]] | None = None
-        """The commands and the replies so far of a `read` in progress that may stop at a long command."""
+        """The commands and the replies so far of a read in progress that may stop at a long command."""
         self._reporting_position = -1
         """The position among those commands of the last one that has reported progress."""
         self.read_deadline: tuple[Callable[[], int], int] | None = None
-        """A clock, and its time from which a `read` with `stops_at_long` starts no further slow command."""
+        """A clock, and its time from which `try_read` starts no further slow command."""
         self._long_reads: list[LongRead] = []
         self.on_validation: Callable[[int, list[Read], bool], None] | None = None
         """Receives the origin and the reads of each COMITY.EFFECTS, and whether they were current."""
@@ -628,13 +631,25 @@ class StateMachine:
         protocol: int,
         draw: int | None = None,
         max_bytes: int | None = None,
-        stops_at_long: bool = False,
     ) -> list[bytes]:
         """Execute read-only commands on the applied state, at the time `stamp_ms`, and return their replies.
 
         Execution stops early once the replies and the scan work amount to `max_bytes`. `draw` and the index
         of the last COMMAND entry seed random choices; by default, each call uses a new `draw`.
-        With `stops_at_long`, it also stops before a command that turns out to be long or to need a slow disk.
+        """
+        return self.try_read(commands, protocol, draw, max_bytes, False)[0]
+
+    def try_read(
+        self,
+        commands: Sequence[list[bytes]],
+        protocol: int,
+        draw: int | None = None,
+        max_bytes: int | None = None,
+        stops_at_long: bool = True,
+    ) -> tuple[list[bytes], ReadStop | None]:
+        """Like `read`, but also stop before a command that turns out to be long or to need a slow disk.
+
+        Return the replies, and the reason if it has stopped at such a command.
         """
         context = self._context
         if context.format < _NEWEST_FORMAT:
@@ -653,25 +668,25 @@ class StateMachine:
             reader.attempt(partial(context.prefetch, [args[1] for args in commands if len(args) > 1]))
         left = max_bytes if max_bytes is not None else sys.maxsize
         answers: list[bytes] = []
-        self.stopped_at_long_read = False
+        stop = None
         if stops_at_long:
             self._abandonable, self._reporting_position = (commands, answers), -1
         reader.is_attempt = stops_at_long
         try:
             read_all(context, commands, left, self._on_command_failure, answers)
         except (ReadAbandoned, Uncached):
-            self.stopped_at_long_read, self.missed_records = True, reader.take_missed()
+            stop = ReadStop(reader.take_missed())
         except SliceEnded:
             pass
         finally:
             self._abandonable, reader.is_attempt = None, False
         if self.access_tracker is not None:
-            is_long = self.stopped_at_long_read and not self.missed_records
+            is_long = stop is not None and not stop.missed_records
             self.access_tracker.record_reads(commands[: len(answers) + is_long], answers, context.cell)
         self._last_batch_cache_misses += context.misses
         if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
-        return answers
+        return answers, stop
 
     def begin_long_read(self, args: list[bytes], protocol: int) -> LongRead:
         """Return a read on a view of the applied state. Pass it to `end_long_read` once it has run."""

@@ -45,10 +45,10 @@ def count_before_long_read(machine: StateMachine, commands: Sequence[list[bytes]
         return len(commands)
     tracker, machine.access_tracker = machine.access_tracker, None  # A trial is no use of a key.
     try:
-        replies = machine.read([commands[at] for at in positions], 2, 0, MAX_TRIAL_BYTES, stops_at_long=True)
+        replies, _ = machine.try_read([commands[at] for at in positions], 2, 0, MAX_TRIAL_BYTES)
     finally:
         machine.access_tracker = tracker
-    return [*positions, len(commands)][len(replies)]
+    return positions[len(replies)] if len(replies) < len(positions) else len(commands)
 
 
 def _may_be_long(state: CommandContext, args: list[bytes]) -> bool:

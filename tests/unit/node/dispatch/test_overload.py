@@ -190,13 +190,13 @@ def test_costly_reads_leave_turns_to_a_light_client(level: str, monkeypatch: pyt
     node = cluster.node_that_is("leader")
     host, executed = cluster.hosts[node], []
     machine = host.router.by_name[b"k"].machine
-    read = machine.read
+    read = machine.try_read
 
     def counting_read(commands, *args):
         executed.extend(commands)
         return read(commands, *args)
 
-    monkeypatch.setattr(machine, "read", counting_read)
+    monkeypatch.setattr(machine, "try_read", counting_read)
     host.context.timeout_extension.read_clock_ns = lambda: cluster.now_ns + len(executed) * 300_000
     heavy = cluster.begin(node, [("COMITY.CONSISTENCY", level), *[("GET", "k:a")] * 2000], clients=2)
     assert not cluster.load(node, [("GET", "k:b")])[1]

@@ -9,6 +9,7 @@ from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.limits import StoreLimits
+from comity.store.machine.state_machine import ReadStop
 from comity.store.values import rows
 
 READS = [
@@ -91,8 +92,7 @@ def machine(monkeypatch):
 
 def test_reads_stop_before_a_long_one(machine):
     commands = [words("LLEN list"), words("LPOS list absent"), words("LLEN list")]
-    assert machine.read(commands, 2, stops_at_long=True) == [b":200\r\n"]
-    assert machine.stopped_at_long_read
+    assert machine.try_read(commands, 2) == ([b":200\r\n"], ReadStop([]))
 
 
 @pytest.mark.parametrize("options", ["COUNT 1", "COUNT 1 ANY"])
@@ -100,10 +100,8 @@ def test_search_of_many_places_is_long_before_it_reads_them(monkeypatch, options
     monkeypatch.setattr(rows, "STEPS_PER_REPORT", 100)
     replica = Replica(Log())
     replica.run(words("GEOADD places " + " ".join(f"1 1 {n}" for n in range(3200))))
-    replica.machine.read(
-        [words(f"GEOSEARCH places FROMLONLAT 1 1 BYRADIUS 1 m {options}")], 2, stops_at_long=True
-    )
-    assert replica.machine.stopped_at_long_read == ("ANY" not in options)
+    _, stop = replica.machine.try_read([words(f"GEOSEARCH places FROMLONLAT 1 1 BYRADIUS 1 m {options}")], 2)
+    assert (stop is not None) == ("ANY" not in options)
 
 
 @pytest.mark.parametrize("read", ["KEYS {}", "SCAN 0 MATCH {}", "SSCAN set 0 MATCH {}"])
@@ -112,13 +110,12 @@ def test_costly_pattern_is_long_even_for_one_key(read, wildcards, is_long):
     replica, name = Replica(Log()), b"a" * 10_000
     replica.run([b"SET", name, b""])
     replica.run([b"SADD", b"set", name])
-    replica.machine.read([words(read.format("*" + "?" * wildcards + "b*"))], 2, stops_at_long=True)
-    assert replica.machine.stopped_at_long_read == is_long
+    _, stop = replica.machine.try_read([words(read.format("*" + "?" * wildcards + "b*"))], 2)
+    assert (stop is not None) == is_long
 
 
 def test_many_short_reads_are_not_long(machine):
-    assert machine.read([words("LINDEX list 99")] * 50, 2, stops_at_long=True) == [b"$2\r\n99\r\n"] * 50
-    assert not machine.stopped_at_long_read
+    assert machine.try_read([words("LINDEX list 99")] * 50, 2) == ([b"$2\r\n99\r\n"] * 50, None)
 
 
 def test_closing_the_machine_cancels_its_reads(machine):

@@ -96,8 +96,8 @@ def test_nodes_read_do_not_grow_with_the_index(small_and_large, query, options, 
 def test_only_a_long_search_leaves_the_event_loop(small_and_large, query, options, is_long):
     machine = small_and_large[1].machine
     command = search_command(1, search_words(query, options, *PARAMS))
-    replies = machine.read([command], 2, stops_at_long=True)
-    assert (machine.stopped_at_long_read, len(replies)) == (is_long, not is_long)
+    replies, stop = machine.try_read([command], 2)
+    assert (stop is not None, len(replies)) == (is_long, not is_long)
     read = machine.begin_long_read(command, 2)
     read.run(lambda: False)
     machine.end_long_read(read)
@@ -188,8 +188,8 @@ def test_costly_paths_on_a_small_document_leave_the_event_loop():
     shards = Shards("ON JSON SCHEMA $.n AS n NUMERIC")
     shards.write([[b"JSON.SET", b"k", b"$", b"[" * 40 + b"]" * 40]])
     for path, is_long in ("$[0]", False), ("$..*..*..*", True):
-        shards.machine.read([search_command(1, search_words("*", f"RETURN 1 {path}"))], 2, stops_at_long=True)
-        assert shards.machine.stopped_at_long_read is is_long
+        _, stop = shards.machine.try_read([search_command(1, search_words("*", f"RETURN 1 {path}"))], 2)
+        assert (stop is not None) is is_long
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.node.clients import pacing
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.store.machine.state_machine import StateMachine
+from comity.store.machine.state_machine import ReadStop, StateMachine
 
 FIRST_STEP_COMMANDS = 32
 """The most fast reads that run before the time is first checked. Others check it one by one."""
@@ -20,8 +20,8 @@ def read_slice(
     protocol: int,
     max_bytes: int,
     slices: int = 1,
-) -> list[bytes]:
-    """Like `StateMachine.read` with `stops_at_long`, but also stop after about `slices` of `pacing.SLICE_NS`.
+) -> tuple[list[bytes], ReadStop | None]:
+    """Like `StateMachine.try_read`, but also stop after about `slices` of `pacing.SLICE_NS`.
 
     Add the time and the scan work to `clients.read_bytes`. The caller adds the size of the replies.
     """
@@ -29,7 +29,8 @@ def read_slice(
     started_ns, max_ns = read_clock_ns(), slices * pacing.SLICE_NS
     machine.read_deadline = read_clock_ns, started_ns + max_ns
     end = min(FIRST_STEP_COMMANDS, clients.pacing.reads_per_slice)
-    replies = step = machine.read(commands[:end], protocol, None, max_bytes, True)
+    step, stop = machine.try_read(commands[:end], protocol, None, max_bytes)
+    replies = step
     while True:
         took_ns = read_clock_ns() - started_ns
         clients.read_bytes += (visited_bytes := machine.visited_bytes)
@@ -39,9 +40,9 @@ def read_slice(
         if max_bytes <= 0:
             break
         end += min(MAX_STEP_COMMANDS, end * (max_ns - took_ns) // (took_ns + 1) + 1)
-        step = machine.read(commands[len(replies) : end], protocol, None, max_bytes, True)
+        step, stop = machine.try_read(commands[len(replies) : end], protocol, None, max_bytes)
         replies += step
     machine.read_deadline = None
     clients.read_bytes += READ_BYTES_PER_TURN * took_ns // (SLICES_PER_TURN * pacing.SLICE_NS)
     clients.pacing.reads_per_slice = len(replies) * pacing.SLICE_NS // (took_ns + 1) + 1
-    return replies
+    return replies, stop

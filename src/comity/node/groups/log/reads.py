@@ -31,6 +31,7 @@ from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
 from comity.store.command_table import INTERNAL_READS_OF_ANY_KEY
 from comity.store.machine.long_read import can_read_view
+from comity.store.machine.state_machine import ReadStop
 from comity.store.search.replica import indexes_read_by
 from comity.units import MILLISECOND_NS
 
@@ -133,12 +134,12 @@ class ReadPipeline:
             request.begin(READ, log.number)
             self.awaiting_apply.append((ONCE_INDEXED, 0, [request]))
         else:
-            replies = read_slice(
+            replies, stop = read_slice(
                 log.machine, self.clients, request.commands, request.protocol, READ_BYTES_PER_TURN
             )
-            if log.machine.stopped_at_long_read:
+            if stop is not None:
                 request.begin(READ, log.number)
-                self._deliver_partly([request], replies)
+                self._deliver_partly([request], replies, stop)
             else:
                 self.clients.answer_reads(request, log.number, replies)
 
@@ -151,13 +152,13 @@ class ReadPipeline:
             machine, clients = self.replica.machine, self.clients
             commands = list(chain.from_iterable(map(_commands, requests)))
             budget = READ_BYTES_PER_TURN - clients.read_bytes
-            replies = read_slice(machine, clients, commands, requests[0].protocol, budget)
-            if machine.stopped_at_long_read and self.context.has_slow_disk:
+            replies, stop = read_slice(machine, clients, commands, requests[0].protocol, budget)
+            if stop is not None and self.context.has_slow_disk:
                 for request in requests:
                     request.begin(READ, group_id)
-                self._deliver_partly(requests, replies)
+                self._deliver_partly(requests, replies, stop)
                 return
-            if machine.stopped_at_long_read:
+            if stop is not None:
                 del commands[len(replies)]
                 long = requests[len(replies)]
                 requests = [request for request in requests if request is not long]
@@ -361,25 +362,29 @@ class ReadPipeline:
         if len(commands) > LIGHT_COMMANDS and not _needs_all_replies(runs[0]):
             # What is left of a proxied request or a sub-request needs another round, so it gets more time.
             slices = 1 if runs[0].sender > 0 else SLICES_PER_TURN - 1
-            replies = read_slice(machine, clients, commands, protocol, READ_BYTES_PER_TURN, slices)
+            replies, stop = read_slice(machine, clients, commands, protocol, READ_BYTES_PER_TURN, slices)
         else:
-            replies = machine.read(commands, protocol, None, READ_BYTES_PER_TURN, True)
+            replies, stop = machine.try_read(commands, protocol, None, READ_BYTES_PER_TURN)
             clients.read_bytes += machine.visited_bytes
         clients.read_bytes += sum(map(len, replies))
         if len(replies) < len(commands):
-            self._deliver_partly(runs, replies, fetch)
+            self._deliver_partly(runs, replies, stop, fetch)
         else:
             clients.deliver(runs, replies)
 
     def _deliver_partly(
-        self, runs: list[ClientRequest], replies: list[bytes], fetch: Fetch | None = None
+        self,
+        runs: list[ClientRequest],
+        replies: list[bytes],
+        stop: ReadStop | None,
+        fetch: Fetch | None = None,
     ) -> None:
         """Deliver the replies that were produced before the per-turn size limit or a long read was reached.
         Start that read, and requeue the remaining ones. If a read needs a slow disk, only its request waits.
         """
         machine, position = self.replica.machine, 0
-        long_position = len(replies) if machine.stopped_at_long_read else -1
-        missed = machine.missed_records if machine.stopped_at_long_read else []
+        long_position = len(replies) if stop is not None else -1
+        missed = stop.missed_records if stop is not None else []
         has_budget = long_position < 0 < len(replies) and self.clients.read_bytes < READ_BYTES_PER_TURN
         overtaking = []
         for run in runs:
