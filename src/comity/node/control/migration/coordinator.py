@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.keyspaces import feeds, migrations
-from comity.keyspaces.catalogue import Catalogue, DesiredState, KeyspaceError, Migration, with_decision
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, Migration, with_decision
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import AnyProtocol, is_log_replicated, majority_settles
 from comity.node.control.migration.external_source import fence_existing_namespace
@@ -41,6 +41,9 @@ PATIENCE_DIVISOR, MAX_PATIENCE_NS = 10, 30_000 * MILLISECOND_NS
 taken so far divided by this number, up to the maximum.
 """
 
+_Progress = Mapping[int, MigrationProgress]
+"""What the workers have reported in the current stage, by source group."""
+
 
 class MigrationState:
     """The controller's in-memory timers and back-off state for one migration."""
@@ -61,6 +64,17 @@ class MigrationState:
         """For each external backend namespace in which a write fence was requested, whether the backend has
         confirmed it.
         """
+
+    def on_restarted(self, now_ns: int) -> None:
+        """Delay the next restart."""
+        self.next_restart_ns = now_ns + self.restart_backoff_ns
+        self.restart_backoff_ns = min(2 * self.restart_backoff_ns, MAX_BACKOFF_NS)
+
+    def on_freeze_timed_out(self, now_ns: int) -> None:
+        """Delay the next freeze, and allow it more time."""
+        self.next_freeze_ns = now_ns + self.freeze_backoff_ns
+        self.freeze_backoff_ns = min(2 * self.freeze_backoff_ns, MAX_BACKOFF_NS)
+        self.freeze_timeout_ns = min(2 * self.freeze_timeout_ns, MAX_FREEZE_TIMEOUT_NS)
 
     def on_fenced(self, space: Space, _: object) -> None:
         """Record that the external backend has confirmed a fence."""
@@ -142,88 +156,101 @@ class MigrationCoordinator:
         if reason := next((each.impossible for each in progress.values() if each.impossible), ""):
             self._log_event(name, "given up", reason=reason)
             return migrations.abort(catalogue, name, reason)
-        requested = catalogue.desired.get(name)
-        preempted = requested is not None and _preempts(requested, migration.desired)
+        preempted = _is_preempted(catalogue, name)
         if migration.stage == COPYING and not preempted and self._awaits_worker(migration, state):
             return None
-        # A frozen drop may have been acknowledged. Reopened sources would accept writes and then lose them.
-        is_final = migration.stage == CLEARING or (migration.stage == FROZEN and migration.desired.drop)
-        if (reason := self._restart_reason(migration, progress)) and not is_final:
+        if (reason := self._restart_reason(migration, progress)) and not _is_final(migration):
             if now < state.next_restart_ns:
                 return None
-            state.next_restart_ns, state.restart_backoff_ns = (
-                now + state.restart_backoff_ns,
-                min(2 * state.restart_backoff_ns, MAX_BACKOFF_NS),
-            )
+            state.on_restarted(now)
             self._log_event(name, "begins anew", reason=reason)
-            return self._apply_or_abort(
-                catalogue, name, lambda name: migrations.restart(catalogue, name, self.candidate_nodes)
-            )
+            return self._restart(catalogue, name)
         if migration.stage == COPYING and preempted:
-            return self._apply_or_abort(
-                catalogue, name, lambda name: migrations.restart(catalogue, name, self.candidate_nodes)
-            )
+            return self._restart(catalogue, name)
         if workers := self._worker_reassignments(migration):
             return migrations.assign_workers(catalogue, name, workers)
-        done = all(source in progress and progress[source].done for source in migration.sources)
-        awaited: list[int] = []
-        if migration.after is None and migration.stage != CLEARING:
-            awaited = [] if done or migration.retained_sources else self._nodes_still_serving(migration)
-            # A drop discards the data anyway, so it does not need the workers to finish.
-            done = done or migration.stage == COPYING or not self._nodes_still_serving(migration)
         if migration.stage == COPYING:
-            if done and now >= state.next_freeze_ns:
-                return self._freeze(catalogue, name, migration)
-        elif migration.stage == FROZEN:
-            if set(self._skippable_replicas(catalogue, migration)) > set(migration.absent):
-                return self._freeze(catalogue, name, migration)
-            if not all(map(self.is_reachable, awaited)):
-                if any(
-                    self.is_reachable(node) or self.report_age_ns(node) < NODE_DOWN_NS for node in awaited
-                ):
-                    return None  # Reopening the source would only delay the drop.
-                done = True
-            if done and migration.after is None and not self._fence_backends(catalogue, migration, state):
-                return None
-            if feeds.followed_migration(catalogue, name):
-                if not feeds.is_armed(catalogue, name):
-                    if done:
-                        return feeds.arm(catalogue, name)
-                elif not (self.are_recording(migration.targets) and done):
-                    return self._restart_if_overdue(catalogue, name, state)
-            if done:
-                if awaited:
-                    nodes = ", ".join(map(str, awaited))
-                    reason = f"{name}: dropped without node {nodes}, which erases its copy when it returns"
-                    catalogue = with_decision(catalogue, self.context.wall_ms, reason)
-                keys = sum(each.brought for each in progress.values())
-                self._log_event(
-                    name, "switched", keys=keys, compared=sum(each.compared for each in progress.values())
-                )
-                return migrations.cut_over(catalogue, name, _read_tokens(migration, progress))
-            if not is_final and now - state.stage_started_ns > state.freeze_timeout_ns:
-                state.next_freeze_ns = now + state.freeze_backoff_ns
-                state.freeze_backoff_ns = min(2 * state.freeze_backoff_ns, MAX_BACKOFF_NS)
-                state.freeze_timeout_ns = min(2 * state.freeze_timeout_ns, MAX_FREEZE_TIMEOUT_NS)
-                self._log_event(name, "opened again", pause_ms=state.freeze_backoff_ns // MILLISECOND_NS)
-                return migrations.unfreeze(catalogue, name)
-        else:
-            grace_expired = now - state.stage_started_ns > CLEANUP_GRACE_NS
-            may_lose_votes = grace_expired and (
-                migration.desired.drop or migration.desired.force or preempted
-            )
-            existing = {0, *(group.number for group in catalogue.keyspaces.values())}
-            cleared = all(
-                progress[source].done
-                if source in progress
-                else self._can_remove_without_worker(migration, source, may_lose_votes)
-                for source in migration.sources
-                if source in existing  # Before 0.3.0, a change of `default` could remove it meanwhile.
-            )
-            if cleared and (not self.unconfirmed_nodes(migration.since) or grace_expired):
-                self._log_event(name, "is over")
-                return migrations.finish(catalogue, name)
+            return self._step_copying(catalogue, name, progress)
+        if migration.stage == FROZEN:
+            return self._step_frozen(catalogue, name, progress)
+        return self._step_clearing(catalogue, name, progress)
+
+    def _step_copying(self, catalogue: Catalogue, name: str, progress: _Progress) -> Catalogue | None:
+        """Freeze the sources once their keys are copied. A drop needs no copy."""
+        migration, state = catalogue.migrations[name], self._states[name]
+        done = migration.after is None or _are_workers_done(migration, progress)
+        if done and self.context.now_ns >= state.next_freeze_ns:
+            return self._freeze(catalogue, name, migration)
         return None
+
+    def _step_frozen(self, catalogue: Catalogue, name: str, progress: _Progress) -> Catalogue | None:
+        """Cut over once the sources have handed over everything, or reopen them if that takes too long."""
+        migration, state = catalogue.migrations[name], self._states[name]
+        if set(self._skippable_replicas(catalogue, migration)) > set(migration.absent):
+            return self._freeze(catalogue, name, migration)
+        done = _are_workers_done(migration, progress)
+        skipped: list[int] = []
+        if migration.after is None and not done:
+            # A drop discards the data anyway, so it does not need the workers to finish.
+            serving = self._nodes_still_serving(migration)
+            if not serving:
+                done = True
+            elif not migration.retained_sources and not all(map(self.is_reachable, serving)):
+                if not all(map(self._is_down, serving)):
+                    return None  # Reopening the source would only delay the drop.
+                done, skipped = True, serving
+        if done and migration.after is None and not self._fence_backends(catalogue, migration, state):
+            return None
+        if feeds.followed_migration(catalogue, name):
+            if not feeds.is_armed(catalogue, name):
+                if done:
+                    return feeds.arm(catalogue, name)
+            elif not (self.are_recording(migration.targets) and done):
+                return self._restart_if_overdue(catalogue, name, state)
+        if done:
+            return self._cut_over(catalogue, name, progress, skipped)
+        now = self.context.now_ns
+        if not _is_final(migration) and now - state.stage_started_ns > state.freeze_timeout_ns:
+            state.on_freeze_timed_out(now)
+            self._log_event(name, "opened again", pause_ms=state.freeze_backoff_ns // MILLISECOND_NS)
+            return migrations.unfreeze(catalogue, name)
+        return None
+
+    def _step_clearing(self, catalogue: Catalogue, name: str, progress: _Progress) -> Catalogue | None:
+        """Finish once the sources are cleared, and the nodes have had time to learn of the cutover."""
+        migration, state = catalogue.migrations[name], self._states[name]
+        grace_expired = self.context.now_ns - state.stage_started_ns > CLEANUP_GRACE_NS
+        may_lose_votes = grace_expired and (
+            migration.desired.drop or migration.desired.force or _is_preempted(catalogue, name)
+        )
+        existing = {0, *(group.number for group in catalogue.keyspaces.values())}
+        cleared = all(
+            progress[source].done
+            if source in progress
+            else self._can_remove_without_worker(migration, source, may_lose_votes)
+            for source in migration.sources
+            if source in existing  # Before 0.3.0, a change of `default` could remove it meanwhile.
+        )
+        if cleared and (not self.unconfirmed_nodes(migration.since) or grace_expired):
+            self._log_event(name, "is over")
+            return migrations.finish(catalogue, name)
+        return None
+
+    def _is_down(self, node: int) -> bool:
+        return not self.is_reachable(node) and self.report_age_ns(node) >= NODE_DOWN_NS
+
+    def _cut_over(
+        self, catalogue: Catalogue, name: str, progress: _Progress, skipped: list[int]
+    ) -> Catalogue:
+        """Give the keys to their new owners. `skipped` are the nodes that a drop has not waited for."""
+        if skipped:
+            nodes = ", ".join(map(str, skipped))
+            reason = f"{name}: dropped without node {nodes}, which erases its copy when it returns"
+            catalogue = with_decision(catalogue, self.context.wall_ms, reason)
+        keys = sum(each.brought for each in progress.values())
+        compared = sum(each.compared for each in progress.values())
+        self._log_event(name, "switched", keys=keys, compared=compared)
+        return migrations.cut_over(catalogue, name, _read_tokens(catalogue.migrations[name], progress))
 
     def _restart_if_overdue(self, catalogue: Catalogue, name: str, state: MigrationState) -> Catalogue | None:
         """End the freeze of a migration whose change feed is armed, if it has lasted too long. The targets
@@ -232,6 +259,9 @@ class MigrationCoordinator:
         if self.context.now_ns - state.stage_started_ns <= MAX_FREEZE_TIMEOUT_NS:
             return None
         self._log_event(name, "begins anew", reason="the new shards have not started their change feed")
+        return self._restart(catalogue, name)
+
+    def _restart(self, catalogue: Catalogue, name: str) -> Catalogue:
         return self._apply_or_abort(
             catalogue, name, lambda name: migrations.restart(catalogue, name, self.candidate_nodes)
         )
@@ -336,7 +366,7 @@ class MigrationCoordinator:
             for node, _ in migration.workers.values()
         )
 
-    def _restart_reason(self, migration: Migration, progress: Mapping[int, MigrationProgress]) -> str:
+    def _restart_reason(self, migration: Migration, progress: _Progress) -> str:
         """Return why a migration must be restarted, or an empty string if it can continue."""
         for source, (node, incarnation) in migration.workers.items():
             report = self.reports.get(node)
@@ -373,17 +403,30 @@ class MigrationCoordinator:
         return min(eligible, key=lambda found: (found[0] != worker, found), default=None)
 
 
-def _preempts(requested: DesiredState, running: DesiredState) -> bool:
+def _are_workers_done(migration: Migration, progress: _Progress) -> bool:
+    return all(source in progress and progress[source].done for source in migration.sources)
+
+
+def _is_final(migration: Migration) -> bool:
+    """Return whether a migration can no longer go back to an earlier stage.
+
+    A frozen drop may have been acknowledged. Reopened sources would accept writes and then lose them.
+    """
+    return migration.stage == CLEARING or (migration.stage == FROZEN and migration.desired.drop)
+
+
+def _is_preempted(catalogue: Catalogue, name: str) -> bool:
     """Return whether a requested change preempts the running migration: a new FORCE or a drop does.
 
     The running migration may be stuck and never finish.
     """
+    requested, running = catalogue.desired.get(name), catalogue.migrations[name].desired
+    if requested is None:
+        return False
     return (requested.force and not running.force) or (requested.drop and not running.drop)
 
 
-def _read_tokens(
-    migration: Migration, progress: Mapping[int, MigrationProgress]
-) -> dict[int, tuple[bytes, ...]]:
+def _read_tokens(migration: Migration, progress: _Progress) -> dict[int, tuple[bytes, ...]]:
     """Return for each target the session tokens that a read must wait for, so that it sees the
     copied keys.
     """
