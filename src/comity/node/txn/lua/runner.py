@@ -5,14 +5,14 @@ Nothing here is replicated. The commit stage applies the writes that the overlay
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_TRANSACTIONS
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.node.auth.acl import NO_DEBUGGER
 from comity.node.auth.write_gate import is_write
 from comity.node.clients.connection import Connection
@@ -33,29 +33,20 @@ from comity.node.groups.peers import Peers
 from comity.node.txn.lua.cache import ScriptCache
 from comity.node.txn.lua.cold_keys import with_preparation
 from comity.node.txn.lua.databases import (
-    DATABASE_COMMANDS,
     NEEDS_CATALOGUE,
-    NEEDS_OTHER_DATABASE,
-    call_on_one_group,
-    flush_on_one_group,
-    list_on_one_group,
-    note_flush,
 )
 from comity.node.txn.lua.functions import FunctionLibraries
 from comity.node.txn.lua.long_scripts import LongScripts, new_interpreter
 from comity.node.txn.lua.memory import OomCheck, declares_growth
+from comity.node.txn.lua.script_run import ScriptRun
 from comity.node.txn.lua.usage import call_with_usage
-from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
+from comity.node.txn.reply.node_commands import NestedNodeCommands
 from comity.node.txn.transaction import ResolvedCommands
 from comity.store.command import READ_ACCESS, READ_UPDATE_ACCESS
 from comity.store.command_table import (
-    COMMANDS_READING_UNDECLARED_KEYS,
-    LISTING_COMMANDS,
     arity_fits,
     find,
-    keys_of,
 )
-from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.compat import replies
 from comity.store.compat.arguments import recurring_integer
 from comity.store.errors import CommandError
@@ -65,20 +56,6 @@ from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Ca
 from comity.store.scripts.overlay import LACKS_DATA, OUTGROWN, Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
-KEY_OUTSIDE_SHARD = (
-    b"-CROSSSLOT the script accessed an undeclared key outside its shard of keyspace '%b': pass the "
-    b"key in KEYS\r\n"
-)
-
-WAIT_REPLIES = {b"WAIT": b":0\r\n", b"WAITAOF": b"*2\r\n:0\r\n:0\r\n"}
-"""The replies to WAIT and WAITAOF inside a script, whose writes have not reached any replica yet."""
-
-UNKNOWN_COMMAND = b"-ERR Unknown command called from script\r\n"
-WRONG_ARITY = b"-ERR Wrong number of args calling command from script\r\n"
-WRITES_TOO_MUCH = (
-    b"-ERR a script can write at most %d bytes: nothing was done; split the work into several calls\r\n"
-)
-WRITE_IN_READ_ONLY = b"-ERR Write commands are not allowed from read-only scripts.\r\n"
 QUEUED_COMMAND_WORK = 2000
 """The work of one command of a transaction, apart from that of its script."""
 
@@ -217,10 +194,8 @@ class ScriptRunner(Commands):
         """Run a script or function on an overlay, which buffers its writes, and return its reply."""
         program, read_only = script_call.program, script_call.read_only
         if program.is_function and self.functions.find(program.name) is not program:
-            return self._parse_and_evaluate(
-                group, connection, script_call.command, overlay
-            )  # It was replaced.
-        limit = self.context.request_limits.transaction_bytes
+            # The function was replaced.
+            return self._parse_and_evaluate(group, connection, script_call.command, overlay)
         database, on_one_group = self.router.database_of(group.number), overlay.underlying.has_all_keys
         table = self.router.tables[database]
         oom_check = None
@@ -228,118 +203,28 @@ class ScriptRunner(Commands):
             oom_check = OomCheck(overlay, partial(self._oom_error, overlay, database), read_only)
             if (rejection := oom_check.start_rejection(program, script_call.keys)) is not None:
                 return rejection
-        only = table.sole_owner
         rights = connection.login.permissions
-        guarded = rights is not None and not rights.unrestricted
-        times: dict[int, bytes] = {}  # Within a script, TIME changes only with the node's clock.
-
-        def call(words: list[bytes]) -> bytes:
-            """Execute one `redis.call` of the script on the overlay, and return the encoded reply."""
-            command = find(words[0])
-            if command is None:
-                return UNKNOWN_COMMAND
-            if not arity_fits(command, len(words)):
-                return WRONG_ARITY
-            name = command.name
-            reply: bytes | None
-            if "in_script" in command.flags:
-                info = self.admission.command_index.by_name[name]
-                reply = self.node_commands.run_in_script(connection, info, words) or resp.OK
-                return times.setdefault(self.context.wall_ms, reply) if name == b"TIME" else reply
-            if name in WAIT_REPLIES:
-                return WAIT_REPLIES[name]
-            if "write" in command.flags or name in PUBLISH_COMMANDS:
-                if (
-                    oom_check
-                    and name not in PUBLISH_COMMANDS
-                    and (error := oom_check.write_rejection(command, words))
-                ):
-                    return error
-                if read_only:
-                    return WRITE_IN_READ_ONLY
-                overlay.written_bytes += sum(map(len, words))
-                if overlay.written_bytes > limit:
-                    overlay.abort_reason = overlay.abort_reason or WRITES_TOO_MUCH % limit
-                    return WRITES_TOO_MUCH % limit
-                if name in PUBLISH_COMMANDS:
-                    overlay.effects.append(words)  # The message is sent after the commit.
-                    overlay.has_publications = True
-                    return resp.integer(self.node_commands.count_receivers(connection, words))
-            if name in DATABASE_COMMANDS and on_one_group:
-                reply = call_on_one_group(self.databases, connection, database, overlay, words)
-                if reply is not None:
-                    return reply
-            if name in FLUSH_COMMANDS:
-                overlay.script_flushed_all |= name == b"FLUSHALL" and self.context.format >= WITH_DATABASES
-                if on_one_group and (reply := flush_on_one_group(self.databases, group, overlay, name)):
-                    return reply
-                if self.context.records_destructive:
-                    note_flush(self.router, group, overlay, words)
-            if only is not None or not on_one_group:
-                return overlay.call(words, command)
-            if name in LISTING_COMMANDS and (
-                reply := list_on_one_group(self.databases, group, overlay, words)
-            ):
-                return reply
-            reply = check_owner(keys_of(command, words)) or overlay.call(words, command)
-            return (name in COMMANDS_READING_UNDECLARED_KEYS and check_owner(overlay.touched_keys)) or reply
-
-        def check_owner(keys: Iterable[bytes]) -> bytes | None:
-            """Abort the run if another group owns one of the keys, and return the reason."""
-            if all(table.route_key(key) is group for key in keys):
-                return None
-            can_span_groups = self.context.format >= WITH_TRANSACTIONS and not connection.on_cluster_port
-            error = KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
-            overlay.abort_reason = overlay.abort_reason or (
-                NEEDS_OTHER_DATABASE if can_span_groups else error
-            )
-            return overlay.abort_reason
-
-        def is_permitted(words: list[bytes]) -> bool | None:
-            """Return whether the client's ACLs allow a command, or None if it is unknown or has the wrong
-            arity.
-            """
-            command = find(words[0])
-            if command is None or not arity_fits(command, len(words)):
-                return None
-            return (
-                not guarded
-                or connection.login.permissions is None
-                or connection.login.permissions.denial(command, words, overlay.selected_database(database))
-                is None
-            )
-
+        run = ScriptRun(
+            self,
+            self.node_commands,
+            self.databases,
+            group,
+            connection,
+            overlay,
+            database,
+            table,
+            checks_owner=on_one_group and table.sole_owner is None,
+            read_only=read_only,
+            max_written_bytes=self.context.request_limits.transaction_bytes,
+            oom_check=oom_check,
+            is_restricted=rights is not None and not rights.unrestricted,
+        )
         overlay.set_protocol(2)
         long_script = self.long_scripts.current
         lua = self.lua if long_script is None or long_script.lua is None else long_script.lua
-        lua.is_permitted, lua.overlay = is_permitted, overlay
+        lua.is_permitted, lua.overlay = run.is_permitted, overlay
         end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
-        run_command: Call = call
-        if on_one_group:
-            # A key gets a draft only after this check.
-            owns_key = (
-                None
-                if only is not None
-                else lambda key: key in overlay.drafts or table.route_key(key) is group
-            )
-            max_bytes = 0 if read_only or oom_check else limit
-            run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
-            if isinstance(group, LogReplicaBase):
-                if group.access_tracker is not None:
-                    run_command = partial(call_with_usage, run_command, group.access_tracker, overlay)
-                if long_script is not None:
-                    run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
-        gate = self.admission.access.gate
-        if (gate.state.since or connection.login.follower) and (reason := gate.reason(connection)):
-            run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
-        is_observed = connection.subscriber.tracking is not None or self.clients.monitor.monitors
-        if guarded or is_observed:
-            checked = partial(self._call_with_checks, run_command, connection, overlay, database)
-            # Monitors and permissions may change while a long script is suspended.
-            if is_observed or long_script is not None or rights is None:
-                run_command = checked
-            else:
-                run_command = _skipping_cached_checks(rights.is_cached_as_allowed, run_command, checked)
+        run_command = self._wrap_call(run)
         after_run = None
         if program.is_function and long_script is None:  # A long one has its own copy of the library.
             if overlay.is_scouting:
@@ -367,6 +252,34 @@ class ScriptRunner(Commands):
         if after_run and (undo := after_run()):
             overlay.undos.append(undo)
         return reply
+
+    def _wrap_call(self, run: ScriptRun) -> Call:
+        """Return `run.call` with the fast path and the checks that this run needs."""
+        group, connection, overlay = run.group, run.connection, run.overlay
+        long_script = self.long_scripts.current
+        run_command: Call = run.call
+        if overlay.underlying.has_all_keys:
+            owns_key = run.owns_key if run.checks_owner else None
+            max_bytes = 0 if run.read_only or run.oom_check else run.max_written_bytes
+            run_command = with_fast_path(run.call, overlay, max_bytes, owns_key, long_script is not None)
+            if isinstance(group, LogReplicaBase):
+                if group.access_tracker is not None:
+                    run_command = partial(call_with_usage, run_command, group.access_tracker, overlay)
+                if long_script is not None:
+                    run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
+        gate = self.admission.access.gate
+        if (gate.state.since or connection.login.follower) and (reason := gate.reason(connection)):
+            run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
+        is_observed = connection.subscriber.tracking is not None or self.clients.monitor.monitors
+        if run.is_restricted or is_observed:
+            checked = partial(self._call_with_checks, run_command, connection, overlay, run.database)
+            rights = connection.login.permissions
+            # Monitors and permissions may change while a long script is suspended.
+            if is_observed or long_script is not None or rights is None:
+                run_command = checked
+            else:
+                run_command = _skipping_cached_checks(rights.is_cached_as_allowed, run_command, checked)
+        return run_command
 
     def _call_with_checks(
         self, call: Call, connection: Connection, overlay: Overlay, database: int, words: list[bytes]
