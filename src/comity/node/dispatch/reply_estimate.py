@@ -5,7 +5,7 @@ cannot be repeated, because a later write may have changed their keys.
 from __future__ import annotations
 
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.groups.base import RemoteGroup
+from comity.node.dispatch.reply_sizes import key_bytes, returns_one_element
 from comity.node.groups.routing_table import RoutingTable
 from comity.node.runtime.config import NodeLimits
 from comity.store.command_table import keys_of
@@ -32,13 +32,13 @@ class ReplyEstimate:
         if info.kind != READ:
             self._largest_write_bytes = max(self._largest_write_bytes, sum(map(len, args)))
             return True
-        reads_one_element = "fast" in info.command.flags and info.name not in ("get", "mget")
+        reads_one_element = returns_one_element(info, args)
         total = self.total_bytes
         for key in keys_of(info.command, args):
-            group = table.route_key(key)
-            is_unknown = isinstance(group, RemoteGroup) or group.is_cold(key)
-            size = UNKNOWN_KEY_BYTES if is_unknown else group.key_size(key)
-            if reads_one_element:
+            size = key_bytes(table, key)
+            if size is None:
+                size = UNKNOWN_KEY_BYTES
+            elif reads_one_element:
                 size = min(size, UNKNOWN_KEY_BYTES)
             total += max(size, self._largest_write_bytes)
         if total > self._max_bytes:

@@ -8,13 +8,14 @@ such command runs alone, to find that out.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain, product, starmap
 from operator import itemgetter
 
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo, without_once
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
+from comity.node.dispatch.reply_sizes import WHOLE_VALUES, key_bytes, returns_one_element
 from comity.node.groups.base import RemoteGroup
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.request_memory import SMALL_BYTES
@@ -26,8 +27,6 @@ SAMPLES = 32
 DECAY = 4
 """After small replies, the forecast falls by at most this factor."""
 
-WHOLE_VALUES = frozenset({"get", "mget", "getdel", "getex", "getset", "set"})
-"""The commands whose replies are as large as their keys."""
 RETURNING_WRITES = frozenset(
     {
         *("getdel", "getex", "getset", "hgetdel", "hgetex", "json.arrpop", "sort"),
@@ -109,46 +108,65 @@ class ReplyForecast:
     def _plan(self, connection: Connection) -> tuple[int, int, int]:
         """Return how many commands may start together, how many of them return values, and their size."""
         queue = connection.queue
+        if not self._needs_forecast(queue):
+            return len(queue), 0, 0
+        values = total = size = 0
+        is_first = connection.number > 0 and connection.forecast.reply_bytes is None
+        stride = 1 + len(queue) // SAMPLES
+        for at, request in self._unrepeatable_requests(connection):
+            if isinstance(request, list):
+                found, size = self._transaction(connection, request)
+            else:
+                found = 1
+                if values % stride == 0:  # The others count as much as the last sample.
+                    size = self._reply_bytes(connection, *request)
+            if found:
+                if values and (is_first or total + size > self._max_bytes):
+                    return at, values, total
+                values, total = values + found, total + size
+        return len(queue), values, total
+
+    def _needs_forecast(self, queue: Sequence[list[bytes]]) -> bool:
+        """Return False if a queue has no unrepeatable request, as far as that is clear without parsing it."""
         infos = list(filter(None, map(self._find, set(map(_name, queue)))))
         names, kinds = {info.name for info in infos}, {info.kind for info in infos}
-        if not (
+        return (
             {LOG, READ} <= kinds
             or not names.isdisjoint(("exec", "client"))
             or any(info.runs_script or info.name in RETURNING_WRITES for info in infos)
             or ("set" in names and not _GET_OPTION.isdisjoint(chain.from_iterable(map(_set_options, queue))))
-        ):
-            return len(queue), 0, 0
+        )
+
+    def _unrepeatable_requests(
+        self, connection: Connection
+    ) -> Iterator[tuple[int, _Command | list[_Command]]]:
+        """Yield each queued command that returns values and cannot run again, with its position. For an EXEC,
+        yield the list of its transaction's commands.
+        """
         opened = connection.multi.commands
         queued: list[_Command] | None = None if opened is None else []
-        values = total = size = 0
-        is_first = connection.number > 0 and connection.forecast.reply_bytes is None
-        stride, last_write = 1 + len(queue) // SAMPLES, self._last_write(connection)
-        for at, command in enumerate(map(self._parse, queue)):
+        last_write = self._last_write(connection)
+        for at, command in enumerate(map(self._parse, connection.queue)):
             if command is None:
                 continue
             info, args = command
             if info.name == "exec":
-                found, size = self._transaction(connection, [*(opened or ()), *(queued or ())])
+                yield at, [*(opened or ()), *(queued or ())]
                 opened = queued = None
-            elif info.name in ("multi", "discard"):
-                opened, queued = None, [] if info.name == "multi" else None
-                continue
+            elif info.name == "multi":
+                opened, queued = None, []
+            elif info.name == "discard":
+                opened = queued = None
             elif queued is not None:
                 queued.append(command)
-                continue
             elif (
                 info.kind == READ
                 and at > last_write
                 and not (last_write >= 0 and self._is_remote(connection, *command))
             ):
                 continue  # It can run again. At a gateway, it would travel with the writes.
-            elif found := int(_returns_values(info, args)):
-                size = size if values % stride else self._reply_bytes(connection, info, args)
-            if found:
-                if values and (is_first or total + size > self._max_bytes):
-                    return at, values, total
-                values, total = values + found, total + size
-        return len(queue), values, total
+            elif _returns_values(info, args):
+                yield at, command
 
     def _last_write(self, connection: Connection) -> int:
         """Return the position in the queue of the last command that may write, or -1."""
@@ -171,16 +189,14 @@ class ReplyForecast:
     def _reply_bytes(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> int:
         """Return the expected size of a reply. A key's size says little about a part of it, or a script."""
         known = connection.forecast.reply_bytes if connection.number > 0 else 0
-        reads_one_element = len(args) == 2 if info.kind == LOG else "fast" in info.command.flags
-        if info.name not in WHOLE_VALUES and (known is not None or reads_one_element):
+        if (known is not None and info.name not in WHOLE_VALUES) or returns_one_element(info, args):
             return known or 0
         table, keys = self._router.tables[connection.database], keys_of(info.command, args)
         stride, size = 1 + len(keys) // SAMPLES, 0
         for key in keys[::stride] if table.exists else ():
-            group = table.route_key(key)
-            if isinstance(group, RemoteGroup) or group.is_cold(key):
+            if (stored := key_bytes(table, key)) is None:
                 return known or 0
-            size += stride * group.key_size(key)
+            size += stride * stored
         return size if info.name in WHOLE_VALUES else min(size, READ_BYTES_PER_TURN)
 
 
