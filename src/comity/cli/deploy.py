@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -53,18 +54,19 @@ Package = Annotated[
         help="The wheel of comity for new hosts, or a folder with it and the wheels of its dependencies.",
     ),
 ]
+Planner = Callable[["Deployment"], "Plan"]
 
 
 def run_task(
     name: str,
-    make_plan: Callable[[Deployment], Plan],
-    secrets: Path = DEFAULT_SECRETS_DIR,
+    make_plan: Planner,
     *,
-    yes: bool,
-    dry_run: bool,
-    timeout: float,
-    ssh_user: str = "",
-    backup_host: str = "",
+    secrets: Secrets = DEFAULT_SECRETS_DIR,
+    ssh_user: SshUser = "",
+    backup_host: BackupHost = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Make a task's plan, show it and run it. The arguments after `make_plan` are every task's options."""
     from comity.ops.deploy.deployment import Deployment
@@ -92,7 +94,21 @@ def _confirm() -> bool:
     return typer.confirm("continue?")
 
 
-@app.command()
+def task(prepare: Callable[..., Planner]) -> Callable[..., None]:
+    """Register a command with the name, help and parameters of `prepare`, and the options of `run_task`."""
+    own = inspect.signature(prepare, eval_str=True).parameters
+    _name, _make_plan, *common = inspect.signature(run_task, eval_str=True).parameters.values()
+
+    def command(**options: Any) -> None:
+        make_plan = prepare(**{name: options.pop(name) for name in own})
+        run_task(prepare.__name__, make_plan, **options)
+
+    command.__doc__ = prepare.__doc__
+    command.__signature__ = inspect.Signature([*own.values(), *common])  # type: ignore[attr-defined]
+    return app.command(prepare.__name__)(command)
+
+
+@task
 def install(
     hosts: Annotated[list[str] | None, typer.Argument(metavar="[USER@]HOST...", help=HOST_HELP)] = None,
     package: Package = None,
@@ -116,13 +132,7 @@ def install(
             "Redis Cluster clients, or applications that use different databases. Default: 1.",
         ),
     ] = None,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Install a cluster with TLS, users and encryption at rest, and save a profile for it.
 
     For an existing cluster, omit the hosts to save its profile, or to add or change its backup.
@@ -138,7 +148,7 @@ def install(
     def make_plan(deployment: Deployment) -> Plan:
         return plan_install(
             deployment,
-            [NewHost.parse(each, ssh_user) for each in hosts or ()],
+            [NewHost.parse(each, deployment.ssh_user) for each in hosts or ()],
             cluster=cluster,
             target=backup,
             backup_options=backup_env,
@@ -146,29 +156,14 @@ def install(
             per_host=nodes_per_host,
         )
 
-    run_task(
-        "install",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan
 
 
-@app.command()
+@task
 def add(
     host: NodeHost,
     package: Package = None,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Add a host, with as many nodes as each other host has.
 
     \b
@@ -179,32 +174,17 @@ def add(
     from comity.ops.deploy.membership import plan_add
 
     def make_plan(deployment: Deployment) -> Plan:
-        return plan_add(deployment, NewHost.parse(host, ssh_user), package)
+        return plan_add(deployment, NewHost.parse(host, deployment.ssh_user), package)
 
-    run_task(
-        "add",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan
 
 
-@app.command()
+@task
 def rebuild(
     node: NodeId,
     force: Annotated[bool, typer.Option("--force", help="Rebuild the node even if it is healthy.")] = False,
     package: Package = None,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Rebuild a node whose data is lost or damaged, on the same host.
 
     The node gets a new ID, and copies its data from the others. Its old files are kept.
@@ -218,30 +198,15 @@ def rebuild(
     def make_plan(deployment: Deployment) -> Plan:
         return plan_rebuild(deployment, node, force=force, package=package)
 
-    run_task(
-        "rebuild",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan
 
 
-@app.command()
+@task
 def replace(
     node: NodeId,
     host: NodeHost,
     package: Package = None,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Replace a node and any others on its host, working or not, with nodes on a new host.
 
     \b
@@ -252,33 +217,18 @@ def replace(
     from comity.ops.deploy.membership import plan_replace
 
     def make_plan(deployment: Deployment) -> Plan:
-        return plan_replace(deployment, node, NewHost.parse(host, ssh_user), package)
+        return plan_replace(deployment, node, NewHost.parse(host, deployment.ssh_user), package)
 
-    run_task(
-        "replace",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan
 
 
-@app.command()
+@task
 def renew(
     within: Annotated[
         int,
         duration_option("Renew certificates that expire within this many days.", "d", least=0, whole=True),
     ] = 30,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Renew the certificates that expire soon, and deliver them and any revocations.
 
     No node restarts.
@@ -292,27 +242,11 @@ def renew(
     def make_plan(deployment: Deployment) -> Plan:
         return plan_renew(deployment, within)
 
-    run_task(
-        "renew",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan
 
 
-@app.command()
-def uninstall(
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+@task
+def uninstall() -> Planner:
     """Stop the nodes and the backup for good, and move their files aside.
 
     \b
@@ -321,16 +255,4 @@ def uninstall(
     """
     from comity.ops.deploy.uninstall import plan_uninstall
 
-    def make_plan(deployment: Deployment) -> Plan:
-        return plan_uninstall(deployment)
-
-    run_task(
-        "uninstall",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return plan_uninstall

@@ -8,18 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from comity.cli.backup_options import RecoveryTimeOption
-from comity.cli.certs import DEFAULT_SECRETS_DIR
-from comity.cli.deploy import (
-    DEFAULT_TIMEOUT_S,
-    BackupHost,
-    DryRun,
-    Secrets,
-    SshUser,
-    Timeout,
-    Yes,
-    app,
-    run_task,
-)
+from comity.cli.deploy import Planner, app, task
 from comity.cli.errors import fail
 
 if TYPE_CHECKING:
@@ -29,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["app"]
 
 
-@app.command()
+@task
 def upgrade(
     wheel: Annotated[
         Path | None, typer.Argument(help="A wheel of comity, or a folder that also has its dependencies.")
@@ -37,13 +26,7 @@ def upgrade(
     finalize: Annotated[
         bool, typer.Option("--finalize", help="Enable the new features. This cannot be rolled back.")
     ] = False,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Upgrade the nodes one at a time, and then the backup.
 
     \b
@@ -60,27 +43,11 @@ def upgrade(
     def make_plan(deployment: Deployment) -> Plan:
         return plan_upgrade(deployment, Release.at(wheel) if wheel else None, finalize=finalize)
 
-    run_task(
-        "upgrade",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan
 
 
-@app.command()
-def rollback(
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+@task
+def rollback() -> Planner:
     """Return to the release before the last upgrade, unless that is finalized.
 
     \b
@@ -89,19 +56,10 @@ def rollback(
     """
     from comity.ops.deploy.upgrade import plan_rollback
 
-    run_task(
-        "rollback",
-        plan_rollback,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return plan_rollback
 
 
-@app.command()
+@task
 def undo(
     event: Annotated[
         int | None, typer.Argument(min=1, help="A number from `comity backup events`. Default: the latest.")
@@ -111,13 +69,7 @@ def undo(
     partial: Annotated[
         bool, typer.Option("--partial", help="Restore what the backup has, even if that is not everything.")
     ] = False,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Undo a flush, swap or drop in the running cluster, from its backup.
 
     It lists the later writes that it would replace, and asks.
@@ -129,26 +81,21 @@ def undo(
     """
     from comity.ops.deploy.undo import plan_undo
 
-    options = [f"--database={database}"] * (database is not None) + [f"--keyspace={keyspace}"] * bool(
-        keyspace
-    )
+    options = []
+    if database is not None:
+        options.append(f"--database={database}")
+    if keyspace:
+        options.append(f"--keyspace={keyspace}")
+    if partial:
+        options.append("--partial")
 
     def make_plan(deployment: Deployment) -> Plan:
-        return plan_undo(deployment, event, options + ["--partial"] * partial)
+        return plan_undo(deployment, event, options)
 
-    run_task(
-        "undo",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan
 
 
-@app.command()
+@task
 def restore(
     hosts: Annotated[
         list[str] | None,
@@ -184,13 +131,7 @@ def restore(
     again: Annotated[
         bool, typer.Option("--again", help="Begin a new restore instead of continuing the last one.")
     ] = False,
-    secrets: Secrets = DEFAULT_SECRETS_DIR,
-    ssh_user: SshUser = "",
-    backup_host: BackupHost = "",
-    yes: Yes = False,
-    dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
-) -> None:
+) -> Planner:
     """Replace the whole cluster with one that is restored from its backup.
 
     Nothing is stopped until the backup has been restored on one host. The old data is moved aside.
@@ -204,7 +145,7 @@ def restore(
     from comity.ops.deploy.restore import Request, plan_restore
 
     def make_plan(deployment: Deployment) -> Plan:
-        named = [NewHost.parse(each, ssh_user) for each in hosts or ()]
+        named = [NewHost.parse(each, deployment.ssh_user) for each in hosts or ()]
         addresses = tuple(sorted(each.address for each in named))
         request = Request(
             hosts=addresses, source=source, at=at, target=backup, partial=partial, engines=engines
@@ -213,13 +154,4 @@ def restore(
             deployment, named, request, package=package, backup_options=backup_env, again=again
         )
 
-    run_task(
-        "restore",
-        make_plan,
-        secrets,
-        yes=yes,
-        dry_run=dry_run,
-        timeout=timeout,
-        ssh_user=ssh_user,
-        backup_host=backup_host,
-    )
+    return make_plan

@@ -13,7 +13,7 @@
 | `agent`, `agent_program` | read the backup and move a node's data on a host |
 | `plan` | show the steps, ask, and run them |
 
-A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own, and a command in
+A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own, and a `@task` in
 `comity.cli.deploy`. The function only reads. It checks everything, raises `CommandError` to refuse, and adds
 the steps that remain. It derives them from the hosts and the cluster, so that an interrupted task can be
 repeated. A step that takes a node away calls `Cluster.require_majority_without` again just before it does,

@@ -109,7 +109,7 @@ class Node:
 
 def numbers_of(nodes: Sequence[Node]) -> str:
     """Return "node 1" or "nodes 1, 2"."""
-    return f"node{'s' * (len(nodes) > 1)} {', '.join(str(each.id) for each in nodes)}"
+    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(str(each.id) for each in nodes)}"
 
 
 def describe(nodes: Sequence[Node]) -> str:
@@ -160,7 +160,7 @@ class Deployment:
     ) -> None:
         """`ssh_user` and `backup_host` override what the directory records, and `save_logins` keeps them."""
         self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s
-        self._ssh_user, self.chosen_backup_host = ssh_user, backup_host
+        self.ssh_user, self.chosen_backup_host = ssh_user, backup_host
         self._lock: int | None = None
         self._facts: dict[tuple[Host, tuple[str, Instance] | None], HostFacts] = {}
         self._unreachable: dict[Host, HostUnreachableError] = {}
@@ -232,7 +232,7 @@ class Deployment:
             found = msgspec.json.decode(file.read_bytes(), type=Logins) if file.exists() else Logins()
         except ValueError as error:
             refuse(f"{file} is damaged: {error}; correct it, or delete it to log in as root", 2)
-        if user := self._ssh_user:
+        if user := self.ssh_user:
             former = [f"{user}@{Host(each)}" for each in found.former_backups]
             found = Logins({}, found.backup and f"{user}@{Host(found.backup)}", user, former)
         if found.backup:  # This task may move the backup.
