@@ -141,7 +141,7 @@ def start(
                 if value and name not in ("place", "url", "for_standby")
             }
             words = [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
-            words += ["--for-standby"] * for_standby
+            words += ["--for-standby"] if for_standby else []
             # Pass the URL in the environment, so that its password does not appear in the process list.
             raise typer.Exit(
                 detach(
@@ -282,10 +282,12 @@ def status(
         newest = f"{format_time(progress.newest_ms)} UTC, {progress.age_ms / 1000:.1f} s old"
         verified = f"{format_time(progress.verified_ms)} UTC" if progress.verified_ms else "not yet"
         absent = f"DAMAGED: {progress.damage}" if progress.damage else "no complete recovery point"
-        outdated = "; it is older than the nodes, so restart it with their version" * progress.is_outdated
+        process = progress.process
+        if progress.is_outdated:
+            process += "; it is older than the nodes, so restart it with their version"
         rows = {
             "target": progress.target,
-            "process": progress.process + outdated,
+            "process": process,
             "latest": newest if progress.newest_ms else absent,
             "spooled": f"{progress.waiting_bytes:,} bytes",
             "verified": f"FAILED: {progress.refuted}" if progress.refuted else verified,

@@ -198,13 +198,13 @@ def _charter_report_lines(
         f"{last.name}, version {last.version}: {len(last.replicas)} replicas, "
         f"tolerates {last.max_faulty} faulty"
     )
-    yield f"format: {last.format}" + "; raise it with comity charter upgrade" * (
-        last.format < SUPPORTED.newest
-    )
+    advice = "; raise it with comity charter upgrade" if last.format < SUPPORTED.newest else ""
+    yield f"format: {last.format}{advice}"
     yield f"clients: {', '.join(last.clients) or 'none'}"
     for node, each in statuses.items():
         stands = each if isinstance(each, str) else f"version {each.term}, height {each.commit:,}"
-        yield f"node {node} at {last.replicas[node].redis}{', open' * last.replicas[node].open}: {stands}"
+        access = ", open" if last.replicas[node].open else ""
+        yield f"node {node} at {last.replicas[node].redis}{access}: {stands}"
     for node, proof in proofs.items():
         yield f"node {node} is BYZANTINE: two signed votes at height {proof.first.height} (see --json)"
         yield f"  replace it: comity charter amend --remove {node} --add ..."

@@ -89,7 +89,8 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         follower = stack.enter_context(choice.open_follower(options, servers, target, _tell))
         server = stack.enter_context(ControlServer(markers.socket_of(lock.path), follower))
         lock.write_marker()
-        _tell(f"{'resuming; ' * lock.is_resuming}to finish, run `comity cutover` on this machine")
+        resuming = "resuming; " if lock.is_resuming else ""
+        _tell(f"{resuming}to finish, run `comity cutover` on this machine")
         try:
             with _showing(follower.status, as_json):
                 ending, finished = follower.run(partial(_objection, target.report, options.database))
@@ -154,7 +155,9 @@ def _marker(options: FollowOptions, servers: SourceServers | None, target: Targe
         "--url",
         _with_database(url, pair[0] if pair else None),
     ]
-    back += ["--follow", "--replace-all", *["--standby"] * options.standby]
+    back += ["--follow", "--replace-all"]
+    if options.standby:
+        back.append("--standby")
     back += ["--match", options.match] if options.match != "*" else []
     back += ["--master", options.url_master] if options.url_master else []
     back += ["--url-master", options.master] if options.master else []

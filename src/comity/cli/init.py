@@ -85,6 +85,7 @@ def _create(directory: Path, cluster: str, nodes: dict[int, list[str]], target: 
             f"copy only {directory}/node-N to node N (installers need a different host for each node)",
             f"comity serve --node {first} {shlex.join(options)} ...",
         ]
+    install_first = "install with --no-start and " if installable else ""
     listed, authority = "\n  ".join(steps), shlex.quote(f"{directory}/ca.crt")
     typer.echo(
         f"""created {directory}: a CA and certificates for nodes {", ".join(map(str, nodes))}
@@ -97,8 +98,7 @@ next steps:
   export COMITY_CA={authority} COMITY_URL='rediss://{ADMIN}:{password}@{address}'
   comity status
 
-to start from a backup, {"install with --no-start and " * installable}run this on node {first} before any \
-node starts:
+to start from a backup, {install_first}run this on node {first} before any node starts:
   comity restore URL --config FILE
   (if the backup has users, log in with their passwords, not with the one above)
 """

@@ -74,7 +74,8 @@ def login(
         fail("login", str(error), 2)
     except OSError as error:
         fail("login", f"cannot write the profile {profile_path()}: {error.strerror}", 1)
-    typer.echo(f"saved in {path}: {hosts}" + f" as {given.user}" * bool(given.user))
+    as_user = f" as {given.user}" if given.user else ""
+    typer.echo(f"saved in {path}: {hosts}{as_user}")
     if os.environ.get("COMITY_URL"):
         typer.echo("warning: commands use COMITY_URL instead, until you unset it", err=True)
     elif is_profile_hidden():

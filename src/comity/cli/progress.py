@@ -66,4 +66,4 @@ def seed_summary(summaries: Iterable[Summary]) -> str:
 
 def pluralize(count: int, word: str) -> str:
     """Format a count with a singular or plural noun: "1 seed", "2,000 seeds"."""
-    return f"{count:,} {word}{'s' * (count != 1)}"
+    return f"{count:,} {word}{'s' if count != 1 else ''}"

@@ -42,9 +42,8 @@ def _open(address: str, path: str, body: bytes | None, timeout_s: float, login: 
     headers = _token_header | login.for_http
     if body is not None:
         headers["Content-Type"] = "application/json"
-    return open_url(
-        f"http{'s' * login.secure}://{with_brackets(address)}{path}", body, headers, timeout_s, login.context
-    )
+    scheme = "https" if login.secure else "http"
+    return open_url(f"{scheme}://{with_brackets(address)}{path}", body, headers, timeout_s, login.context)
 
 
 def post_json(

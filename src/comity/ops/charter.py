@@ -134,7 +134,9 @@ def upgrade_charter(file: Path, *, force: bool = False) -> list[Charter]:
     ]
     has_quorum = len(last.replicas) - len(unable) >= last.quorum
     if unable and not (force and has_quorum):
-        advice = "start or upgrade these replicas" + ", or use --force to continue without them" * has_quorum
+        advice = "start or upgrade these replicas"
+        if has_quorum:
+            advice += ", or use --force to continue without them"
         raise CharterError(f"nothing was signed ({'; '.join(unable)}); {advice}")
     _sign(file, versions, replace(last.in_format(newest), version=last.version + 1))
     return read_charter_file(file)

@@ -78,7 +78,8 @@ class Login(NamedTuple):
         """
         userinfo = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.password else ""
         query = f"?{urlencode(self.options)}" if self.options else ""
-        return f"redis{'s' * self.secure}://{userinfo}{hosts}{query}"
+        scheme = "rediss" if self.secure else "redis"
+        return f"{scheme}://{userinfo}{hosts}{query}"
 
     @property
     def for_http(self) -> dict[str, str]:
@@ -136,7 +137,8 @@ def parse_url_option(url: str, source: str = "--url") -> RedisUrl:
         found = parse_url(url, (*TLS_OPTIONS, *CONNECTION_OPTIONS))
         _check_options(found.options)
     except UrlError as error:
-        engine = "; pass an external backend as --option url=..." * url.startswith(("etcd", "postgres"))
+        is_backend = url.startswith(("etcd", "postgres"))
+        engine = "; pass an external backend as --option url=..." if is_backend else ""
         raise ValueError(f"{source} is {redact_url(url)!r}; {error}{engine}") from None
     return found
 

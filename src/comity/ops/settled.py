@@ -259,7 +259,7 @@ def _members(status: Status) -> set[int]:
 
 
 def _list(nodes: list[int]) -> str:
-    return f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
+    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}"
 
 
 def statuses_of(seen: Iterable[NodeStatus], keyspace: str = "") -> Statuses:

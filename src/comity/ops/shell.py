@@ -63,7 +63,7 @@ class Shell:
     def prompt(self) -> str:
         """The address, the database unless it is 0, and whether a transaction is open."""
         database = f"[{self.database}]" if self.database else ""
-        return f"{self.address}{database}{'(TX)' * self.is_in_transaction}> "
+        return f"{self.address}{database}{'(TX)' if self.is_in_transaction else ''}> "
 
     def run(self, words: Sequence[bytes]) -> Iterator[Reply]:
         """Send a command and yield its replies, without end for a subscription or MONITOR.

@@ -386,7 +386,10 @@ def key_accesses_of(command: Command, args: list[bytes]) -> KeyAccesses:
 def _access_mask(access: str) -> int:
     """Convert a key specification's access flags to `READS` and `WRITES` bits."""
     flags = access.split()
-    return READS * ("access" in flags) | WRITES * (not {"insert", "update", "delete"}.isdisjoint(flags))
+    needed = READS if "access" in flags else 0
+    if not {"insert", "update", "delete"}.isdisjoint(flags):
+        needed |= WRITES
+    return needed
 
 
 def _variable_access(name: bytes, args: list[bytes]) -> int:

@@ -268,7 +268,9 @@ def _with_key_rule(selector: Selector, rule: bytes) -> Selector:
     if not tilde or (what and (letters not in (b"R", b"W", b"RW", b"WR"))):
         raise RuleError(SYNTAX_ERROR)
     _reject_whitespace_and_nul(pattern)
-    may = READS * (b"R" in letters) | WRITES * (b"W" in letters) if what else READ_WRITE
+    may = READ_WRITE
+    if what:
+        may = (READS if b"R" in letters else 0) | (WRITES if b"W" in letters else 0)
     keys = {known: held for held, known in selector.keys}
     keys[pattern] = keys.get(pattern, 0) | may
     return msgspec.structs.replace(selector, keys=tuple([(held, known) for known, held in keys.items()]))

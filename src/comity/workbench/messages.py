@@ -81,7 +81,9 @@ def printable(data: bytes | bytearray, max_length: int = 300) -> str:
     """Truncate a program's output to `max_length` bytes and replace control characters other than newline and
     tab, so that it is safe to print.
     """
-    text = data[:max_length].decode(errors="replace") + "…" * (len(data) > max_length)
+    text = data[:max_length].decode(errors="replace")
+    if len(data) > max_length:
+        text += "…"
     return "".join(each if each.isprintable() or each in "\n\t" else "\ufffd" for each in text)
 
 

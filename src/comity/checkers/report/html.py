@@ -296,7 +296,9 @@ def _format_value(value: Any) -> str:
         return value or '""'
     if isinstance(value, Table):
         pairs = [f"{_format_element(key)}: {_format_element(item)}" for key, item in value[:MAX_ELEMENTS]]
-        return "{" + ", ".join(pairs + ["…"] * (len(value) > MAX_ELEMENTS)) + "}"
+        if len(value) > MAX_ELEMENTS:
+            pairs.append("…")
+        return "{" + ", ".join(pairs) + "}"
     if isinstance(value, frozenset):
         return "{" + " ".join(_format_elements(sorted(value, key=canonical))) + "}"
     if isinstance(value, tuple | list):

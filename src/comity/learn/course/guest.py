@@ -152,7 +152,7 @@ def _serve_calls(source: bytes) -> None:
                 node, world = _load_solution(source), World(json.loads(saved))
                 made, loading = entry and getattr(node, entry), False
                 if entry:
-                    node = made(*given, *[world] * networked)
+                    node = made(*given, world) if networked else made(*given)
             else:
                 world.effects = {}
                 world.effects["result"] = getattr(node, method)(*arguments)

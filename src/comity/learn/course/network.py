@@ -83,9 +83,8 @@ class Network(Run):
         effects, counts = self.steps[-1].effects, Counter[int]()
         if reply.saved:
             self.saved_states[node] = reply.saved
-            effects.append(
-                f"saves {reply.saved[:SHOWN_STATE_CHARS]}{'...' * (len(reply.saved) > SHOWN_STATE_CHARS)}"
-            )
+            more = "..." if len(reply.saved) > SHOWN_STATE_CHARS else ""
+            effects.append(f"saves {reply.saved[:SHOWN_STATE_CHARS]}{more}")
         for target, message in reply.sent:
             if type(target) is not int or target not in self.nodes:
                 raise RuleViolation(

@@ -224,8 +224,10 @@ def false_positives(
         for each in seen:
             if each.time_ns < WARMUP_NS or (scenario.slow and 1 in (each.observer, each.subject)):
                 continue
-            suspicions += weight * (each.status is Status.SUSPECT)
-            deaths += weight * (each.status is Status.DEAD)
+            if each.status is Status.SUSPECT:
+                suspicions += weight
+            elif each.status is Status.DEAD:
+                deaths += weight
     hours = observed_ns / HOUR_NS
     seconds = runs * nodes * duration_ns / SECOND_NS
     return FalsePositives(suspicions / hours, deaths / hours, hours, messages / seconds, size / seconds)

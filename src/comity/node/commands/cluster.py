@@ -150,11 +150,14 @@ class ClusterCommands(Commands):
         for node, (host, port) in slots.addresses.items():
             up, master = node in slots.live_nodes, masters.get(node)
             peer = addresses.get(node, {}).get("peer", "").rpartition(":")[2] or "0"
-            flags = ["myself"] * (node == self.context.node) + ["master" if master is None else "slave"]
+            flags = ["myself"] if node == self.context.node else []
+            flags.append("master" if master is None else "slave")
+            if not up:
+                flags.append("fail")
             words = [
                 slots.redis_node_id(node).decode(),
                 f"{host}:{port}@{peer}",
-                ",".join(flags + ["fail"] * (not up)),
+                ",".join(flags),
                 "-" if master is None else slots.redis_node_id(master).decode(),
                 f"0 {self.context.wall_ms} {self.context.catalogue_version}",
                 "connected" if up else "disconnected",

@@ -202,7 +202,7 @@ def _unconfirmed_error(nodes: list[int]) -> bytes:
 
 
 def _named(nodes: list[int]) -> str:
-    return f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
+    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}"
 
 
 def _text(word: bytes) -> str:

@@ -147,7 +147,7 @@ def upgrade_unfinalized(cluster: AlertInput) -> Findings:
     """Report the cluster if all its members are ready, and support a newer format than the one in use."""
     ready = {node for node, status in cluster.statuses.items() if status.ready}
     common = min(
-        (cluster.newest_formats.get(node, 0) * (node in ready) for node in cluster.members), default=0
+        (cluster.newest_formats.get(node, 0) if node in ready else 0 for node in cluster.members), default=0
     )
     text = (
         f"the upgrade is not finalized: all nodes support format {common}, but use {cluster.cluster_format}"

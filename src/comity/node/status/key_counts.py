@@ -30,7 +30,6 @@ def keyspace_fields(router: KeyRouter, rights: Permissions | None) -> dict[str, 
         logs = [replica for replica in replicas if isinstance(replica, LogReplicaBase)]
         expires = sum(log.machine.stats()["expires"] for log in logs)
         if (keys or stale) and may_count_keys(rights, database):
-            fields[f"db{database}"] = (
-                f"keys={keys},expires={expires},avg_ttl=0" + f",uncounted={len(stale)}" * bool(stale)
-            )
+            uncounted = f",uncounted={len(stale)}" if stale else ""
+            fields[f"db{database}"] = f"keys={keys},expires={expires},avg_ttl=0{uncounted}"
     return fields

@@ -136,7 +136,7 @@ def _rule_findings(survey: Survey) -> Iterator[Problem]:
         level = WARNING if is_warning or is_silenced or is_pending else PROBLEM
         remedy = remedy_for(name, subject, view.get("remedies", {}))
         shown = shown_subject(with_database_number(subject, numbers))
-        yield _problem(level, name, topic, shown, text + " (silenced)" * is_silenced, remedy)
+        yield _problem(level, name, topic, shown, f"{text} (silenced)" if is_silenced else text, remedy)
 
 
 def _are_all_replicas_known(survey: Survey) -> bool:

@@ -55,7 +55,7 @@ class Report(NamedTuple):
 def name_nodes(nodes: Iterable[int]) -> str:
     """Return a phrase such as "node 1" or "nodes 1, 2"."""
     numbers = [str(node) for node in sorted(nodes)]
-    return f"node{'s' * (len(numbers) > 1)} {', '.join(numbers)}"
+    return f"node{'s' if len(numbers) > 1 else ''} {', '.join(numbers)}"
 
 
 class Survey:

@@ -43,10 +43,12 @@ def judge(reports: Sequence[Report]) -> HealthVerdict:
     else:
         state = DEGRADED if levels[PROBLEM] else UNKNOWN if levels[UNKNOWN] else HEALTHY
     counts = [
-        f"{levels[each]} {each}{'s' * (levels[each] > 1)}" for each in (PROBLEM, WARNING) if levels[each]
+        f"{levels[each]} {each}{'s' if levels[each] > 1 else ''}"
+        for each in (PROBLEM, WARNING)
+        if levels[each]
     ]
     ready = sum(status.ready and node not in survey.absences for node, status in survey.statuses.items())
-    nodes = f"{ready} of {len(reports)} node{'s' * (len(reports) > 1)} ready"
+    nodes = f"{ready} of {len(reports)} node{'s' if len(reports) > 1 else ''} ready"
     areas = {
         "availability": _availability(survey, unserved),
         "backup": _attention(problems, "backup") or _backup(survey),

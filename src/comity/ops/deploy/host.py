@@ -191,7 +191,9 @@ class Host:
 
     def install(self, folder: Path, *, start: bool = True, join_token: str = "") -> str:
         """Run a folder's installer, and return its output."""
-        options = ["--no-start"] * (not start) + ["--join-token", "-"] * bool(join_token)
+        options = [] if start else ["--no-start"]
+        if join_token:
+            options += ["--join-token", "-"]
         return self._execute(
             ["sh", str(folder.absolute() / INSTALLER), *options, self.destination],
             f"{join_token}\n".encode(),

@@ -94,10 +94,9 @@ def plan_install(
         is_unfinished = len(blank) == len(nodes) or (deployment.path / UNFINISHED_FILE).exists()
         shared_hosts.plan_use(plan, deployment, nodes, is_new=is_unfinished)
     plan.add("write and read through each node", partial(_verify, deployment, nodes))
-    plan.add(
-        f"save a profile for the user {ADMIN}" + ", with a further password if no saved one works" * exists,
-        partial(admin_profile.create_profile, deployment, nodes),
-    )
+    fallback = ", with a further password if no saved one works" if exists else ""
+    save_profile = partial(admin_profile.create_profile, deployment, nodes)
+    plan.add(f"save a profile for the user {ADMIN}{fallback}", save_profile)
     if backup_host:
         services.remove_other_backups(plan, deployment, backup_host, nodes)
         plan.add(

@@ -295,7 +295,7 @@ def _plan_follow_up(
     if gone:
         ids = [node for node, at in all_hosts(deployment.pki).items() if at in left]
         plan.add(
-            f"revoke the certificate{'s' * (len(gone) > 1)} of {numbers_of(gone)}",
+            f"revoke the certificate{'s' if len(gone) > 1 else ''} of {numbers_of(gone)}",
             partial(services.revoke_nodes, deployment, ids),
         )
 
@@ -343,6 +343,6 @@ def _plan_backup(
     services.remove_other_backups(plan, deployment, host, nodes)
     start = backup_progress(deployment.cluster.url) is not None  # Otherwise the operator has stopped it.
     plan.add(
-        f"give the backup on {host} the new addresses{', and wait for a recovery point' * start}",
+        f"give the backup on {host} the new addresses{', and wait for a recovery point' if start else ''}",
         partial(deployment.install_backup, host, start=start),
     )

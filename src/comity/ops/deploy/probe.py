@@ -22,8 +22,7 @@ def facts(address: str, ports: list[int], services: dict[str, dict[str, str]]) -
     """Return the fields of `HostFacts`."""
     program = shutil.which("comity") or ""
     return {
-        "missing": [name for name in ("openssl", "setpriv", "tar") if not shutil.which(name)]
-        + ["systemd"] * (not os.path.isdir("/run/systemd/system")),
+        "missing": _missing_programs(),
         "address_error": _address_error(address) if address else "",
         "busy_ports": [port for port in ports if _is_busy(address, port)],
         "memory_bytes": _memory_bytes(),
@@ -68,6 +67,13 @@ def _bound(address: str, port: int) -> socket.socket:
         listener.close()
         raise
     return listener
+
+
+def _missing_programs() -> list[str]:
+    missing = [name for name in ("openssl", "setpriv", "tar") if not shutil.which(name)]
+    if not os.path.isdir("/run/systemd/system"):
+        missing.append("systemd")
+    return missing
 
 
 def _address_error(address: str) -> str:

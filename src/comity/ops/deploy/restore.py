@@ -151,7 +151,10 @@ class _Restore:
     def plan_build(self, source: Source, release: Release | None, at_ms: int | None) -> None:
         first, request = self.nodes[0], self.record.request
         options = [f"--at={format_time(at_ms)}"] if at_ms else []
-        options += ["--partial"] * request.partial + ["--engines"] * request.engines
+        if request.partial:
+            options.append("--partial")
+        if request.engines:
+            options.append("--engines")
         program = release.program if release else self.deployment.facts(first).program
 
         def build() -> None:
@@ -163,7 +166,7 @@ class _Restore:
                 self.deployment.report(f"  note: {note}")
             self.save(BUILT)
 
-        copy = f"fetch a copy from {source.host}, and " * source.must_be_copied_to(first)
+        copy = f"fetch a copy from {source.host}, and " if source.must_be_copied_to(first) else ""
         self.plan.add(
             f"{copy}restore the backup beside the data of {first}; if that fails, nothing is stopped", build
         )
@@ -223,7 +226,8 @@ class _Restore:
                 loss = (
                     f"{node.address} cannot be reached; keep it off, or its old data may serve clients again"
                 )
-                self.plan.losses += [loss] * (loss not in self.plan.losses)
+                if loss not in self.plan.losses:
+                    self.plan.losses.append(loss)
         facts = {host: deployment.facts(place) for host, place in places.items()}
         return [
             *(
@@ -333,7 +337,7 @@ class _Restore:
         self.plan.result = (
             f"the cluster at {addresses} is restored to {format_time(restored.at_ms)} UTC\n"
             f"the backup now goes to {record.target}; the old recovery points stay in {record.source}"
-            f"{', which holds the new backup too, so do not delete it' * is_nested}\n"
+            f"{', which holds the new backup too, so do not delete it' if is_nested else ''}\n"
             f"store a new copy of {self.deployment.path}; once you have checked the data, delete the "
             f"directories named *{record.name} on the hosts"
         )
@@ -571,7 +575,11 @@ def compare_counts(
     counts = {each.name: sum(shard["keys"] or 0 for shard in each.shards) for each in found}
     lines = [
         f"{label_of(name, databases.get(name, 0))}: {count:,} restored, {counts[name]:,} now"
-        + " (fewer: check whether keys have expired, or clients have deleted them)" * (counts[name] < count)
+        + (
+            " (fewer: check whether keys have expired, or clients have deleted them)"
+            if counts[name] < count
+            else ""
+        )
         for name, count in restored.items()
         if name in counts
     ]

@@ -81,11 +81,13 @@ class Recovery:
         self._image, self.groups = salvage(list(hosts.values()), engine)
         self.table = _loss_table(self.groups, self._image)
         """The lines of a table that shows each group's source and the writes that may be lost."""
-        self.notes = [CROSS_SHARD_NOTE] * (sum(bool(each.last_index) for each in self.groups) > 1)
-        self.notes += [SKIPPED_KEYSPACES_NOTE] * any(map(has_uncatalogued_groups, hosts.values()))
-        self.notes += ["Keyspaces that use a protocol plugin are recovered as raft."] * bool(
-            settings.protocol
-        )
+        self.notes: list[str] = []
+        if sum(bool(each.last_index) for each in self.groups) > 1:
+            self.notes.append(CROSS_SHARD_NOTE)
+        if any(map(has_uncatalogued_groups, hosts.values())):
+            self.notes.append(SKIPPED_KEYSPACES_NOTE)
+        if settings.protocol:
+            self.notes.append("Keyspaces that use a protocol plugin are recovered as raft.")
         self.notes += [
             f"{name} keeps its current data in {url}." for name, url in self._image.external_keyspaces.items()
         ]

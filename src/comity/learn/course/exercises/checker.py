@@ -56,7 +56,8 @@ class Histories(Run):
 
     def attack(self, rng: SeededRng) -> None:
         swaps, long = CAS in self.enabled_faults, LONG in self.enabled_faults
-        mutant = rng.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(SWAPS_BLINDLY, REFUSES_SWAPS) * swaps))
+        swap_mutants = (SWAPS_BLINDLY, REFUSES_SWAPS) if swaps else ()
+        mutant = rng.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *swap_mutants))
         free, planned = dict.fromkeys(self.nodes, 0), []
         count = 120 if long else rng.between(4, 8)
         for place in range(count):

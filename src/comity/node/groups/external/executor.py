@@ -135,7 +135,8 @@ class BackendExecutor:
                 if draft.damage or draft.is_premature:
                     break
                 run.replies.append(reply)
-                run.writers += [command] * draft.has_written
+                if draft.has_written:
+                    run.writers.append(command)
                 if not draft.is_changed:
                     run.settled = len(run.replies)
                     draft.forget_reads()
@@ -225,7 +226,8 @@ def _commit_of(draft: Draft, abilities: Abilities, marks_keys: bool) -> Commit:
     nodes = [Row(place, value, ANY) for place, value in engine_writes(NODES, draft.nodes.dirty, deleted)]
     if any(len(row.value or b"") > abilities.value_bytes for row in nodes):
         raise TooLarge(_too_large(b"an element", abilities))
-    versions, complete = draft.versions, [ALL_VALUES] * draft.depends_on_listing
+    versions = draft.versions
+    complete = [ALL_VALUES] if draft.depends_on_listing else []
     if complete:
         versions |= {place: draft.snapshot.rows[place].version for place in map(place_of, draft.listed or ())}
     commit = Commit(versions, complete, [*map(nodes_of, deleted)], rows + nodes)

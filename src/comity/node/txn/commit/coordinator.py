@@ -519,7 +519,8 @@ class TxnCoordinator(Stage):
             if plan.reexecute is None:
                 self.begin(plan, retry_ns)
             else:
-                txn.changed_groups += (voter,) * (vote == two_phase.CHANGED)
+                if vote == two_phase.CHANGED:
+                    txn.changed_groups += (voter,)
                 plan.reexecute(txn, retry_ns)
 
     # -- recovery of abandoned transactions

@@ -152,7 +152,8 @@ class _Parser:
             return self.group(nesting)
         if anchor := self.take(_ANCHOR):
             self.needs_ascii |= anchor[0][-1] in "bB"
-            return Regex(f"(?{'m' * ('m' in self.flags)}:{anchor[0]})", 1)
+            multiline = "m" if "m" in self.flags else ""
+            return Regex(f"(?{multiline}:{anchor[0]})", 1)
         if self.accept("."):
             return _one_of([(ord(end), ord(end)) for end in self.line_ends if "s" not in self.flags], True)
         if self.accept("["):
