@@ -1,0 +1,92 @@
+"""Today's library opens what the library of each release stored. See fixtures/README.md."""
+
+from contextlib import ExitStack
+
+import msgspec
+import pytest
+from tests.releases.stored_data import each_fixture
+from tests.support.ledgers import Ledger
+from tools.fixtures.archive import FIXTURES, manifest_of, unpack
+from tools.fixtures.library import CHANGES, Journal, add_values, describe
+
+import comity
+from comity import blocks
+
+
+@pytest.mark.slow
+def test_fixture_of_object_format_1_has_each_stage_of_a_log(tmp_path):
+    names = unpack(FIXTURES / "48b2b363/library", tmp_path)["objects"]
+    with comity.open(tmp_path / "store") as store:
+        logs = {name: store.execute("XRANGE", name, "-", "+") for name in names}
+    kinds = {name: [msgspec.msgpack.decode(each)[0] for _, (_, each) in log] for name, log in logs.items()}
+    assert kinds["calls"] == kinds["snapshot-and-calls"][-8:] == ["snapshot", *["batch"] * 7]
+    assert not logs["snapshot-and-calls"][0][0].endswith(b"-0")
+    assert (kinds["snapshot"][-1], kinds["voting"][-1]) == ("snapshot", "vote")
+    assert logs["repeated-call"][-1][1] == logs["repeated-call"][-2][1]
+
+
+@pytest.mark.slow
+@each_fixture("library")
+def test_replicated_objects_keep_every_call_through_a_write_a_snapshot_and_reopening(fixture, tmp_path):
+    added = unpack(fixture, tmp_path)["objects"]
+    models = {name: Journal() for name in added}
+    for name, model in models.items():
+        add_values(model, added[name])
+    for takes_snapshot in False, True, False:
+        with comity.open(tmp_path / "store") as store:
+            for name, model in models.items():
+                copy, other = (blocks.ReplicatedObject(Journal, store, name, create=False) for _ in range(2))
+                with copy as journal, other as second:
+                    assert journal.add("new") == model.add("new")
+                    # Unlike `==`, this compares types and order.
+                    assert repr(journal.entries) == repr(second.entries) == repr(model.entries), name
+                    for given, (value, _) in zip(added[name], journal.entries, strict=False):
+                        assert given != "shared" or value[0] is value[1]
+                    if takes_snapshot:
+                        copy.snapshot()
+
+
+@pytest.mark.parametrize("kind", ["file", pytest.param("cluster", marks=pytest.mark.slow)])
+@each_fixture("library")
+def test_decision_log_settles_the_transactions_in_doubt_and_takes_new_ones(fixture, kind, tmp_path):
+    ids = unpack(fixture, tmp_path)["decisions"][kind]
+    east = Ledger()
+    east.prepared = [ids["committed"], ids["aborted"]]
+    with ExitStack() as stack:
+        if kind == "file":
+            log = stack.enter_context(blocks.FileDecisionLog(tmp_path / "decisions"))
+        else:
+            log = blocks.ClusterDecisionLog(stack.enter_context(comity.open(tmp_path / "store")), "decisions")
+        recovery = blocks.TwoPhaseCoordinator({"east": east}, log).recover()
+        assert (recovery.committed, recovery.missing) == ((ids["committed"],), ("west",))
+        with blocks.TwoPhaseCoordinator({"east": east}, log).transaction() as new:
+            pass
+    assert (east.committed, east.aborted) == ([ids["committed"], new.id], [ids["aborted"]])
+
+
+@pytest.mark.parametrize("kind", CHANGES)
+@each_fixture("library")
+def test_crdt_state_keeps_its_value_and_supersedes_earlier_states(fixture, kind):
+    stored = manifest_of(fixture)["crdts"][kind]
+    restarted, other = getattr(blocks, kind)(7), getattr(blocks, kind)("lisbon")
+    for state in stored["state"], *stored["earlier"]:
+        restarted.merge(bytes.fromhex(state))
+        assert describe(restarted.value) == stored["value"]
+    for state in stored["earlier"]:
+        other.merge(bytes.fromhex(state))
+    assert describe(other.value) == stored["value"]
+    method, *arguments = CHANGES[kind][0]
+    getattr(restarted, method)(*arguments)
+    other.merge(restarted.state())
+    assert describe(other.value) == describe(restarted.value) != stored["value"]
+
+
+@each_fixture("library")
+def test_paxos_roles_keep_the_chosen_value_and_use_a_new_ballot(fixture):
+    stored = manifest_of(fixture)["paxos"]
+    proposer = blocks.PaxosProposer("p", ["a"], state=stored["proposer"])
+    acceptor = blocks.PaxosAcceptor("a", state=stored["acceptor"])
+    assert proposer.receive(acceptor.receive(proposer.prepare()))
+    accept = proposer.accept("another")
+    assert accept["value"] == stored["accepted"]["value"]
+    assert accept["ballot"][0] > stored["accepted"]["ballot"][0]
