@@ -65,7 +65,7 @@ includes the mutants of shared code, such as storage, transactions and migration
 
 A mutant is a deliberate bug that the simulator must detect. `comity simulate --mutants` runs each one
 and prints the rule that it violates. `make mutants` records a seed that catches each one in
-`src/comity/simulator/mutants/seeds.json`, and CI runs every mutant with its seed.
+`src/comity/simulator/mutants/seeds.json`, from which the tests start.
 
 | Check | Mutants caught | Most seeds needed |
 |---|--:|--:|

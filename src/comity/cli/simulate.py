@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -21,6 +21,38 @@ def _mode_names() -> list[str]:
     from comity.simulator.sim_profiles import TRIALS, VARIANTS
 
     return [*TRIALS, *VARIANTS, *TWO_PHASE_MODES]
+
+
+def _workload_option(name: str, what: str, default: str) -> Any:
+    text = f"Run only the {what}, or leave it out (default: {default})."
+    return typer.Option(f"--{name}/--no-{name}", help=text, show_default=False)
+
+
+_GENERATED = _workload_option(
+    "generated",
+    "generated workload",
+    "each seed of raft, chain and primary-backup runs it after its other workload",
+)
+_LOAD = _workload_option(
+    "load",
+    "workload that checks progress on slow links, disks and CPUs",
+    "every fourth seed of raft, chain and primary-backup runs it last",
+)
+_CROWD = _workload_option(
+    "crowd",
+    "workload in which many clients send at once while faults strike",
+    "each seed of raft, chain and primary-backup runs it",
+)
+_BYSTANDERS = _workload_option(
+    "bystanders",
+    "workload that checks that an outage or a heavy client leaves other clients alone",
+    "each seed of raft runs it",
+)
+_LOOKALIKES = _workload_option(
+    "lookalikes",
+    "workload in which requests that differ in one respect arrive together",
+    "each seed of raft runs it",
+)
 
 
 def simulate(
@@ -107,15 +139,7 @@ def simulate(
         bool, typer.Option("--no-shrink", help="Save failing cases without shrinking them.")
     ] = False,
     as_json: AsJson = False,
-    generated: Annotated[
-        bool | None,
-        typer.Option(
-            "--generated/--no-generated",
-            help="Run only the generated workload, or leave it out (default: each seed of raft, chain and "
-            "primary-backup runs it after its other workload).",
-            show_default=False,
-        ),
-    ] = None,
+    generated: Annotated[bool | None, _GENERATED] = None,
     change_feed: Annotated[
         bool,
         typer.Option("--change-feed", help="Like --generated, but also check the events of change feeds."),
@@ -123,33 +147,10 @@ def simulate(
     search: Annotated[
         bool, typer.Option("--search", help="Like --generated, but also check searches against full scans.")
     ] = False,
-    load: Annotated[
-        bool | None,
-        typer.Option(
-            "--load/--no-load",
-            help="Run only the workload that checks progress on slow links, disks and CPUs, or leave "
-            "it out (default: every fourth seed of raft, chain and primary-backup runs it last).",
-            show_default=False,
-        ),
-    ] = None,
-    crowd: Annotated[
-        bool | None,
-        typer.Option(
-            "--crowd/--no-crowd",
-            help="Run only the workload in which many clients send at once while faults strike, or leave "
-            "it out (default: each seed of raft, chain and primary-backup runs it).",
-            show_default=False,
-        ),
-    ] = None,
-    bystanders: Annotated[
-        bool | None,
-        typer.Option(
-            "--bystanders/--no-bystanders",
-            help="Run only the workload that checks that an outage or a heavy client leaves other clients "
-            "alone, or leave it out (default: each seed of raft runs it).",
-            show_default=False,
-        ),
-    ] = None,
+    load: Annotated[bool | None, _LOAD] = None,
+    crowd: Annotated[bool | None, _CROWD] = None,
+    bystanders: Annotated[bool | None, _BYSTANDERS] = None,
+    lookalikes: Annotated[bool | None, _LOOKALIKES] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -174,6 +175,7 @@ def simulate(
         "load": load,
         "crowd": crowd,
         "bystanders": bystanders,
+        "lookalikes": lookalikes,
     }
     given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
     given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
     from comity.simulator.errors import Violation
     from comity.simulator.plugins import Included
-    from comity.simulator.settings import Bystanders, Case, Load
+    from comity.simulator.settings import Case
     from comity.simulator.simulation import Result
 
 SHRINK_RUNS = 400
@@ -346,10 +346,8 @@ class Simulations:
         workload = f"{len(case.operations)} operations from {len(case.clients)} clients"
         if case.rounds:
             workload = f"{_format_rounds(case)} ({result.undecided_rounds} undecided)"
-        elif case.load:
-            workload = _format_load(case.load)
-        elif case.bystanders:
-            workload = _format_bystanders(case.bystanders)
+        elif further := _format_workload(case):
+            workload = further
         self.console.print(
             f"  {workload}, "
             f"{_format_fault_count(case)}, "
@@ -590,21 +588,21 @@ def _format_rounds(case: Case) -> str:
     return f"{pluralize(steps, 'generated step')} in {pluralize(len(case.rounds), 'round')}"
 
 
-def _format_load(load: Load) -> str:
-    return f"the load {load.theme!r} from {pluralize(sum(each.clients for each in load.traffic), 'client')}"
-
-
-def _format_bystanders(workload: Bystanders) -> str:
-    return f"{pluralize(len(workload.operations), 'operation')} of bystanders and their neighbours"
+def _format_workload(case: Case) -> str:
+    """Describe a workload that is not in `Case.operations`, or return ""."""
+    if case.bystanders:
+        return f"{pluralize(len(case.bystanders.operations), 'operation')} of bystanders and their neighbours"
+    if case.load:
+        clients = sum(each.clients for each in case.load.traffic)
+        return f"the load {case.load.theme!r} from {pluralize(clients, 'client')}"
+    if case.lookalikes:
+        return f"{pluralize(len(case.lookalikes), 'pair')} of similar requests"
+    return _format_rounds(case) if case.rounds else ""
 
 
 def _format_case_size(case: Case) -> str:
-    if case.bystanders:
-        return f"{_format_fault_count(case)}, {_format_bystanders(case.bystanders)}"
-    if case.load:
-        return f"{_format_fault_count(case)}, {_format_load(case.load)}"
-    if case.rounds:
-        return f"{_format_fault_count(case)}, {_format_rounds(case)}"
+    if workload := _format_workload(case):
+        return f"{_format_fault_count(case)}, {workload}"
     clients = pluralize(len(case.clients), "client") + " and the listeners" * case.settings.listeners
     sizes = (
         _format_fault_count(case),

@@ -78,6 +78,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a seed also runs the crowd workload, or nothing else; see `crowds`."""
     bystanders: Literal["no", "also", "only"] = "no"
     """The same for the bystander workload, which only Raft has; see `bystanders`."""
+    lookalikes: Literal["no", "also", "only"] = "no"
+    """The same for the lookalike workload, which only Raft has; see `lookalikes`."""
 
     @property
     def can_generate(self) -> bool:

@@ -39,6 +39,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.
       Or a key that no client wrote has changed.
     - bystander: a client of a healthy shard got an error, or waited too long.
+    - grouping: a request has another reply or effect beside a similar one than alone.
     - verdict: the report of the cluster's health is wrong, see `health_drill`.
     - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
@@ -65,6 +66,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its crowd part found it."""
     is_bystander: bool = False
     """Whether its bystander part found it."""
+    is_lookalike: bool = False
+    """Whether its lookalike part found it."""
 
 
 class ViolationFound(Exception):

@@ -286,6 +286,29 @@ class Bystanders(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
+class Lookalike(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, repr_omit_defaults=True):
+    """A request of the lookalike workload, with the state of its connection."""
+
+    request: str
+    """Commands, separated by semicolons. `@` stands for the prefix of the client's own keys, `#` for the
+    client's number, and `%` for a number that grows with each run.
+    """
+    database: int = 0
+    user: str = "default"
+    protocol: int = 2
+    level: str = "linearizable"
+    keyspace: str = ""
+
+
+class LookalikePair(msgspec.Struct, frozen=True, kw_only=True):
+    """Two requests to one node that differ in one respect."""
+
+    at_ms: int
+    """The case's faults with this time strike before the two are sent together."""
+    node: int
+    sides: tuple[Lookalike, Lookalike]
+
+
 class Case(msgspec.Struct, frozen=True, kw_only=True):
     """All inputs of a simulation. The same case always produces the same run."""
 
@@ -311,10 +334,11 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     lies: tuple[str, ...] = ()
     """The misbehaviors of the Byzantine nodes listed in `liars`; see the `byzantine` package."""
     rounds: tuple[Round, ...] = ()
-    """The generated workload. A case has these, a `load`, `bystanders`, or `clients` and `operations`."""
+    """The generated workload. This field and the next ones decide the workload; see `workload_table`."""
     load: Load | None = None
     crowd: Crowd | None = None
     bystanders: Bystanders | None = None
+    lookalikes: tuple[LookalikePair, ...] = ()
     format: int = FORMAT
 
     @property

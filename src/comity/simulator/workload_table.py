@@ -15,6 +15,8 @@ from comity.simulator.crowds.simulation import CrowdSimulation
 from comity.simulator.load.plan import load_case
 from comity.simulator.load.reductions import less_traffic
 from comity.simulator.load.simulation import LoadSimulation
+from comity.simulator.lookalikes.plan import fewer_pairs, lookalike_case
+from comity.simulator.lookalikes.simulation import LookalikeSimulation
 from comity.simulator.modes.plan import MODES, mode_case
 from comity.simulator.modes.simulation import mode_simulation
 from comity.simulator.mutants import Mutant
@@ -151,6 +153,17 @@ _TABLE = (
         reductions=(fewer_operations,),
     ),
     Workload(
+        name="lookalikes",
+        option="lookalikes",
+        protocols=(RAFT,),
+        case=lambda seed, _: lookalike_case(seed),
+        mutant_case=lambda seed, _: lookalike_case(seed),
+        owns=lambda case: case.lookalikes,
+        simulation=LookalikeSimulation,
+        violation_flags=("is_lookalike",),
+        reductions=(fewer_pairs, "faults"),
+    ),
+    Workload(
         name="load",
         option="load",
         protocols=PROTOCOLS,
@@ -165,7 +178,7 @@ _TABLE = (
 )
 WORKLOADS = {workload.name: workload for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
-OPTIONS = ("load", "crowd", "bystanders", "generated")
+OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "generated")
 """Their options. If several ask for their workload alone, the first one wins."""
 
 

@@ -5,7 +5,7 @@ bug, the methods that it replaces during one simulation, and the faults that exp
 are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
 cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`,
 `change_feed`, `expiry`, `promises` and `search`. The crowd workload finds those in `shortcuts`,
-and the bystander workload those in `isolation` and `health`.
+the lookalike workload those in `grouping`, and the bystander workload those in `isolation` and `health`.
 """
 
 from comity.simulator.mutants import (
@@ -20,6 +20,7 @@ from comity.simulator.mutants import (
     expiry,
     flow_control,
     gossip,
+    grouping,
     health,
     isolation,
     lost_disk,
@@ -50,6 +51,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *shared_rules.MUTANTS,
     *shared_reads.MUTANTS,
     *shortcuts.MUTANTS,
+    *grouping.MUTANTS,
     *isolation.MUTANTS,
     *health.MUTANTS,
     *node.MUTANTS,

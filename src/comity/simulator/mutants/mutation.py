@@ -61,6 +61,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the crowd part of the default seeds has to find the bug."""
     bystanders: bool = False
     """The same for their bystander part."""
+    lookalikes: bool = False
+    """The same for their lookalike part."""
 
 
 def always(value: Any) -> Callable[..., Any]:

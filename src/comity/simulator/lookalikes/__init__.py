@@ -1,0 +1,1 @@
+"""The lookalike workload: requests that differ in only one respect reach a node together."""
