@@ -190,10 +190,16 @@ def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, part):
 
 
 @pytest.mark.parametrize("name", [mutant.name for mutant in MUTANTS])
-def test_default_seeds_catch_the_mutant(name):
+def test_catching_case_of_a_mutant_is_part_of_a_default_seed(name):
     recorded, _ = catching_seeds()[name]
     assert recorded < SEEDS
     assert Plan(mutant=name, bug=False).case(recorded) in DEFAULT.further_cases(recorded)
+
+
+@pytest.mark.all_mutants
+@pytest.mark.parametrize("name", [mutant.name for mutant in MUTANTS])
+def test_default_seeds_catch_the_mutant(name):
+    recorded, _ = catching_seeds()[name]
     # `test_mutants` runs the control without the bug.
     searches = ((recorded, SEEDS - recorded), (0, recorded))
     assert any(hunt(name, first=first, seeds=count, healthy=0).violation for first, count in searches)
