@@ -6,12 +6,14 @@ Between steps the roles are frozen with all their attributes, and a crash keeps 
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, NamedTuple
 
 import msgspec
 
 from comity.blocks.paxos import PaxosAcceptor, PaxosLearner, PaxosProposer
-from comity.explorer import Bounds, Model, Node, Operation, Turn, Violation
+from comity.explorer import Bounds, Node, Operation, Turn, Violation
+from comity.explorer.models._plain_synod import PlainPriest, PlainSynod, Vote
 from comity.protocols.paxos import Acceptance
 from comity.protocols.paxos.ballots import NONE, Ballot
 
@@ -117,21 +119,32 @@ class Roles:
         return Priest(frozen(roles), frozen(self.disk), self.wish)
 
 
-class Synod(Model[Priest]):
+class Synod(PlainSynod):
     """Paxos: collect promises from a majority, then have a majority accept the highest-ballot value
     reported.
     """
 
-    bounds = Bounds(operations=3, clients=3, crashes=1)
-    requests = ("proposal",)
     proposer, acceptor, learner = PaxosProposer, PaxosAcceptor, PaxosLearner
     sends_rejections = False
     """Whether rejections reach other nodes. They only raise a round, and multiply the number of states."""
 
-    def start(self, turn: Turn) -> Priest:
+    def _overrides(self, name: str, argument_count: int) -> bool:
+        """Return whether a user has replaced this method of the plain model, and not just reused its name."""
+        method = getattr(self, name)
+        try:
+            inspect.signature(method).bind(*range(argument_count))
+        except (TypeError, ValueError):
+            return False
+        return method.__module__ not in (__name__, PlainSynod.__module__)
+
+    def start(self, turn: Turn) -> Any:
+        if self._overrides("latest", 1) or self._overrides("count", 3):
+            return super().start(turn)  # The library's roles would ignore these methods.
         return self.crash(turn, Priest(frozen({}), frozen({})))
 
-    def crash(self, turn: Turn, state: Priest) -> Priest:
+    def crash(self, turn: Turn, state: Priest | PlainPriest) -> Any:
+        if isinstance(state, PlainPriest):
+            return super().crash(turn, state)
         roles = Roles(self, turn, Priest(frozen({}), state.disk))
         roles.live["learner"] = self.learner(thawed(turn.nodes))
         roles.start("acceptor", thawed(turn.node))
@@ -139,7 +152,9 @@ class Synod(Model[Priest]):
             roles.start("proposer", roles.disk["id"], thawed(turn.nodes))
         return roles.state()
 
-    def request(self, turn: Turn, state: Priest, operation: Operation) -> Priest:
+    def request(self, turn: Turn, state: Priest | PlainPriest, operation: Operation) -> Any:
+        if isinstance(state, PlainPriest):
+            return super().request(turn, state, operation)
         roles = Roles(self, turn, state._replace(wish=operation.number))
         if "id" not in roles.disk:
             # Ballots are ordered by their proposers' IDs, so node numbers as IDs would break the symmetry.
@@ -148,7 +163,9 @@ class Synod(Model[Priest]):
         roles.broadcast(roles.live["proposer"].prepare())
         return roles.state()
 
-    def receive(self, turn: Turn, state: Priest, sender: Node, message: Any) -> Priest:
+    def receive(self, turn: Turn, state: Priest | PlainPriest, sender: Node, message: Any) -> Any:
+        if isinstance(state, PlainPriest):
+            return super().receive(turn, state, sender, message)
         roles = Roles(self, turn, state)
         if self.kind(message) in ("prepare", "accept"):
             reply = roles.live["acceptor"].receive(thawed(message))
@@ -159,7 +176,7 @@ class Synod(Model[Priest]):
         return roles.state()
 
     def kind(self, message: Any) -> str:
-        return str(dict(message.items)["type"])
+        return str(dict(message.items)["type"]) if isinstance(message, FrozenDict) else super().kind(message)
 
 
 class AnyVote(Synod):
@@ -172,6 +189,9 @@ class AnyVote(Synod):
     bounds = Bounds(operations=3, clients=3)
     proposer = OldestVoteProposer
 
+    def latest(self, votes: list[Vote]) -> Vote:
+        return next((vote for vote in votes if vote.ballot), Vote())
+
 
 class ForgetsPromise(Synod):
     """A mutant whose acceptor saves its votes but not its promises."""
@@ -182,6 +202,11 @@ class ForgetsPromise(Synod):
 
     bounds = Bounds(crashes=1)
     acceptor = ForgetfulAcceptor
+
+    def crash(self, turn: Turn, state: Priest | PlainPriest) -> Any:
+        if isinstance(state, PlainPriest):
+            return PlainPriest(state.vote.ballot, state.vote)
+        return super().crash(turn, state)
 
 
 class ReusesBallot(Synod):
