@@ -34,7 +34,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
-          image: localhost/comity:0.4.0
+          image: localhost/comity:0.5.0
           args: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
                  --snapshot-every, 1d, --linger]
           env:

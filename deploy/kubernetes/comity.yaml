@@ -90,7 +90,7 @@ spec:
       # All pods of a StatefulSet mount the same Secret. This step keeps the other nodes' private keys out of the node.
       initContainers:
         - name: secrets
-          image: localhost/comity:0.4.0
+          image: localhost/comity:0.5.0
           command:
             - sh
             - -ec
@@ -117,7 +117,7 @@ spec:
             - {name: secrets, mountPath: /secrets}
       containers:
         - name: comity
-          image: localhost/comity:0.4.0
+          image: localhost/comity:0.5.0
           command:
             - sh
             - -ec

@@ -13,8 +13,8 @@ from pathlib import Path
 from comity.formats.versions import SUPPORTED
 
 ROOT = Path(__file__).parents[2]
-FORMATS = {"8432aa1": 1, "0da88543": 7, "4cec186f": 9, "b195f65a": 10, "109c340b": 11}
-RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH = tuple(FORMATS)
+FORMATS = {"8432aa1": 1, "0da88543": 7, "4cec186f": 9, "b195f65a": 10, "109c340b": 11, "48b2b363": 12}
+RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = tuple(FORMATS)
 LAST = RELEASES[-1]
 LAST_FORMAT = FORMATS[LAST]
 LAST_WITH_OLDER_FORMAT = [release for release in RELEASES if FORMATS[release] < SUPPORTED.newest][-1]
@@ -42,7 +42,8 @@ def blocks_of(release):
         if path.endswith(".md"):
             text = data.decode()
             found = _FENCED.findall(text) + _INDENTED.findall(_FENCED.sub("", text))
-            blocks |= {f"{Path(path).stem}#{n}": textwrap.dedent(code) for n, code in enumerate(found)}
+            page = "library" if path == "docs/library/README.md" else Path(path).stem
+            blocks |= {f"{page}#{n}": textwrap.dedent(code) for n, code in enumerate(found)}
     return blocks
 
 

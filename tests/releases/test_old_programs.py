@@ -25,6 +25,7 @@ from tests.releases.old_sources import (
     FOURTH,
     RELEASES,
     SECOND,
+    SIXTH,
     THIRD,
     blocks_of,
     files_of,
@@ -49,7 +50,14 @@ SELF_CONTAINED = {
 }
 """The blocks of the third release that are whole programs."""
 ETCD_RECIPES = [f"migrating-from-etcd#{number}" for number in range(5)]
+LIBRARY_PAGES = {"library", *(Path(path).stem for path in files_of(SIXTH) if "docs/library/" in path)}
+LIBRARY_BLOCKS = {"README#0", *(name for name in blocks_of(SIXTH) if name.partition("#")[0] in LIBRARY_PAGES)}
+CLIENT_BLOCKS = {
+    *("transactions#0", "pubsub#0", "quick-start#0", "external-backends#0"),
+    *(f"python-client#{number}" for number in range(3)),
+}
 RUN = {
+    SIXTH: LIBRARY_BLOCKS | CLIENT_BLOCKS,
     FIFTH: {f"building-blocks#{number}" for number in range(10)},
     FOURTH: {"change-feed#0", "leases#1", *ETCD_RECIPES},
     THIRD: SELF_CONTAINED,
@@ -86,6 +94,7 @@ NOT_RUN = {
         "deployment#0": "needs a deployed cluster with TLS",
     },
     FIFTH: {},
+    SIXTH: dict.fromkeys(("change-feed#0", "migrating-from-etcd#2"), "a variant of the fourth release's"),
 }
 both_releases = pytest.mark.parametrize("release", [FIRST, SECOND])
 all_releases = pytest.mark.parametrize("release", RELEASES)
@@ -446,3 +455,32 @@ def test_etcd_recipes_lock_update_elect_and_register(node, store):
 @pytest.mark.parametrize("name", sorted(RUN[FIFTH]))
 def test_building_block_passes_its_own_assertions(name):
     run_block(FIFTH, name)
+
+
+# -- the sixth release
+
+
+def assert_prints_its_comments(name, capsys):
+    run_block(SIXTH, name)
+    printed = capsys.readouterr().out
+    for comment in re.findall(r"print\(.*\)  # (.*)", blocks_of(SIXTH)[name]):
+        assert re.search("(?m)^" + ".*".join(map(re.escape, comment.split(" ..."))) + "$", printed)
+
+
+@pytest.mark.parametrize("name", sorted(LIBRARY_BLOCKS))
+def test_library_block_passes_its_assertions_and_prints_what_its_comments_say(name, capsys):
+    assert_prints_its_comments(name, capsys)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", sorted(CLIENT_BLOCKS))
+def test_client_block_prints_what_its_comments_say(name, node, store, capsys, monkeypatch):
+    monkeypatch.setenv("COMITY_URL", f"redis://127.0.0.1:{node.port}")
+    store.mset({"greeting": "hello", "city": "Porto"})
+    assert_prints_its_comments(name, capsys)
+
+
+def test_order_service_passes_its_audit_in_a_simulation():
+    write_examples(SIXTH, Path())
+    done = python("examples/orders/simulate.py")
+    assert done.returncode == 0, done.stdout + done.stderr

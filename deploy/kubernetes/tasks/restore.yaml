@@ -36,7 +36,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: restore
-      image: localhost/comity:0.4.0
+      image: localhost/comity:0.5.0
       # Add --at for an earlier recovery point than the latest.
       args: [restore, "file:///backup/archive", --encryption-key, "env:BACKUP_KEY", --config, /config/comity.toml]
       env:
