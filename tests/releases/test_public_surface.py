@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 from pathlib import Path
 
 import pytest
@@ -64,8 +63,7 @@ def test_live_interfaces_of_release_still_work(release, live_interfaces):
 
 
 def listed_python_names():
-    rows = re.findall(r"^\| `(comity[\w.]*)` \|(.*)\|$", PAGE.read_text(), re.MULTILINE)
-    return {f"{module}:{name}" for module, names in rows for name in re.findall(r"`([\w.]+)`", names)}
+    return python_names.listed_in(PAGE.read_text())
 
 
 def test_page_lists_every_public_python_name():

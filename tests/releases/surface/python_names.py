@@ -96,6 +96,12 @@ def public_paths():
     return sorted({*paths, *filter(exists, ENTRY_POINTS)})
 
 
+def listed_in(page):
+    """`module:name` of every name in the text of the page of public interfaces."""
+    rows = re.findall(r"^\| `(comity[\w.]*)` \|(.*)\|$", page, re.MULTILINE)
+    return {f"{module}:{name}" for module, names in rows for name in re.findall(r"`([\w.]+)`", names)}
+
+
 def _members(cls):
     names = set(getattr(cls, "__struct_fields__", ())) | set(getattr(cls, "__members__", ()))
     for base in cls.__mro__:

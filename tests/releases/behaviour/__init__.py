@@ -1,0 +1,1 @@
+"""Runs the tests of a release that use only its public names against the current code."""

@@ -1,0 +1,29 @@
+"""The `conftest.py` of a release's reduced tests. It writes their results to results.json."""
+
+import gc
+import json
+
+from hypothesis import HealthCheck, settings
+
+settings.register_profile(
+    "release", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("release")
+gc.set_threshold(50_000)
+
+RESULTS = {"passed": [], "failed": {}}
+
+
+def pytest_collectreport(report):
+    if report.failed:
+        RESULTS["failed"][report.nodeid] = report.longreprtext
+
+
+def pytest_runtest_logreport(report):
+    pytest_collectreport(report)
+    if report.passed and report.when == "call":
+        RESULTS["passed"].append(report.nodeid)
+
+
+def pytest_sessionfinish(session):
+    (session.config.rootpath / "results.json").write_text(json.dumps(RESULTS))

@@ -1,0 +1,107 @@
+"""The last release's unit tests pass against today's code, as far as they use only public names.
+
+`behaviour/selection.py` has the rule. For their cost, tests of real processes are left out, and so are slow
+tests outside the library.
+"""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.releases.behaviour.corrections import CORRECTED, problems
+from tests.releases.behaviour.selection import Selection
+from tests.releases.old_sources import LAST, files_of
+from tests.releases.surface.python_names import listed_in
+
+LIBRARY = "tests/unit/blocks/"
+
+
+@pytest.fixture(scope="module")
+def reduced_tests(tmp_path_factory):
+    """A directory with the selected tests and their helpers."""
+    directory = tmp_path_factory.mktemp("release")
+    files = files_of(LAST, (":(glob)tests/**/*.py", "pyproject.toml"))
+    page = files_of(LAST)["docs/reference/public-interfaces.md"].decode()
+    selection = Selection(files, [name.replace(":", ".") for name in listed_in(page)])
+    tests = [path for path in files if path.startswith("tests/unit/") and Path(path).match("test_*.py")]
+    emptied = {path for path in tests if not selection.tests_in(path)}
+    for path in selection.sources.keys() - emptied:
+        (directory / path).parent.mkdir(parents=True, exist_ok=True)
+        (directory / path).write_text(selection.sources[path])
+    (directory / "tests/__init__.py").touch()  # Today's helpers must not fill in.
+    (directory / "pyproject.toml").write_bytes(files["pyproject.toml"])
+    shutil.copy(Path(__file__).parent / "behaviour/plugin.py", directory / "tests/conftest.py")
+    return directory
+
+
+def run_pytest(directory, *arguments):
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "hypothesispytest"]
+    command += ["-m", "not processes and not soak", "-k", "blocks or not slow", "--tb=short", *arguments]
+    (directory / "results.json").unlink(missing_ok=True)
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=1200, check=False)
+    assert done.returncode in (0, 1), done.stdout + done.stderr
+    return json.loads((directory / "results.json").read_text())
+
+
+@pytest.mark.slow
+def test_public_tests_of_the_last_release_pass_unless_they_expect_a_wrong_result(reduced_tests):
+    results = run_pytest(reduced_tests)
+    if found := list(problems(results["failed"], CORRECTED)):
+        pytest.fail("\n\n".join([f"Tests of release {LAST}, in {reduced_tests}:", *found]), pytrace=False)
+    assert sum(test.startswith(LIBRARY) for test in results["passed"]) > 300, "the rule selects too little"
+
+
+@pytest.mark.slow
+def test_check_fails_if_an_empty_set_becomes_true(reduced_tests):
+    change = "from comity.blocks import ORSet\nORSet.__bool__ = lambda self: True\n"
+    (reduced_tests / "change.py").write_text(change)
+    results = run_pytest(reduced_tests, "-p", "change", "--exitfirst", f"{LIBRARY}test_crdts.py")
+    (problem,) = problems(results["failed"], {})
+    assert "test_crdts.py::" in problem
+
+
+@pytest.mark.parametrize(
+    ("failed", "corrected", "count"),
+    [
+        (["a[1]", "a[2]"], {"a": "why"}, 0),
+        (["a[1]", "a[2]"], {"a[1]": "why"}, 1),
+        ([], {"a": "why"}, 1),
+        (["ab"], {"a": "why"}, 2),
+        (["a"], {"a": ""}, 2),
+    ],
+)
+def test_each_failure_needs_a_correction_and_each_correction_a_failure(failed, corrected, count):
+    assert len(list(problems(dict.fromkeys(failed, ""), corrected))) == count
+
+
+@pytest.mark.parametrize(
+    ("code", "is_selected"),
+    [
+        ("def test_it(): Open().method()", True),
+        ("def test_it(): comity.Open()", True),
+        ("def test_it(): good()", True),
+        ("app = Open()\napp.add(Hidden)\ndef test_it(): app.run()", False),
+        ("def test_it(): pass", False),
+        ("def test_it(): Open(Hidden)", False),
+        ("def test_it(): comity.Hidden()", False),
+        ("def test_it(): Open()._field", False),
+        ("def test_it(): Open(bad())", False),
+        ("def test_it(): Open(__file__)", False),
+        ("def test_it(): patch('comity.inner.LIMIT', Open)", False),
+        ("def test_it(): setattr(comity, 'Hidden', 1)", False),
+        ("def test_it(later): Open()\ndef later(): Hidden()", False),
+        ("def test_it(): Open()\n@fixture(autouse=True)\ndef each(): Hidden()", False),
+    ],
+)
+def test_rule_selects_a_test_only_if_all_that_it_reaches_is_public(code, is_selected):
+    imports = "import comity\nfrom comity import Open, Hidden\n"
+    files = {
+        "tests/helper.py": f"{imports}def good(): Open()\ndef bad(): Hidden()",
+        "tests/test_it.py": f"{imports}from tests.helper import good, bad\n{code}",
+    }
+    selection = Selection(files, ["comity.Open"])
+    assert bool(selection.tests_in("tests/test_it.py")) == is_selected
+    assert "Hidden" not in "".join(selection.sources.values())
