@@ -54,6 +54,12 @@ def test_every_archive_has_a_manifest():
         ("4cec186f", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
         ("b195f65a", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES | {"MBbloom--", "ReJSON-RL"}),
         ("109c340b", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES | {"MBbloom--", "ReJSON-RL"}),
+        (
+            "48b2b363",
+            FULL_SET | {"library"},
+            FIRST_MODES | {"byzantine"},
+            ALL_TYPES | {"MBbloom--", "ReJSON-RL"},
+        ),
     ],
 )
 def test_release_has_a_full_set_with_its_modes_and_types(release, fixtures, modes, types):
