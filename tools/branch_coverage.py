@@ -57,7 +57,14 @@ def run_measured(
     plan = (
         Plan(protocol=protocol, generated="only")
         if only_generated
-        else Plan(protocol=protocol, generated="also", crowd="also", bystanders="also", load="also")
+        else Plan(
+            protocol=protocol,
+            generated="also",
+            crowd="also",
+            bystanders="also",
+            load="also",
+            lookalikes="also",
+        )
     )
     result, _ = run_seed(plan, seed)
     measurement.save()
