@@ -14,7 +14,8 @@ SEEDS  ?= 1000
 SIMULATE := $(BIN)/comity simulate --seeds $(SEEDS) --json
 # If pytest loaded comity's own plugin, it would rewrite the assertions of the whole package, which is slow.
 PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
-PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 15
+PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 10 --cpu-times 15
+SLOW = $(PYTEST) -m "slow and not soak"
 SIMULATIONS := tests/simulation tests/conformance
 # Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
@@ -22,7 +23,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-mutants test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -78,18 +79,34 @@ test: setup
 test-all: test test-slow test-simulations
 
 test-slow: setup
-	$(PYTEST) -m "slow and not soak" $(addprefix --ignore ,$(SIMULATIONS)) $(ARGS)
+	$(SLOW) $(addprefix --ignore ,$(SIMULATIONS)) $(ARGS)
 
-test-simulations: setup
-	$(PYTEST) -m "slow and not soak" $(SIMULATIONS)
+test-simulations: test-simulation test-mutants
 
-# Many of these tests wait for real nodes, which leaves room for one more worker.
-test-stalls: JOBS = $$(($$(nproc) + 1))
-test-stalls: setup
-	$(PYTEST) -m "processes and not soak" --stalls $(SEED) $(ARGS)
+# The parts of CI. With `make test`, they run each test outside `soak` once.
+test-unit: setup
+	$(SLOW) tests/unit tests/papers tests/scenarios
+
+test-simulation: setup
+	$(PYTEST) -m "slow and not soak and not mutants" $(SIMULATIONS)
 
 test-mutants: setup
-	$(PYTEST) tests/simulation/test_mutants.py
+	$(PYTEST) -m "slow and not soak and mutants" $(SIMULATIONS)
+
+test-processes-1: setup
+	$(SLOW) tests/integration
+
+test-processes-2: setup
+	$(SLOW) tests/attacks tests/chaos tests/power_cuts tests/releases tests/soak
+
+test-mutant-sample: setup
+	$(PYTEST) -m "slow and not soak and mutants and not all_mutants" $(SIMULATIONS)
+
+# Many of these tests wait for real nodes, which leaves room for one more worker.
+test-processes-1 test-processes-2 test-stalls: JOBS = $$(($$(nproc) + 1))
+
+test-stalls: setup
+	$(PYTEST) -m "processes and not soak" --stalls $(SEED) $(ARGS)
 
 test-install: setup
 	$(BIN)/python tools/check_install.py

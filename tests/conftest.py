@@ -65,6 +65,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.slow)
     if _is_in(PROCESS_FOLDERS, item.path) and not item.get_closest_marker("no_processes"):
         item.add_marker(pytest.mark.processes)
+    if item.path.name == "test_mutants.py" or item.get_closest_marker("all_mutants"):
+        item.add_marker(pytest.mark.mutants)
     if _is_in(MEASURING_FOLDERS, item.path):
         item.add_marker(pytest.mark.no_forks)
 
