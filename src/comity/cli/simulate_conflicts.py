@@ -6,19 +6,21 @@ from collections.abc import Iterator, Mapping, Sequence
 
 TWO_PHASE = "two-phase"
 _NO_CAMPAIGN = ("--mutants", "--replay", TWO_PHASE)
+_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes")
+"""Those besides --generated, which --change-feed and --search imply."""
 
 CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("--protocol",): ("--all", "--transactions", TWO_PHASE),
     ("--faults", "--without", "--topology", "--schedule"): _NO_CAMPAIGN,
-    ("--change-feed", "--search"): ("--mixed", "--mutant", "--no-generated"),
+    ("--change-feed", "--search"): ("--mixed", "--mutant", "--no-generated", *_WORKLOADS),
     ("--load",): ("--generated", "--mixed"),
     ("--crowd",): ("--generated", "--load", "--mixed"),
     ("--bystanders",): ("--generated", "--load", "--crowd", "--mixed"),
     ("--lookalikes",): ("--generated", "--load", "--crowd", "--bystanders", "--mixed"),
-    ("--load", "--crowd", "--bystanders", "--lookalikes", "--generated"): ("--all", *_NO_CAMPAIGN),
+    (*_WORKLOADS, "--change-feed", "--search", "--generated"): ("--all", *_NO_CAMPAIGN),
     ("--mixed",): ("--mutants", "--mutant", "--replay", TWO_PHASE, "byzantine"),
     (TWO_PHASE,): ("--all", "--mutants", "--mutant", "--byzantine", "--replay", "--history"),
-    ("--all",): ("--replication", "--mutant", "--seed", "--replay"),
+    ("--all",): ("--replication", "--transactions", "--mutant", "--seed", "--replay"),
     ("--seed",): ("--replay",),
     ("--byzantine", "--lies"): ("--all", "--mutants", "--mutant", "--replay"),
     ("--mutants",): ("--seed", "--replay", "--mutant"),

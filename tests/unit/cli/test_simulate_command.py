@@ -187,3 +187,12 @@ def test_diagram_with_any_file_name_is_written_as_svg(command, name, warns, tmp_
         main([*command.split(), "--diagram", str(tmp_path / name)])
     assert "<svg" in (tmp_path / name).read_text()[:200]
     assert ("will contain SVG" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize(
+    "words", ["--search --lookalikes", "--change-feed --all", "--all --transactions", "--load --crowd"]
+)
+def test_conflict_names_both_options_as_they_were_typed(words, capsys) -> None:
+    code, output = run(capsys, *words.split(), "--seeds", "0", "--json")
+    assert code == 2
+    assert all(word in output for word in words.split())
