@@ -1,10 +1,11 @@
 """The model checker's models keep the classes and methods of each release, and subclasses still work."""
 
 import ast
+import copy
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import RELEASES, files_of
+from tests.releases.old_sources import FIFTH, RELEASES, files_of
 
 from comity.explorer import Bounds, explore
 from comity.explorer.models import MODELS, synod
@@ -53,3 +54,24 @@ def test_bug_in_a_subclass_of_synod_is_found(model):
 
 def test_correct_subclass_of_synod_holds():
     assert explore(SortsVotes(), Bounds(operations=2, crashes=1)).verdict == "held"
+
+
+def test_priest_takes_the_fields_of_either_model():
+    vote, empty = synod.Vote(1, 7), synod.frozen({})
+    assert synod.Priest(2, vote).vote == synod.Priest(vote=vote).vote == vote
+    for state in synod.Priest(empty, empty, 3), synod.Priest(roles=empty, disk=empty, wish=3):
+        assert isinstance(state, synod.Priest)
+        assert copy.deepcopy(state).wish == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["Synod", "AnyVote", "ForgetsPromise"])
+def test_released_model_gives_the_same_result_as_a_subclass_of_synod(name):
+    (source,) = files_of(FIFTH, ("src/comity/explorer/models/synod.py",)).values()
+    (tree,) = (each for each in ast.parse(source).body if getattr(each, "name", "") == name)
+    tree.bases = [ast.Name("Synod")]
+    released, today = {"__name__": __name__}, vars(synod) | {"__name__": __name__}
+    exec(source, released)
+    exec(ast.unparse(tree), today)
+    old, new = (explore(each[name](), Bounds(operations=2, crashes=1)) for each in (released, today))
+    assert (new.verdict, new.states) == (old.verdict, old.states)

@@ -1,6 +1,7 @@
 """Single-decree Paxos on plain tuples. An operation's number is both its ballot and its proposed value.
 
-`synod.Synod` runs this model for a subclass that overrides `latest` or `count`.
+`synod.Synod` runs this model for a subclass that overrides `latest` or `count`, or whose `crash` uses the
+fields of `PlainPriest`.
 """
 
 from __future__ import annotations

@@ -65,15 +65,23 @@ def thawed(value: Any) -> Any:
     return value
 
 
-class Priest(NamedTuple):
-    """The state of a node (a "priest" in Lamport's paper)."""
-
+class _PriestFields(NamedTuple):
     roles: FrozenDict
     """The attributes of each role. There is no proposer before the node's first operation."""
     disk: FrozenDict
     """The last state that each role has saved."""
     wish: int = 0
     """The value that the node wants chosen, until it has sent its accept message."""
+
+
+class Priest(_PriestFields):
+    """The state of a node (a "priest" in Lamport's paper). A `PlainPriest`'s arguments give one of those."""
+
+    __slots__ = ()
+
+    def __new__(cls, *values: Any, **fields: Any) -> Any:
+        is_plain = isinstance(values[0], int) if values else "roles" not in fields
+        return PlainPriest(*values, **fields) if is_plain else super().__new__(cls, *values, **fields)
 
 
 class Roles:
@@ -116,7 +124,7 @@ class Roles:
     def state(self) -> Priest:
         """Return the node's state after the step."""
         roles = {role: each.__getstate__() | {"_save": None} for role, each in self.live.items()}
-        return Priest(frozen(roles), frozen(self.disk), self.wish)
+        return Priest._make((frozen(roles), frozen(self.disk), self.wish))
 
 
 class Synod(PlainSynod):
@@ -140,7 +148,13 @@ class Synod(PlainSynod):
     def start(self, turn: Turn) -> Any:
         if self._overrides("latest", 1) or self._overrides("count", 3):
             return super().start(turn)  # The library's roles would ignore these methods.
-        return self.crash(turn, Priest(frozen({}), frozen({})))
+        blank = Priest(frozen({}), frozen({}))
+        try:
+            return self.crash(turn, blank)
+        except AttributeError as error:
+            if error.obj is not blank or error.name not in PlainPriest._fields:
+                raise
+            return super().start(turn)  # A subclass has written its `crash` for the plain model.
 
     def crash(self, turn: Turn, state: Priest | PlainPriest) -> Any:
         if isinstance(state, PlainPriest):
