@@ -15,7 +15,7 @@ SIMULATE := $(BIN)/comity simulate --seeds $(SEEDS) --json
 # If pytest loaded comity's own plugin, it would rewrite the assertions of the whole package, which is slow.
 PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
 PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 10 --cpu-times 15
-SLOW = $(PYTEST) -m "slow and not soak"
+SLOW = $(PYTEST) $(ARGS) -m "slow and not soak"
 SIMULATIONS := tests/simulation tests/conformance
 # Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
@@ -32,6 +32,7 @@ help:
 	@echo "make test           run the unit tests, one seed per replication mode, and a smoke test (under 4 minutes)"
 	@echo
 	@echo "make test-all       also run the slow tests: simulations, real processes, earlier releases"
+	@echo "make test-PART      run one part of those: unit, simulation, mutants, processes-1 or processes-2"
 	@echo "make test-stalls    run the tests of real processes, and pause those processes at random (SEED=1)"
 	@echo "make test-install   install the wheel and the git URL with the newest and oldest dependencies"
 	@echo "make setup          install the development tools into $(VENV)"
@@ -79,7 +80,7 @@ test: setup
 test-all: test test-slow test-simulations
 
 test-slow: setup
-	$(SLOW) $(addprefix --ignore ,$(SIMULATIONS)) $(ARGS)
+	$(SLOW) $(addprefix --ignore ,$(SIMULATIONS))
 
 test-simulations: test-simulation test-mutants
 

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [checks, unit, simulation, mutants, processes-1, processes-2]
+        part: [checks, processes-1, processes-2, unit, simulation, mutants]
     container:
       image: debian:12
       # The tests create network namespaces, mount disk images and boot hosts.
