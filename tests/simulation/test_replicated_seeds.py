@@ -8,9 +8,9 @@ import pytest
 from tests.support.replicated_objects import Registers, check, outcome_of, random_call
 
 from comity.blocks import IndeterminateError, ReplicatedObject, SimulatedCluster
+from comity.blocks.replicated import checkpoints, entries, format_1
 from comity.blocks.replicated import copy as protocol
-from comity.blocks.replicated import entries
-from comity.blocks.replicated.machine import Machine
+from comity.blocks.replicated.position import Position
 from comity.blocks.replicated.simulated import SimulatedDriver
 from comity.units import SECOND_NS
 
@@ -20,8 +20,8 @@ NODES = (1, 2, 3)
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     """Make snapshots, trims, reloads and late batches frequent."""
-    monkeypatch.setattr(protocol, "CHECKPOINT_BYTES", 400)
-    monkeypatch.setattr(protocol, "VOTING_S", 0.3)
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_BYTES", 400)
+    monkeypatch.setattr(format_1, "VOTING_S", 0.3)
     monkeypatch.setattr(entries, "WINDOW", 12)
 
 
@@ -50,7 +50,12 @@ def simulate(seed):
     events, numbers, idle = [], itertools.count(), set(itertools.product(NODES, (1, 2)))
 
     def new_copy(node):
-        return ReplicatedObject(Registers, cluster.client(node), timeout_s=rng.choice((0.5, 3, 30)))
+        return ReplicatedObject(
+            Registers,
+            cluster.client(node),
+            timeout_s=rng.choice((0.5, 3, 30)),
+            format=1 if seed % 3 == 2 else 2,
+        )
 
     def start_calls():
         for client in sorted(idle):
@@ -107,21 +112,21 @@ def test_same_seed_gives_same_history():
 
 
 def forget_callers(monkeypatch):
-    apply_batch = Machine.apply_batch
+    admit = Position.admit
 
-    def planted(machine, *arguments):
-        machine.callers.clear()
-        return apply_batch(machine, *arguments)
+    def planted(position, batch):
+        position.callers.pop(batch.caller, None)
+        return admit(position, batch)
 
-    monkeypatch.setattr(Machine, "apply_batch", planted)
+    monkeypatch.setattr(Position, "admit", planted)
 
 
 def read_without_catching_up(monkeypatch):
     submit = protocol.Copy.submit
 
     def planted(copy, call):
-        if call.name == "read" and copy._machine is not None:
-            call.succeed(call.read(copy._machine.state))
+        if call.name == "read" and copy._log.replica is not None:
+            call.succeed(call.read(copy._log.replica.state))
         else:
             submit(copy, call)
 

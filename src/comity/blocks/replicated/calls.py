@@ -16,7 +16,11 @@ class CopyStoppedError(Exception):
 
 
 class DivergedError(CopyStoppedError):
-    """The local copy has stopped, because its state differs from that of another copy."""
+    """The local copy has stopped, because its state differs from the acknowledged one or another copy's."""
+
+
+class MissingCodeError(CopyStoppedError):
+    """The log needs a method or a class that this process lacks."""
 
 
 class Call:

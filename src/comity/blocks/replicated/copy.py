@@ -1,136 +1,97 @@
-"""The protocol of one copy. `Copy.run` yields commands and pauses, and a driver executes them.
+"""The life of one copy. `Copy.run` yields commands and pauses, and a driver executes them.
 
 Writes: the waiting calls form a batch, which is appended until the copy sees it in the log. One batch is in
 flight at a time, so concurrent callers share appends, and one sequence number for each copy finds duplicates.
 
 Reads: the copy applies the log up to its current end, and then runs the method.
 
-Checkpoints: a batch asks for one, and every copy appends the digest of its state at that entry. A snapshot is
-appended only by a copy whose digest has the most votes, and at least two unless no other copy answers. A
-diverged copy is thus outvoted before others can load its state. The log before the previous snapshot is then
-removed, which leaves slower copies one interval in which to catch up without a reload.
+After a snapshot, the log before the previous one is removed, which leaves slower copies one interval in which
+to catch up without a reload.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
+from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 
-from comity.blocks.replicated import entries
-from comity.blocks.replicated.calls import Call, CopyStoppedError, DivergedError
-from comity.blocks.replicated.entries import Batch, Entry, Snapshot, Vote
-from comity.blocks.replicated.machine import DIVERGED, Machine
-from comity.blocks.replicated.methods import Methods, run
-from comity.blocks.replicated.stream import DELETED, Pause, Steps, Stream, is_transient
-from comity.client.errors import DEFINITE_FAILURES, UnknownOutcomeError
+from comity.blocks.replicated.calls import Call, CopyStoppedError, DivergedError, MissingCodeError
+from comity.blocks.replicated.entries import Join, Leave, Snapshot, State, Upgrade
+from comity.blocks.replicated.format_1 import FirstReplica
+from comity.blocks.replicated.local import InFlight, Local
+from comity.blocks.replicated.log import AnyReplica, Log
+from comity.blocks.replicated.methods import answer_for, run
+from comity.blocks.replicated.stream import DELETED, Pause, Steps, is_transient
+from comity.client.errors import DEFINITE_FAILURES
 from comity.formats.calls import CommandError
-from comity.units import KIB, MIB
+from comity.units import MIB
 
 MAX_BATCH_BYTES = MIB
-CHECKPOINT_BYTES = 256 * KIB
-"""A checkpoint is due after calls of this size, or of the size of the state if that is larger."""
-QUIET_S = 1.0
-CHECKPOINT_S = 10.0
-"""It is also due `QUIET_S` after the last call, and `CHECKPOINT_S` after the first."""
-SMALL_STATE_BYTES = 32 * KIB
-"""For a larger state, which takes longer to encode, both times grow in proportion."""
-VOTING_S = 2.0
-"""How long a copy waits for a second vote before it stores its snapshot alone."""
-DISPUTE_S = 5.0
-"""How long a copy whose state is disputed waits for support before it stops."""
 MIN_POLL_S = 0.02
 MAX_POLL_S = 0.5
 RETRY_S = 0.05
+CLOSE_S = 60.0
+"""The longest that a closing copy works on its snapshot."""
+MAX_RESTARTS = 3
+"""How often a copy that is in use tries again because its code has changed."""
+UPGRADE = "upgrade"
+"""The name of a call that waits for a snapshot of format 2."""
 
 _NOT_EXECUTED = DEFINITE_FAILURES | {"CLOSED", "NOAUTH", "NOPERM", "WRONGTYPE"}
 _LOG = logging.getLogger("comity")
 
 
-@dataclass
-class _InFlight:
-    """A batch that this copy has not yet seen in the log."""
-
-    batch: Batch
-    calls: list[Call]
-    may_be_logged: bool = False
-
-
-class _Stopwatch:
-    """Measures how long an index has stayed the same."""
-
-    def __init__(self) -> None:
-        self._index, self._since_s = -1, 0.0
-
-    def elapsed_s(self, index: int, now_s: float) -> float:
-        if index != self._index:
-            self._index, self._since_s = index, now_s
-        return now_s - self._since_s
-
-
 class Copy:
-    """One copy of a replicated object. Any thread may call `submit`, `time_out` and `close`.
+    """One copy of a replicated object. Any thread may call `submit`, `time_out`, `close` and `abort`.
 
-    `caller` must differ from that of every other copy, past or present. `initial` is the state with which the
-    object is created if it does not exist.
+    `initial` is the snapshot with which the object is created if it does not exist.
     """
 
-    def __init__(
-        self, methods: Methods, key: str, initial: bytes | None, caller: bytes, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, local: Local, initial: Snapshot | State | None) -> None:
         self.inbox: deque[Call] = deque()
         self.stopped: CopyStoppedError | None = None
         self.trouble = ""
         """Why calls have to wait, if that is known."""
-        self.clock = clock
-        self._methods = methods
-        self._stream = Stream(key)
-        self._initial = None if initial is None else Snapshot(0, initial, {})
-        self._caller = caller
-        self._is_open = False
-        self._machine: Machine | None = None
-        self._sequence = 0
-        self._in_flight: _InFlight | None = None
+        self.clock = local.host.now_s
+        self.answered_s = self.clock()
+        """When the last round succeeded."""
+        self._local = local
+        self._log = Log(local, self._requeue)
+        self._initial = initial
+        self._is_open = self._is_aborted = self._has_joined = self._owes_trim = False
         self._writes: deque[Call] = deque()
         self._reads: list[Call] = []
         self._snapshot_waiters: dict[Call, int | None] = {}
         """Each call of `snapshot` -> the index that its snapshot must reach, once that is known."""
-        self._first_change = _Stopwatch()
-        self._last_change = _Stopwatch()
-        self._owes_trim = False
         self._is_healthy = False
         """Whether the last round succeeded. If not, a read comes first, so that calls can be withdrawn."""
+        self._poll_s = MIN_POLL_S
+        self._started_s = self._described_s = self.clock()
+        self._restarts = 0
 
     def run(self) -> Steps[None]:
         """Serve calls until the copy stops."""
-        poll_s = MIN_POLL_S
         try:
             while self.stopped is None:
-                before = self._machine and self._machine.index
                 try:
-                    yield from self._round()
-                except CommandError as error:
-                    self._on_error(error)
-                    yield Pause(RETRY_S if is_transient(error) else MAX_POLL_S, not is_transient(error))
-                    continue
-                has_news = before != (self._machine and self._machine.index)
-                poll_s = MIN_POLL_S if has_news else min(2 * poll_s, MAX_POLL_S)
-                if not self._is_healthy:
-                    yield Pause(RETRY_S)
-                elif not (self.inbox or self._writes or self._in_flight):
-                    yield Pause(poll_s, is_idle=True)
+                    yield from self._turn()
+                except (DivergedError, MissingCodeError) as error:
+                    yield from self._wait_for_other_code(error)
+            self.reject_waiting_calls()
+            yield from self._store_last_snapshot()
+            yield from self._leave()
         except CopyStoppedError as error:
             if self.stopped is None and getattr(error.__cause__, "prefix", "") != "CLOSED":
-                _LOG.error("the copy of %s has stopped: %s", self._stream.key, error)
+                _LOG.error("the copy of %s has stopped: %s", self._local.key, error)
             self.stopped = self.stopped or error
         except Exception as error:  # noqa: BLE001  # Callers must not wait for a copy that has failed.
             if self.stopped is None:
-                _LOG.exception("the copy of %s has failed", self._stream.key)
+                _LOG.exception("the copy of %s has failed", self._local.key)
             self.stopped = self.stopped or CopyStoppedError(f"it failed: {error!r}")
         finally:
-            self.close()
+            self.abort()
             self.reject_waiting_calls()
 
     def submit(self, call: Call) -> None:
@@ -140,42 +101,134 @@ class Copy:
         if self.stopped is not None:  # Also if it has stopped in between.
             self._reject(call)
 
-    def close(self) -> None:
+    def close(self, reason: str = "it was closed") -> None:
+        """Make `run` store a snapshot and end."""
+        self.stopped = self.stopped or CopyStoppedError(reason)
+
+    def abort(self) -> None:
         """Make `run` end after its current round."""
-        self.stopped = self.stopped or CopyStoppedError("it was closed")
+        self._is_aborted = True
+        self.close()
+
+    @property
+    def patience_s(self) -> float:
+        """How long a closing copy waits for a store that does not answer."""
+        replica = self._log.replica
+        if replica is None or replica.position.changed_index <= replica.position.snapshot_index:
+            return 1.0
+        return 3.0 + replica.schedule.state_bytes / MIB
+
+    def give_up(self, reason: object) -> None:
+        """Abort a copy that cannot finish closing."""
+        if not self._is_aborted:
+            self._warn_if_unsaved(reason)
+        self.abort()
 
     def reject_waiting_calls(self) -> None:
-        """Fail all calls, once `run` has ended."""
+        """Fail all calls, once the copy has stopped."""
         for call in self._waiting_calls():
             self._reject(call)
 
     def _reject(self, call: Call) -> None:
-        assert self.stopped is not None
-        call.abandon(f"this copy of {self._stream.key!r} has stopped: {self.stopped}", type(self.stopped))
+        kind = DivergedError if isinstance(self.stopped, DivergedError) else CopyStoppedError
+        call.abandon(f"this copy of {self._local.key!r} has stopped: {self.stopped}", kind)
 
     def time_out(self, call: Call) -> None:
         """Fail a call whose deadline has passed."""
         call.abandon(f"timed out: {self.trouble}" if self.trouble else "timed out")
 
+    # -- starting and stopping
+
+    def _refresh_code(self) -> bool:
+        """Look at the code again, ever less often, and return whether the module has defined more of it."""
+        now_s = self.clock()
+        if now_s - self._described_s < max(MAX_POLL_S, (now_s - self._started_s) / 4):
+            return False
+        self._described_s = now_s
+        return self._local.refresh_code()
+
+    def _wait_for_other_code(self, error: CopyStoppedError) -> Steps[None]:
+        """Raise `error` at the next call, unless the code has changed. Its module may have been importing."""
+        self._log.replica, self._is_healthy, self.trouble = None, False, str(error)
+        yield from self._leave()
+        self._restarts += self._local.is_used
+        if self._restarts > MAX_RESTARTS:
+            raise error
+        if not self._waiting_calls():
+            _LOG.warning("the copy of %s cannot continue with its present code: %s", self._local.key, error)
+        while self.stopped is None and not self._waiting_calls():
+            if self._refresh_code():
+                return
+            yield Pause(MAX_POLL_S, is_idle=True)
+        if not self._local.refresh_code():
+            raise error
+
+    def _store_last_snapshot(self) -> Steps[None]:
+        """Leave no call that the next start would have to repeat, perhaps with other code."""
+        if self._is_aborted or self._log.replica is None:
+            return
+        self.answered_s = self.clock()
+        call = Call("snapshot", Future(), self.clock() + CLOSE_S)
+        self._forget_finished_calls()
+        self._snapshot_waiters = {call: None}
+        try:
+            while not (call.future.done() or self._is_aborted):
+                yield from self._turn()
+                if not self._is_healthy and self.clock() - self.answered_s > self.patience_s:
+                    self.give_up(self.trouble)
+        except CopyStoppedError as error:
+            call.fail(error)
+        if not self._is_aborted and call.future.exception():
+            self._warn_if_unsaved(call.future.exception())
+
+    def _warn_if_unsaved(self, reason: object) -> None:
+        replica = self._log.replica
+        if replica is not None and replica.position.changed_index > replica.position.snapshot_index:
+            message = "%s was closed without a snapshot, so the next start repeats its last calls: %s"
+            _LOG.warning(message, self._local.key, reason)
+
+    def _leave(self) -> Steps[None]:
+        if self._has_joined and not self._is_aborted:
+            self._has_joined = False
+            with suppress(CommandError):  # The others then notice its silence.
+                yield from self._log.stream.append(Leave(self._local.host.caller, None))
+
     # -- one round
 
+    def _turn(self) -> Steps[None]:
+        """Run a round, and pause unless there is more to do."""
+        before, was_healthy = self._log.index, self._is_healthy
+        try:
+            yield from self._round()
+        except CommandError as error:
+            self._on_error(error)
+            yield Pause(RETRY_S if is_transient(error) else MAX_POLL_S, not is_transient(error))
+            return
+        has_news, self.answered_s = before != self._log.index, self.clock()
+        self._poll_s = MIN_POLL_S if has_news else min(2 * self._poll_s, MAX_POLL_S)
+        if self.trouble or self._snapshot_waiters:
+            self._forget_finished_calls()
+        if self.inbox:
+            return
+        if self._writes or self._reads or self._local.flight or self._snapshot_waiters:
+            if was_healthy and not has_news:
+                yield Pause(self._poll_s / 8, is_idle=True)
+        elif self.stopped is None:
+            yield Pause(self._poll_s, is_idle=True)
+
     def _round(self) -> Steps[None]:
+        log = self._log
         self._collect_calls()
         if not self._is_open:
-            yield from self._stream.open(self._initial)
-            self._is_open = True
-        last = None
-        if self._is_healthy:
-            last = yield from self._append_batch()
-        if last is None:
-            last = yield from self._stream.last_index(self._machine.index if self._machine else 0)
-        yield from self._advance_checkpoint((yield from self._catch_up(last)))
-        machine = yield from self._catch_up(last)  # That step may have reloaded it.
-        self._is_healthy = machine.checkpoint is None or not machine.checkpoint.is_disputed
-        self.trouble = "" if self._is_healthy else "the copies are comparing states that differ"
-        if self._is_healthy:
-            self._serve_reads(machine)
-            self._serve_snapshot_waiters(machine)
+            yield from log.stream.open(self._initial)
+            self._is_open, self._initial = True, None
+        obstacle = self._prepare_batch(log.replica) if self._is_healthy and log.replica else ""
+        replica = yield from self._append_batch()
+        if replica is None:
+            replica = yield from log.catch_up((yield from log.stream.last_index(log.index)))
+        self._serve(replica)
+        replica = yield from self._append_owed_entries(replica)
+        self._is_healthy, self.trouble = True, replica.trouble or obstacle
 
     def _collect_calls(self) -> None:
         """Sort the new calls. Reads must be collected before the command that finds the end of the log."""
@@ -187,8 +240,16 @@ class Copy:
                 self._reads.append(call)
             else:
                 self._snapshot_waiters[call] = None
-        if self._is_healthy and not self._snapshot_waiters:
-            return
+        local = self._local
+        is_first_call = not local.is_used and bool(self._waiting_calls())
+        has_changed = local.refresh_code() if is_first_call else self._refresh_code()
+        if has_changed and not local.is_used:
+            self._log.replica = None  # It was built by code that was not complete.
+        local.is_used |= is_first_call
+        if not self._is_healthy:
+            self._forget_finished_calls()
+
+    def _forget_finished_calls(self) -> None:
         now_s = self.clock()
         for call in self._waiting_calls():
             if now_s >= call.deadline_s:
@@ -198,194 +259,120 @@ class Copy:
         self._snapshot_waiters = {
             call: index for call, index in self._snapshot_waiters.items() if not call.future.done()
         }
-        if self._in_flight is not None and all(call.future.done() for call in self._in_flight.calls):
-            self._in_flight = None
+        self._forget_finished_batch()
+
+    def _forget_finished_batch(self) -> None:
+        flight = self._local.flight
+        if flight is not None and all(call.future.done() for call in flight.calls):
+            self._local.flight = None
 
     def _waiting_calls(self) -> list[Call]:
-        in_flight = self._in_flight.calls if self._in_flight else []
+        in_flight = self._local.flight.calls if self._local.flight else []
         return [*in_flight, *self._writes, *self._reads, *self._snapshot_waiters, *self.inbox.copy()]
 
     def _on_error(self, error: CommandError) -> None:
         if error.prefix in ("CLOSED", "FAILED", "WRONGTYPE"):
             raise CopyStoppedError(str(error)) from error
         self._is_healthy, self.trouble = False, str(error)
-        if self._machine is not None and self._machine.checkpoint is not None:
-            self._machine.checkpoint.voted_s = None  # The others may have been unable to vote.
+        replica = self._log.replica
+        if isinstance(replica, FirstReplica):
+            replica.restart_voting()
         if not is_transient(error):
+            # New reads get their own round, since the store may refuse only writes.
+            new_reads = {call for call in self.inbox.copy() if call.read is not None}
             for call in self._waiting_calls():
-                call.abandon(str(error))
+                if call not in new_reads:
+                    call.abandon(str(error))
+            if replica is not None and replica.is_tentative:
+                self._log.replica = None
 
-    def _serve_reads(self, machine: Machine) -> None:
+    def _serve(self, replica: AnyReplica) -> None:
+        self._forget_finished_batch()
+        if replica.trouble:
+            return
         for call in self._reads:
             assert call.read is not None
-            run(partial(call.read, machine.state), call)
+            answer_for(call, run(partial(call.read, replica.state)))()
         self._reads = []
+        position, schedule = replica.position, replica.schedule
+        for call, known in self._snapshot_waiters.items():
+            if isinstance(replica, FirstReplica):
+                if call.name == UPGRADE:
+                    continue
+                if self.stopped and replica.is_suspect:
+                    call.abandon("a logged call has raised an exception")
+            index = self._snapshot_waiters[call] = position.changed_index if known is None else known
+            if position.snapshot_index >= index and not self._owes_trim:
+                call.succeed(None)
+            elif schedule.error is not None and schedule.error_index >= index:
+                call.fail(schedule.error)
+
+    def _append_owed_entries(self, replica: AnyReplica) -> Steps[AnyReplica]:
+        """Append a few, so that new calls do not wait for long."""
+        for _ in range(4):
+            if self._owes_trim:
+                yield from self._log.stream.trim(replica.position.previous_snapshot_index + 1)
+                self._owes_trim = False
+                self._serve(replica)
+            waiting = [call.name for call in self._snapshot_waiters if not call.future.done()]
+            is_upgrade = UPGRADE in waiting and isinstance(replica, FirstReplica)
+            entry = Upgrade() if is_upgrade else replica.next_entry(wants_snapshot=bool(waiting))
+            if entry is None or self._is_aborted:
+                break
+            self._has_joined |= isinstance(entry, Join)
+            replica = yield from self._log.append(entry)
+            self._owes_trim = isinstance(entry, Snapshot | State)
+            self._serve(replica)
+        return replica
 
     # -- writes
 
-    def _append_batch(self) -> Steps[int | None]:
-        """Append the batch in flight, or else a new one. Return its index, or None if there is none."""
-        assert self._machine is not None
-        flight = self._in_flight = self._in_flight or self._next_batch(self._machine)
-        if flight is None:
+    def _prepare_batch(self, replica: AnyReplica) -> str:
+        """Put the waiting writes in flight. Return why some have to wait, if that is not for their turn."""
+        if self._local.flight is not None or (replica.trouble and not replica.is_tentative):
+            return ""
+        calls: list[Call] = []
+        size, now_s, obstacle = 0, self.clock(), ""
+        while self._writes and size < MAX_BATCH_BYTES:
+            call = self._writes[0]
+            if now_s >= call.deadline_s:
+                self.time_out(call)
+            elif obstacle := replica.screen(call):
+                break
+            elif call.claim():
+                calls.append(call)
+                size += len(call.encoded)
+            self._writes.popleft()
+        if calls:
+            self._local.flight = InFlight(replica.batch(calls), calls)
+        return obstacle
+
+    def _append_batch(self) -> Steps[AnyReplica | None]:
+        """Append the batch in flight and apply the log up to it. Return None if there is nothing to send."""
+        flight, log = self._local.flight, self._log
+        if not (self._is_healthy and flight and log.replica) or log.replica.position.includes(flight.batch):
             return None
         try:
-            index = yield from self._stream.append(entries.encode(flight.batch))
+            index = yield from log.stream.append(flight.batch)
         except CommandError as error:
             if error.prefix not in _NOT_EXECUTED:
                 flight.may_be_logged = True
             elif not flight.may_be_logged:
                 self._requeue(flight)
             if not is_transient(error):
-                yield from self._stream.last_index(self._machine.index)  # It may have been replaced.
+                yield from log.stream.last_index(log.index)  # It may have been replaced.
             raise
         if index is None and not flight.may_be_logged:
             self._requeue(flight)
-        if index is None or index <= self._machine.index:
+        if index is None or index <= log.index:
             raise CopyStoppedError(DELETED)
         flight.may_be_logged = True
-        if index == self._machine.index + 1:
-            self._apply(self._machine, flight.batch)
-        return index
+        return (yield from log.catch_up(index, flight.batch))
 
-    def _next_batch(self, machine: Machine) -> _InFlight | None:
-        calls: list[Call] = []
-        size, now_s = 0, self.clock()
-        while self._writes and size < MAX_BATCH_BYTES:
-            call = self._writes.popleft()
-            if now_s >= call.deadline_s:
-                self.time_out(call)
-            elif call.claim():
-                calls.append(call)
-                size += len(call.encoded)
-        checkpoint = self._is_checkpoint_due(machine, now_s)
-        if not calls and not checkpoint:
-            return None
-        self._sequence += 1
-        encoded = [call.encoded for call in calls]
-        return _InFlight(Batch(self._caller, self._sequence, machine.index, encoded, checkpoint), calls)
-
-    def _requeue(self, flight: _InFlight) -> None:
+    def _requeue(self, flight: InFlight) -> None:
         """Take back a batch that will never be applied."""
-        self._in_flight = None
+        self._local.flight = None
         for call in reversed(flight.calls):
             if not call.future.done():
                 call.release()
                 self._writes.appendleft(call)
-
-    # -- the log
-
-    def _catch_up(self, last: int) -> Steps[Machine]:
-        """Apply the log at least up to the index `last`."""
-        while self._machine is None or self._machine.index < last:
-            page = [] if self._machine is None else (yield from self._stream.read(self._machine.index + 1))
-            if self._machine is None or not self._apply_page(self._machine, page):
-                yield from self._reload()
-        return self._machine
-
-    def _apply_page(self, machine: Machine, page: list[tuple[int, Entry]]) -> bool:
-        """Apply entries. Return False if some are missing."""
-        for index, entry in page:
-            if index != machine.index + 1:
-                return False
-            self._apply(machine, entry)
-        return bool(page)
-
-    def _apply(self, machine: Machine, entry: Entry) -> None:
-        flight = self._in_flight
-        if isinstance(entry, Vote):
-            machine.apply_vote(entry)
-        elif isinstance(entry, Snapshot):
-            machine.apply_snapshot(entry)
-        elif flight is None or (entry.caller, entry.sequence) != (self._caller, flight.batch.sequence):
-            machine.apply_batch(entry)
-        elif machine.apply_batch(entry, flight.calls):
-            self._in_flight = None
-        else:
-            self._requeue(flight)  # It came too late, and so does any duplicate.
-
-    def _reload(self) -> Steps[None]:
-        """Start again from the newest snapshot."""
-        last = yield from self._stream.last_index(self._machine.index if self._machine else 0)
-        newest: Snapshot | None = None
-        tail: list[tuple[int, Entry]] = []
-        position = 0
-        while position <= last:
-            page = yield from self._stream.read(position)
-            if not page:
-                raise CopyStoppedError(DELETED)
-            if page[0][0] != position:  # A trim: the snapshot that allowed it may be beyond `last`.
-                last = yield from self._stream.last_index(last)
-            tail += page
-            for _, entry in page:
-                if isinstance(entry, Snapshot) and (newest is None or entry.index > newest.index):
-                    newest, tail = entry, [each for each in tail if each[0] > entry.index]
-            position = page[-1][0] + 1
-        if newest is None or len(tail) != position - 1 - newest.index:
-            raise CopyStoppedError("entries of its stream were removed by another program")
-        self._machine = machine = Machine(self._methods, newest)
-        self._settle_skipped_batch(machine)
-        self._apply_page(machine, tail)
-
-    def _settle_skipped_batch(self, machine: Machine) -> None:
-        """Fail the batch in flight if the snapshot that was just loaded may include it."""
-        flight = self._in_flight
-        if flight is None:
-            return
-        if machine.callers.get(self._caller, (0, 0))[0] >= flight.batch.sequence:
-            outcome = "was executed, but its result is lost"
-        elif machine.index - flight.batch.base > entries.WINDOW:
-            outcome = "may have been executed"
-        else:
-            return
-        self._in_flight = None
-        for call in flight.calls:
-            call.fail(UnknownOutcomeError(f"{call.name} {outcome}: this copy fell behind the log"))
-
-    # -- checkpoints
-
-    def _is_checkpoint_due(self, machine: Machine, now_s: float) -> bool:
-        if not machine.unchecked_bytes or machine.checkpoint is not None:
-            return False
-        scale = max(1, machine.state_bytes / SMALL_STATE_BYTES)
-        return (
-            machine.unchecked_bytes >= max(CHECKPOINT_BYTES, machine.state_bytes)
-            or self._last_change.elapsed_s(machine.changed_index, now_s) >= QUIET_S * scale
-            or self._first_change.elapsed_s(machine.checked_index, now_s) >= CHECKPOINT_S * scale
-            or bool(self._snapshot_waiters)
-        )
-
-    def _advance_checkpoint(self, machine: Machine) -> Steps[None]:
-        """Take the next step: vote, store the snapshot, or trim the log. Raises `DivergedError`."""
-        if self._owes_trim:
-            yield from self._stream.trim(machine.previous_snapshot_index + 1)
-            self._owes_trim = False
-        checkpoint = machine.checkpoint
-        if checkpoint is None:
-            return
-        if self._caller not in checkpoint.votes:
-            yield from self._append(Vote(checkpoint.snapshot.index, self._caller, checkpoint.digest))
-            return
-        if checkpoint.voted_s is None:
-            checkpoint.voted_s = self.clock()
-        waited_s = self.clock() - checkpoint.voted_s
-        if checkpoint.is_disputed:
-            if waited_s >= DISPUTE_S:
-                raise DivergedError(DIVERGED)
-        elif waited_s >= VOTING_S or (checkpoint.allies > 1 and list(checkpoint.votes)[-1] == self._caller):
-            yield from self._append(checkpoint.snapshot)
-            self._owes_trim = True
-
-    def _append(self, entry: Vote | Snapshot) -> Steps[None]:
-        index = yield from self._stream.append(entries.encode(entry))
-        if index is None:
-            raise CopyStoppedError(DELETED)
-        yield from self._catch_up(index)
-
-    def _serve_snapshot_waiters(self, machine: Machine) -> None:
-        for call, known in self._snapshot_waiters.items():
-            index = self._snapshot_waiters[call] = machine.changed_index if known is None else known
-            if machine.snapshot_index >= index and not self._owes_trim:
-                call.succeed(None)
-            elif machine.snapshot_error is not None and machine.checked_index >= index:
-                call.fail(machine.snapshot_error)

@@ -11,11 +11,15 @@ import hashlib
 
 import msgspec
 
-FORMAT = b"1"
+from comity.blocks.replicated.code import Code
+
 WINDOW = 10_000
 """A batch is ignored if its index exceeds its `base` by more than this. A copy can therefore forget a caller
 that many entries after its last batch. The number is part of the format.
 """
+
+
+# -- format 1
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
@@ -51,17 +55,109 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag="snapshot"):
         return hashlib.sha256(encode(self)).digest()[:16]
 
 
-Entry = Batch | Vote | Snapshot
+# -- format 2
+
+
+class Upgrade(msgspec.Struct, frozen=True, array_like=True, tag="upgrade"):
+    """Ends format 1. Later entries of that format are ignored, and copies of release 0.4 stop here."""
+
+
+class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
+    """Registers a copy, or changes its registration. Every other member answers."""
+
+    caller: bytes
+    process: str
+    code: Code
+    has_state: bool
+    """False for a copy that waits for a snapshot. It has no vote."""
+
+
+class Leave(msgspec.Struct, frozen=True, array_like=True, tag="leave"):
+    """Removes a member: at its own wish if `seen` is None, and otherwise if that is still its last entry."""
+
+    member: bytes
+    seen: int | None
+
+
+class Calls(msgspec.Struct, frozen=True, array_like=True, tag="calls"):
+    """Like `Batch`. It is also ignored unless the caller is a member, and no copy has joined since `base`."""
+
+    caller: bytes
+    sequence: int
+    base: int
+    calls: list[bytes]
+    methods: list[str]
+
+
+class Outcome(msgspec.Struct, frozen=True, array_like=True):
+    """What the batch at `index` did in one copy. An empty digest says nothing."""
+
+    index: int
+    raised: tuple[tuple[int, str], ...]
+    """The number of each call that raised an exception, and the name of its type."""
+    results: tuple[bytes, ...]
+    state: bytes
+
+
+class Report(msgspec.Struct, frozen=True, array_like=True, tag="report"):
+    """Outcomes of the batches after the index `after`. They count only while that is the last decided one."""
+
+    caller: bytes
+    after: int
+    outcomes: list[Outcome]
+    asks: bool = False
+    """Whether every other member is to show that it is alive."""
+
+
+class Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag="checkpoint"):
+    """Has the copies compare their states here, if the last checkpoint is still the one at `after`."""
+
+    caller: bytes
+    after: int
+
+
+class Digest(msgspec.Struct, frozen=True, array_like=True, tag="digest"):
+    """One copy's vote on the checkpoint at `index`. The digest is empty if the state cannot be encoded."""
+
+    caller: bytes
+    index: int
+    digest: bytes
+    is_author: bool
+    """Whether the copy has the code that decided the outcomes since the last snapshot."""
+    doubts: bool
+    """Whether it has seen a sign that its state is wrong."""
+
+
+class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
+    """The snapshot that has won the checkpoint at `index`, with its writer's code and the `Ledger`."""
+
+    index: int
+    state: bytes
+    code: Code
+    ledger: bytes
+
+
+FirstEntry = Batch | Vote | Snapshot
+SecondEntry = Upgrade | Join | Leave | Calls | Report | Checkpoint | Digest | State
+Entry = FirstEntry | SecondEntry
 
 encode = msgspec.msgpack.encode
-_decoder: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)
+_decoder: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(FirstEntry)
+_second_decoder: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(SecondEntry)
+
+
+def fields_of(entry: Entry) -> tuple[bytes, bytes]:
+    """Return the field and the value of a stream entry."""
+    return b"1" if isinstance(entry, FirstEntry) else b"2", encode(entry)
 
 
 def decode(fields: list[bytes]) -> Entry:
     """Decode the fields of a stream entry. Raises `ValueError`."""
-    if len(fields) != 2 or fields[0] != FORMAT:
-        raise ValueError("it was written by a newer version of comity, or by another program")
-    return _decoder.decode(fields[1])
+    try:
+        version, value = fields
+        return {b"1": _decoder, b"2": _second_decoder}[version].decode(value)
+    except (KeyError, ValueError, msgspec.DecodeError) as error:
+        raise ValueError("it was written by a newer version of comity, or by another program") from error
 
 
 def parse_id(text: bytes) -> tuple[int, int]:

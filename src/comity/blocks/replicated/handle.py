@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import operator
-import os
 import sys
-import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from functools import cached_property, partial, wraps
+from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from comity.blocks._arguments import duration_ns, text_bytes
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.copy import Copy
-from comity.blocks.replicated.machine import encode_state
-from comity.blocks.replicated.methods import READING_OPERATORS, WRITING_OPERATORS, Methods
+from comity.blocks.replicated.copy import UPGRADE, Copy
+from comity.blocks.replicated.entries import Snapshot, State, encode
+from comity.blocks.replicated.ledger import Ledger
+from comity.blocks.replicated.local import Host, Local
+from comity.blocks.replicated.methods import Methods
+from comity.blocks.replicated.position import Position
+from comity.blocks.replicated.snapshots import encode_state
 from comity.blocks.replicated.threaded import ClientLink, EmbeddedLink, ThreadDriver
 from comity.client import Client
 
@@ -38,7 +40,11 @@ class ReplicatedObject(Generic[T]):
     Copies with the same `name` are one object. The name is its key in the store, and defaults to
     "replicated:" and the name of the class. If the object does not exist, it starts as `cls()`, unless
     `create` is False. `types` lists further classes that occur in arguments or in the state; those in the
-    module of `cls` are known. The constructor does not wait for the store.
+    module of `cls` are known. As a mapping, it gives a renamed class its stored name. The constructor does
+    not wait for the store.
+
+    `format=1` creates a new object in the format that comity 0.4 can share. `accept_history` takes the number
+    in the message of a `DivergedError`, and accepts that the calls up to there now have other effects.
 
     Calls are linearizable, durable before they return, and executed at most once. A call raises the method's
     own exception, `TypeError` for arguments that cannot be replicated, or `CopyStoppedError`. After
@@ -54,20 +60,33 @@ class ReplicatedObject(Generic[T]):
         *,
         timeout_s: float = 30.0,
         create: bool = True,
-        types: Iterable[type] = (),
+        types: Iterable[type] | Mapping[str, type] = (),
+        format: int = 2,  # noqa: A002
+        accept_history: int = 0,
     ) -> None:
         if not isinstance(cls, type):
             raise TypeError(f"cls must be a class, not {cls!r}")
-        self.name = f"replicated:{cls.__name__}" if name is None else name
+        self._methods = methods = Methods(cls, types)
+        self.name = methods.default_key if name is None else name
         if not text_bytes("name", self.name):
             raise ValueError("name must not be empty")
         if not isinstance(create, bool):
             raise TypeError(f"create must be True or False, not {create!r}")
         duration_ns("timeout_s", timeout_s)
         self._timeout_s = timeout_s
-        self._methods = Methods(cls, types)
-        initial = encode_state(self._methods, cls()) if create else None
-        self._driver = _start(partial(Copy, self._methods, self.name, initial), store)
+        if type(format) is not int or format not in (1, 2):
+            raise ValueError(f"format must be 1 or 2, not {format!r}")
+        if type(accept_history) is not int or accept_history < 0:
+            raise ValueError(f"accept_history must be the number that the error gave, not {accept_history!r}")
+        state = _initial_state(methods) if create else None
+        code, initial = methods.describe(), None
+        if state is not None:
+            initial = (
+                Snapshot(0, state, {}) if format == 1 else State(0, state, code, encode(Ledger(Position())))
+            )
+        self._driver = _start(
+            lambda host: Copy(Local(self.name, methods, host, code, accept_history), initial), store
+        )
         if isinstance(self._driver, ThreadDriver):
             weakref.finalize(self, self._driver.copy.close)
 
@@ -111,9 +130,24 @@ class ReplicatedObject(Generic[T]):
         """
         self._driver.wait(self._start("snapshot"))
 
+    def upgrade(self) -> None:
+        """Move an object from format 1 to format 2, for good. Any copy that still runs comity 0.4 stops.
+
+        Calls go on meanwhile. It is safe to repeat, and raises the errors of `snapshot`.
+        """
+        self.snapshot()
+        self._driver.wait(self._start(UPGRADE))
+
     def close(self) -> None:
-        """Stop this copy, and fail the calls that still wait. The object and the store are not affected."""
+        """Fail the calls that still wait, store a snapshot, and stop this copy. The store stays open.
+
+        If the snapshot cannot be stored, it logs a warning; the calls are still in the log.
+        """
         self._driver.stop()
+
+    def abort(self) -> None:
+        """Stop this copy at once, as if its process had crashed."""
+        self._driver.abort()
 
     def __enter__(self) -> T:
         return self.proxy
@@ -163,19 +197,22 @@ class ReplicatedObject(Generic[T]):
         return call
 
 
-def _start(
-    new_copy: Callable[[bytes, Callable[[], float]], Copy], store: Any
-) -> ThreadDriver | SimulatedDriver:
+def _initial_state(methods: Methods) -> bytes:
+    instance = methods.cls()
+    methods.codec.note_initial(instance)
+    return encode_state(methods.codec, instance)
+
+
+def _start(new_copy: Callable[[Host], Copy], store: Any) -> ThreadDriver | SimulatedDriver:
     if _is_instance(store, "comity.blocks.cluster", "SimulatedClient"):
         from comity.blocks.replicated.simulated import SimulatedDriver
 
         return SimulatedDriver(new_copy, store)
-    copy = new_copy(os.urandom(12), time.monotonic)
     if _is_instance(store, "comity.server.embedded", "Embedded"):
-        return ThreadDriver(copy, EmbeddedLink(store))
+        return ThreadDriver(new_copy, EmbeddedLink(store))
     # Plain redis-py may repeat a command unnoticed, so its errors do not show that nothing was executed.
     if isinstance(store, Client) and store.has_failover:
-        return ThreadDriver(copy, ClientLink(store))
+        return ThreadDriver(new_copy, ClientLink(store))
     raise TypeError(
         "store must come from comity.open or SimulatedCluster.client, or be a comity.Client without a "
         f"connection pool of its own, not {type(store).__name__}"
@@ -210,9 +247,7 @@ def _proxy_of(
     def reject(_: object, name: str, value: object = None) -> NoReturn:
         raise AttributeError(f"only a method can change {name!r} of a replicated object")
 
-    names = [name for name in dir(methods.cls) if not name.startswith("__")]
-    names += [*READING_OPERATORS, *WRITING_OPERATORS]
-    namespace = {name: forward(name) for name in names if methods.is_method(name)}
+    namespace = {name: forward(name) for name in methods.names()}
     namespace |= {"__getattr__": read, "__setattr__": reject, "__delattr__": reject}
     namespace |= {"__repr__": lambda _: f"<proxy of {handle!r}>", "__reduce__": lambda _: handle.__reduce__()}
     return type(f"{methods.cls.__name__}Proxy", (), namespace)()

@@ -9,16 +9,18 @@ from collections.abc import (
     Callable,
     Iterable,
     Iterator,
+    Mapping,
     MappingView,
     MutableMapping,
     MutableSequence,
     MutableSet,
 )
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from comity.blocks.replicated.calls import Call, CopyStoppedError
-from comity.blocks.replicated.values import SCALARS, Codec
+from comity.blocks.replicated.calls import Call, MissingCodeError
+from comity.blocks.replicated.code import Code, describe
+from comity.blocks.replicated.values import SCALARS, Codec, Fields
 from comity.units import MIB
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -43,11 +45,20 @@ def read_only(method: Method) -> Method:
 class Methods:
     """Checks, encodes and executes the calls of one class."""
 
-    def __init__(self, cls: type, types: Iterable[type]) -> None:
+    def __init__(self, cls: type, types: Iterable[type] | Mapping[str, type]) -> None:
         _reject_hidden_state(cls)
         self.cls = cls
+        self.default_key = f"replicated:{cls.__name__}"
         self.codec = Codec(cls, types)
         self.check = functools.lru_cache(maxsize=1024)(self._check)
+
+    def names(self) -> list[str]:
+        """Return the methods that can be called."""
+        return list(filter(self.is_method, dir(self.cls)))
+
+    def describe(self) -> Code:
+        """Describe the code as it is now, for the other copies."""
+        return describe(self.cls, self.codec, self.names())
 
     def is_method(self, name: str) -> bool:
         """Return whether the class has a method of this name, rather than a property or an attribute."""
@@ -83,16 +94,31 @@ class Methods:
             self.codec.decode(encoded)
         return encoded
 
-    def apply(self, state: object, encoded: bytes, call: Call | None) -> None:
-        """Execute a logged call, and answer `call` if it is this copy's. Raises `CopyStoppedError`."""
+    def decode(self, encoded: bytes, written: Fields | None = None) -> tuple[str, list[Any], dict[str, Any]]:
+        """Return the method and the arguments of a logged call. Raises `MissingCodeError`."""
         try:
-            name, keywords, *args = self.codec.decode(encoded)
+            name, keywords, *args = self.codec.decode(encoded, written)
             count = len(args) - len(keywords)
             self.check(name, count, keywords)
         except (TypeError, ValueError) as error:
-            raise CopyStoppedError(f"this process's code cannot apply a logged call: {error}") from error
-        kwargs = dict(zip(keywords, args[count:], strict=True))
-        run(lambda: getattr(state, name)(*args[:count], **kwargs), call)
+            raise MissingCodeError(f"this process's code cannot apply a logged call: {error}") from error
+        return name, args[:count], dict(zip(keywords, args[count:], strict=True))
+
+    def load(self, state: bytes, written: Fields | None = None) -> Any:
+        """Return the object in a snapshot. Raises `MissingCodeError`."""
+        try:
+            return self.codec.decode(state, written)
+        except ValueError as error:
+            raise MissingCodeError(f"this process's code cannot load the snapshot: {error}") from error
+
+    def missing_in(self, code: Code, encoded: bytes) -> str:
+        """Return what a copy with `code` lacks for one of this copy's calls, or ""."""
+        name, args, kwargs = self.decode(encoded)
+        if name not in code.methods:
+            return f"the method {name}"
+        if not code.methods[name].accepts(len(args), tuple(kwargs)):
+            return f"this signature of {name}"
+        return self.codec.lacks(encoded, code.fields)
 
 
 def _reject_hidden_state(cls: type) -> None:
@@ -112,27 +138,36 @@ def _reject_hidden_state(cls: type) -> None:
                 )
 
 
-def run(method: Callable[[], object], call: Call | None) -> None:
-    """Run the user's code, and give `call` a result or an exception that shares nothing with the state."""
+class Result(NamedTuple):
+    """What the user's code has returned or raised."""
+
+    value: object
+    error: BaseException | None = None
+
+
+def run(method: Callable[[], object]) -> Result:
+    """Run the user's code."""
     try:
-        result = method()
-        if call is not None:
-            result = _detached(result, call)
+        return Result(method())
     except MemoryError:
         raise  # Another copy may have had enough.
     except BaseException as error:  # noqa: BLE001  # It belongs to the caller.
-        if call is not None:
-            with suppress(Exception):
-                error.args, error.__dict__ = copy.deepcopy((error.args, error.__dict__))
-            call.fail(error)
-    else:
-        if call is not None:
-            call.succeed(result)
+        return Result(None, error)
+
+
+def answer_for(call: Call, result: Result) -> Callable[[], None]:
+    """Return a function that gives `call` its result, which from now on shares nothing with the state."""
+    value, error = result
+    if error is None and type(value) not in SCALARS:
+        value, error = run(functools.partial(_detached, value, call))
+    if error is None:
+        return functools.partial(call.succeed, value)
+    with suppress(Exception):
+        error.args, error.__dict__ = copy.deepcopy((error.args, error.__dict__))
+    return functools.partial(call.fail, error)
 
 
 def _detached(result: Any, call: Call) -> Any:
-    if type(result) in SCALARS:
-        return result
     if isinstance(result, Iterator):
         if call.read is None:  # Only this copy would run it.
             raise TypeError(f"{call.name} was executed, but returned an iterator; return a list")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
+from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 import hiredis
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.copy import Copy
+from comity.blocks.replicated.copy import CLOSE_S, Copy
+from comity.blocks.replicated.local import Host
 from comity.blocks.replicated.stream import Pause
 from comity.formats.calls import Command, CommandError, IndeterminateError, encode_command, error_of
 from comity.simulator.workloads.connection import RespConnection
@@ -43,17 +44,30 @@ class _VirtualFuture(Future[Any]):
 class SimulatedDriver(RespConnection):
     """Executes the steps of a copy over a connection of its own. Not thread-safe."""
 
-    def __init__(
-        self, new_copy: Callable[[bytes, Callable[[], float]], Copy], client: SimulatedClient
-    ) -> None:
+    def __init__(self, new_copy: Callable[[Host], Copy], client: SimulatedClient) -> None:
         super().__init__(client.cluster._cluster, client.node)  # noqa: SLF001
         self._simulation = client.cluster
-        self.copy = new_copy(b"%d" % self.cluster.new_connection(None), lambda: client.cluster.now_s)
+        self.caller, self.process = b"%d" % self.cluster.new_connection(None), ""
+        self.copy = new_copy(self)
+        self._context = Context()
+        """As on a thread, methods do not see the caller's context variables, such as that of `decimal`."""
         self._steps = self.copy.run()
         self._step: Command | Pause | None = Pause(0, is_idle=True)
         """What the copy waits for; None while it runs, and after it has stopped."""
         self._step_count = 0
         self._resume_after(0, None)
+
+    def now_s(self) -> float:
+        """Return the virtual time."""
+        return self._simulation.now_s
+
+    def has_exited(self, process: str) -> bool:
+        """Return False, as for copies on different machines."""
+        return False
+
+    def in_background(self, work: Callable[[], None]) -> None:
+        """Run `work`, which takes no virtual time."""
+        work()
 
     def new_future(self) -> Future[Any]:
         """Return the future for a call."""
@@ -75,8 +89,24 @@ class SimulatedDriver(RespConnection):
         return call.future.result()
 
     def stop(self) -> None:
+        """Close the copy, and let time pass for its snapshot. If its node is down, it has crashed too."""
+        copy, began_s = self.copy, self.now_s()
+        copy.close()
+        if self._step is None:  # It has ended, or a callback of its own closes it.
+            return
+        if self.node_is_listening:
+            copy.reject_waiting_calls()
+            self.wake()
+            self._simulation.run_until(
+                lambda: self._step is None or self.now_s() > max(began_s, copy.answered_s) + copy.patience_s,
+                2 * CLOSE_S,
+            )
+            copy.give_up("the store does not answer")
+        self.abort()
+
+    def abort(self) -> None:
         """Stop the copy at once, as if its process had crashed."""
-        self.copy.close()
+        self.copy.abort()
         if self._step is not None:
             self._step = None
             self._step_count += 1
@@ -101,13 +131,17 @@ class SimulatedDriver(RespConnection):
         if step_count != self._step_count:
             return
         self._step, self._step_count = None, step_count + 1
-        with suppress(StopIteration):
-            step = self._steps.throw(reply) if isinstance(reply, CommandError) else self._steps.send(reply)
-            self._step = step
-            if isinstance(step, Pause):
-                self._resume_after(step.seconds, None)
-            else:
-                self._send(step)
+        resume: Callable[[Any], Command | Pause] = self._steps.send
+        try:
+            step = self._context.run(self._steps.throw if isinstance(reply, CommandError) else resume, reply)
+        except StopIteration:
+            self.close()
+            return
+        self._step = step
+        if isinstance(step, Pause):
+            self._resume_after(step.seconds, None)
+        else:
+            self._send(step)
 
     def _send(self, command: Command) -> None:
         if not self.connection:

@@ -5,13 +5,14 @@ A generator yields a command, and is sent the reply or thrown a `CommandError`.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator
 from typing import Any, NamedTuple, TypeVar
 
 from comity.blocks._durable_keys import UnsuitableKeyspaceError, check_keyspace
 from comity.blocks.replicated import entries
 from comity.blocks.replicated.calls import CopyStoppedError
-from comity.blocks.replicated.entries import Entry, Snapshot
+from comity.blocks.replicated.entries import Entry
 from comity.client.errors import TRANSIENT_ERRORS
 from comity.formats.calls import Command, CommandError, IndeterminateError
 
@@ -44,14 +45,15 @@ class Stream:
         self.key = key
         self._epoch = 0
 
-    def open(self, initial: Snapshot | None) -> Steps[None]:
+    def open(self, initial: Entry | None) -> Steps[None]:
         """Check that the store is safe for the stream, and create it with `initial` unless it exists."""
         try:
             yield from check_keyspace(self.key)
         except UnsuitableKeyspaceError as error:
             raise CopyStoppedError(str(error)) from None
         if not (yield from self._last_id())[0] and initial is not None:
-            yield ("EVAL", _CREATE, 1, self.key, entries.FORMAT, entries.encode(initial))
+            yield ("EVAL", _CREATE, 1, self.key, *entries.fields_of(initial))
+            logging.getLogger("comity").info("%s did not exist, so it starts as a new object", self.key)
         self._epoch, _ = yield from self._last_id()
         if not self._epoch:
             raise CopyStoppedError("it does not exist in this store")
@@ -63,9 +65,9 @@ class Stream:
             raise CopyStoppedError(DELETED)
         return index
 
-    def append(self, entry: bytes) -> Steps[int | None]:
-        """Append an encoded entry and return its index, or None if the stream does not exist."""
-        reply = yield ("XADD", self.key, "NOMKSTREAM", f"{self._epoch}-*", entries.FORMAT, entry)
+    def append(self, entry: Entry) -> Steps[int | None]:
+        """Append an entry and return its index, or None if the stream does not exist."""
+        reply = yield ("XADD", self.key, "NOMKSTREAM", f"{self._epoch}-*", *entries.fields_of(entry))
         return None if reply is None else entries.parse_id(reply)[1]
 
     def read(self, first: int) -> Steps[list[tuple[int, Entry]]]:

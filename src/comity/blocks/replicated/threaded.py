@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import threading
+import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import redis
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.copy import Copy
+from comity.blocks.replicated.copy import CLOSE_S, MIN_POLL_S, Copy
+from comity.blocks.replicated.local import Host
 from comity.blocks.replicated.stream import Pause
 from comity.client.errors import NotDoneError, reply_code
 from comity.formats.calls import Argument, Command, CommandError, IndeterminateError, argument_bytes, error_of
@@ -20,20 +25,57 @@ if TYPE_CHECKING:
     from comity.client import Client
     from comity.server.embedded import Embedded
 
-CLOSE_WAIT_S = 1.0
-"""How long `stop` waits for a command in progress. The thread ends by itself after a slower one."""
+
+def _pid_namespace() -> str:
+    """Return what all processes that share this one's process IDs have in common, or "" if it is unknown."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot}/{os.stat('/proc/self/ns/pid').st_ino}"
+    except OSError:
+        return ""
 
 
 class ThreadDriver:
     """Executes the steps of a copy on a thread of its own. Thread-safe."""
 
-    def __init__(self, copy: Copy, link: EmbeddedLink | ClientLink) -> None:
-        self.copy = copy
+    def __init__(self, new_copy: Callable[[Host], Copy], link: EmbeddedLink | ClientLink) -> None:
+        self.caller = os.urandom(12)
+        self._namespace, self._pid = _pid_namespace(), os.getpid()
+        self.process = f"{self._namespace}/{self._pid}"
+        self.copy = new_copy(self)
         self._link = link
         self._wake = threading.Event()
-        self._pid = os.getpid()
+        self._sent_s: float | None = None
+        """When the command in progress began."""
         self._thread = threading.Thread(target=self._run, name="comity-replicated", daemon=True)
+        link.open(self.stop)
         self._thread.start()
+
+    def now_s(self) -> float:
+        """Return the monotonic time."""
+        return time.monotonic()
+
+    def has_exited(self, process: str) -> bool:
+        """Return True if the process of another copy ran on this machine, and is gone."""
+        namespace, _, pid = process.rpartition("/")
+        if self._namespace and namespace == self._namespace:
+            try:
+                os.kill(int(pid), 0)
+            except OSError as error:
+                return isinstance(error, ProcessLookupError)
+        return False
+
+    def in_background(self, work: Callable[[], None]) -> None:
+        """Run `work` on a new thread, and wake the copy afterwards."""
+
+        def run() -> None:
+            work()
+            self.wake()
+
+        try:
+            threading.Thread(target=run, name="comity-snapshot", daemon=True).start()
+        except RuntimeError:  # The interpreter is exiting.
+            work()
 
     def new_future(self) -> Future[Any]:
         """Return the future for a call."""
@@ -59,12 +101,25 @@ class ThreadDriver:
             raise
         return call.future.result()
 
-    def stop(self) -> None:
-        """Stop the copy."""
-        self.copy.close()
+    def stop(self, reason: str = "it was closed") -> None:
+        """Close the copy, and wait for its snapshot as long as the store answers."""
+        if os.getpid() != self._pid:
+            return
+        self.copy.close(reason)
         self._wake.set()
-        if threading.current_thread() is not self._thread and os.getpid() == self._pid:
-            self._thread.join(CLOSE_WAIT_S)
+        began_s = self.now_s()
+        while self._thread.is_alive() and threading.current_thread() is not self._thread:
+            self._thread.join(0.1)
+            sent_s, now_s = self._sent_s, self.now_s()
+            is_stuck = sent_s is not None and now_s - max(sent_s, began_s) > self.copy.patience_s
+            if is_stuck or now_s - began_s > CLOSE_S:
+                self.copy.give_up("the store does not answer" if is_stuck else "timed out")
+                return  # The thread ends by itself.
+
+    def abort(self) -> None:
+        """Stop the copy without a snapshot."""
+        self.copy.abort()
+        self.stop()
 
     def _run(self) -> None:
         steps = self.copy.run()
@@ -77,14 +132,18 @@ class ThreadDriver:
                     step = steps.throw(error)
                 else:
                     step = steps.send(reply)
-        self._link.close()
+        self._link.close(self.stop)
 
     def _carry_out(self, step: Command | Pause) -> Any:
         if not isinstance(step, Pause):
-            return self._link.execute(*step)
+            self._sent_s = self.now_s()
+            try:
+                return self._link.execute(*step)
+            finally:
+                self._sent_s = None
         self._wake.clear()
-        if self.copy.stopped is None and not (step.is_idle and self.copy.inbox):
-            self._wake.wait(step.seconds)
+        if not (step.is_idle and self.copy.inbox):
+            self._wake.wait(step.seconds if self.copy.stopped is None else min(step.seconds, MIN_POLL_S))
         return None
 
 
@@ -103,8 +162,13 @@ class EmbeddedLink:
             self._session = self._store.session()
             raise CommandError(f"TRYAGAIN {error}") from error
 
-    def close(self) -> None:
+    def open(self, stop: Callable[[str], None]) -> None:
+        """Have `stop` called before the store closes, which it also does when the program exits."""
+        self._store._dependents.add(stop)  # noqa: SLF001
+
+    def close(self, stop: Callable[[str], None]) -> None:
         """Close the session."""
+        self._store._dependents.discard(stop)  # noqa: SLF001
         self._session.close()
 
 
@@ -126,5 +190,10 @@ class ClientLink:
                 raise IndeterminateError(f"INDETERMINATE {error}") from error
             raise error_of(f"{code} {str(error).removeprefix(f'{code} ')}") from error
 
-    def close(self) -> None:
-        """Do nothing, because the client belongs to the user."""
+    def open(self, stop: Callable[[str], None]) -> None:
+        """Have `stop` called when the program exits."""
+        atexit.register(stop, "the program is exiting")
+
+    def close(self, stop: Callable[[str], None]) -> None:
+        """Leave the client open, because it belongs to the user."""
+        atexit.unregister(stop)

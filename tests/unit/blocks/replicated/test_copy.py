@@ -19,9 +19,8 @@ from comity.blocks import (
 )
 from comity.blocks.replicated import copy as protocol
 from comity.blocks.replicated import entries
-from comity.blocks.replicated.entries import Batch, Snapshot
-from comity.blocks.replicated.machine import Machine
-from comity.blocks.replicated.methods import Methods
+from comity.blocks.replicated.entries import Batch
+from comity.blocks.replicated.position import Position
 
 pytestmark = pytest.mark.slow
 NAMES = (f"object-{number}" for number in itertools.count())
@@ -108,6 +107,8 @@ def test_arguments_results_and_exceptions_share_nothing_with_the_state(start):
 
 def test_reads_and_rejected_calls_write_nothing(cluster, start, name):
     shelf = start().proxy
+    cluster.run(1)
+    length = cluster.execute(1, "XLEN", name)
     assert (shelf.count(1), len(shelf), shelf.items) == (0, 0, [])
     with pytest.raises(TypeError, match="cannot be replicated"):
         shelf.add(object())
@@ -116,14 +117,15 @@ def test_reads_and_rejected_calls_write_nothing(cluster, start, name):
     with pytest.raises(AttributeError, match="only a method"):
         shelf.items = []
     assert not hasattr(shelf, "missing")
-    assert cluster.execute(1, "XLEN", name) == 1
+    cluster.run(20)
+    assert cluster.execute(1, "XLEN", name) == length
 
 
 def test_concurrent_calls_share_an_entry_and_keep_their_order(cluster, start, name):
     copy = start()
     futures = [copy.submit(Shelf.add, number) for number in range(50)]
     assert futures[-1].result() == list(range(50))
-    assert cluster.execute(1, "XLEN", name) == 2
+    assert cluster.execute(1, "XLEN", name) == 4  # The initial state, the copy, its calls and their outcomes.
 
 
 def test_call_without_quorum_is_unknown_once_sent_and_otherwise_not_done(cluster, start):
@@ -157,17 +159,17 @@ def test_log_stays_short_and_copy_behind_a_trim_reloads(cluster, start, name):
 
 def test_late_and_repeated_batches_are_ignored_and_old_callers_forgotten(monkeypatch):
     monkeypatch.setattr(entries, "WINDOW", 3)
-    methods = Methods(Shelf, ())
-    machine = Machine(methods, Snapshot(0, methods.codec.encode(Shelf()), {}))
-    first = Batch(b"first", 1, 0, [methods.encode("add", (1,), {})], checkpoint=False)
-    assert [machine.apply_batch(first) for _ in range(4)] == [True, False, False, False]
-    assert machine.apply_batch(Batch(b"second", 1, machine.index, [], checkpoint=True))
-    assert list(machine.callers) == [b"second"]
-    assert not machine.apply_batch(first)
-    assert machine.state.items == [1]
+    position, first = Position(index=1), Batch(b"first", 1, 0, [b"call"], checkpoint=False)
+    assert [position.admit(first) for _ in range(2)] == [True, False]
+    position.index = 5
+    assert position.admit(Batch(b"second", 1, 4, [], checkpoint=True))
+    position.begin_checkpoint()
+    assert list(position.callers) == [b"second"]
+    assert not position.admit(first)
 
 
-def test_outvoted_copy_stops_and_its_state_is_not_stored(cluster, start):
+def test_outvoted_copy_of_format_1_stops_and_its_state_is_not_stored(cluster, start):
+    start = functools.partial(start, format=1)
     faulty, *others = start(FaultyShelf).proxy, start(node=2).proxy, start(node=3).proxy
     faulty.add("right")
     cluster.run(3)
@@ -176,7 +178,8 @@ def test_outvoted_copy_stops_and_its_state_is_not_stored(cluster, start):
     assert [each.items for each in (*others, start(FaultyShelf).proxy)] == [["right"]] * 3
 
 
-def test_two_copies_that_differ_both_stop_and_a_third_decides(cluster, start):
+def test_two_copies_of_format_1_that_differ_both_stop_and_a_third_decides(cluster, start):
+    start = functools.partial(start, format=1)
     shelves = start(FaultyShelf).proxy, start(node=2).proxy
     shelves[0].add("right")
     cluster.run(3)
@@ -187,7 +190,8 @@ def test_two_copies_that_differ_both_stop_and_a_third_decides(cluster, start):
 
 
 @pytest.mark.parametrize("call", [lambda shelf: shelf.reverse(), lambda shelf: shelf.add(1, times=2)])
-def test_copy_with_older_code_stops_instead_of_skipping_a_call(start, call):
+def test_copy_of_format_1_with_older_code_stops_instead_of_skipping_a_call(start, call):
+    start = functools.partial(start, format=1)
     old, new = start().proxy, start(NewerShelf).proxy
     old.add(0)
     call(new)
@@ -236,7 +240,7 @@ def test_idle_copy_keeps_up(cluster, start):
     idle, writer = start(node=2), start()
     writer.proxy.add(1)
     cluster.run(2 * protocol.MAX_POLL_S)
-    assert idle._driver.copy._machine.state.items == [1]
+    assert idle._driver.copy._log.replica.state.items == [1]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,89 @@
+"""What belongs to one copy, and stays when it loads the state again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from comity.blocks.replicated.calls import Call
+from comity.blocks.replicated.code import Code
+from comity.blocks.replicated.entries import Batch, Calls
+from comity.blocks.replicated.methods import Methods
+
+Encoded = tuple[bytes, bytes]
+"""An encoded state and its digest."""
+
+
+class Host(Protocol):
+    """What a driver does for its copy, besides commands."""
+
+    caller: bytes
+    """It differs from that of every other copy, past or present."""
+    process: str
+
+    def now_s(self) -> float:
+        """Return the monotonic time."""
+
+    def has_exited(self, process: str) -> bool:
+        """Return True only if the `process` of another copy is certainly gone."""
+
+    def in_background(self, work: Callable[[], None]) -> None:
+        """Run `work` without holding up the copy."""
+
+
+@dataclass
+class InFlight:
+    """A batch whose calls this copy has not yet answered."""
+
+    batch: Batch | Calls
+    calls: list[Call]
+    may_be_logged: bool = False
+
+
+@dataclass
+class Local:
+    """Only the copy's own thread changes it."""
+
+    key: str
+    methods: Methods
+    host: Host
+    code: Code
+    accepted_index: int = 0
+    """The user accepts that the calls up to this index now have other effects."""
+    is_used: bool = False
+    """Whether the program has made a call. Until then, its module may still be importing."""
+    flight: InFlight | None = None
+    sequence: int = 0
+    skipped: set[tuple[str, str]] = field(default_factory=set)
+    """Methods and exception types. Calls recorded with them would succeed here, so they are left out."""
+
+    def next_sequence(self) -> int:
+        """Return the number for a new batch."""
+        self.sequence += 1
+        return self.sequence
+
+    def flight_of(self, batch: Batch | Calls) -> InFlight | None:
+        """Return the batch in flight, if it is this one."""
+        flight = self.flight
+        is_own = flight and batch.caller == self.host.caller and batch.sequence == flight.batch.sequence
+        return flight if is_own else None
+
+    def refresh_code(self) -> bool:
+        """Describe the code again, and return whether it has changed."""
+        before, self.code = self.code, self.methods.describe()
+        return before != self.code
+
+    def encode_later(self, finish: Callable[[], Encoded]) -> Future[Encoded]:
+        """Return the future of a state that is encoded in the background."""
+        future: Future[Encoded] = Future()
+
+        def work() -> None:
+            try:
+                future.set_result(finish())
+            except Exception as error:  # noqa: BLE001  # The copy handles it.
+                future.set_exception(error)
+
+        self.host.in_background(work)
+        return future

@@ -1,0 +1,145 @@
+"""Keeps a replica in step with the stream: it loads the newest snapshot, reads on, and appends."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+from comity.blocks.replicated import entries, ledger
+from comity.blocks.replicated.calls import CopyStoppedError
+from comity.blocks.replicated.entries import Batch, Calls, Entry, Snapshot, State, Upgrade
+from comity.blocks.replicated.format_1 import FirstReplica
+from comity.blocks.replicated.local import InFlight, Local
+from comity.blocks.replicated.replay import ReloadError
+from comity.blocks.replicated.replica import Replica
+from comity.blocks.replicated.snapshots import encode_state
+from comity.blocks.replicated.stream import DELETED, Steps, Stream
+from comity.client.errors import UnknownOutcomeError
+
+AnyReplica = Replica | FirstReplica
+
+_LOG = logging.getLogger("comity")
+
+
+class Log:
+    """`requeue` takes back the batch in flight, once it is clear that it will never be executed."""
+
+    def __init__(self, local: Local, requeue: Callable[[InFlight], None]) -> None:
+        self.stream = Stream(local.key)
+        self.replica: AnyReplica | None = None
+        """None until it is loaded. Set it to None to have it loaded again."""
+        self.index = 0
+        """The last entry that any replica of this copy has read."""
+        self._local = local
+        self._requeue = requeue
+        self._has_loaded = False
+
+    def catch_up(self, last: int, entry: Entry | None = None) -> Steps[AnyReplica]:
+        """Apply the log at least up to the index `last`. Pass the `entry` there to save reading it."""
+        if entry is not None:
+            self._apply_page([(last, entry)])
+        while True:
+            if self.replica is None:
+                yield from self._reload()
+            elif (index := self.replica.position.index) < last:
+                if not self._apply_page((yield from self.stream.read(index + 1))):
+                    self.replica = None
+            else:
+                try:
+                    self.replica.advance()
+                except ReloadError:
+                    self.replica = None
+                else:
+                    return self.replica
+
+    def append(self, entry: Entry) -> Steps[AnyReplica]:
+        """Append an entry that does no harm if it is lost or repeated, and apply the log up to it."""
+        index = yield from self.stream.append(entry)
+        if index is None or index <= self.index:
+            raise CopyStoppedError(DELETED)
+        return (yield from self.catch_up(index, entry))
+
+    def _apply_page(self, page: list[tuple[int, Entry]]) -> bool:
+        """Apply entries. Return False if some are missing."""
+        for index, entry in page:
+            replica = self.replica
+            if replica is None or index != replica.position.index + 1:
+                return False
+            replica.apply(entry)
+            self.index = max(self.index, index)
+            if isinstance(entry, Upgrade) and isinstance(replica, FirstReplica):
+                self.replica = self._upgraded(replica)
+            elif isinstance(entry, Batch | Calls):
+                flight = self._local.flight_of(entry)
+                if flight is not None and not replica.position.includes(entry):
+                    self._requeue(flight)  # It came too late, and so does any duplicate.
+        return bool(page)
+
+    def _upgraded(self, old: FirstReplica) -> Replica:
+        state, codec = old.state, self._local.methods.codec
+        with suppress(TypeError, ValueError):  # The next checkpoint reports it.
+            state = codec.decode(encode_state(codec, state), {})  # This adds the fields that are new.
+        old.position.changed_index = old.position.index
+        return Replica(self._local, ledger.Ledger(old.position), state, old.schedule.state_bytes)
+
+    def _reload(self) -> Steps[None]:
+        """Start again from the newest snapshot."""
+        last = yield from self.stream.last_index(self.index)
+        newest: Snapshot | State | None = None
+        tail: list[tuple[int, Entry]] = []
+        position = 0
+        while position <= last:
+            page = yield from self.stream.read(position)
+            if not page:
+                raise CopyStoppedError(DELETED)
+            if page[0][0] != position:  # A trim: the snapshot that allowed it may be beyond `last`.
+                last = yield from self.stream.last_index(last)
+            tail += page
+            for _, entry in page:
+                if isinstance(entry, Snapshot | State) and (newest is None or entry.index > newest.index):
+                    newest, tail = entry, [each for each in tail if each[0] > entry.index]
+            position = page[-1][0] + 1
+        if newest is None or len(tail) != position - 1 - newest.index:
+            raise CopyStoppedError("entries of its stream were removed by another program")
+        if isinstance(newest, State):
+            state = self._local.methods.load(newest.state, newest.code.fields)
+            self.replica = Replica(
+                self._local, ledger.decoder.decode(newest.ledger), state, len(newest.state)
+            )
+        else:
+            self.replica = FirstReplica(self._local, newest)
+        self._settle_skipped_batch(self.replica)
+        self._apply_page(tail)
+        if not self._has_loaded:
+            self._has_loaded = True
+            self._warn_about(newest)
+
+    def _warn_about(self, snapshot: Snapshot | State) -> None:
+        local = self._local
+        if isinstance(self.replica, FirstReplica):
+            _LOG.warning(
+                "%s has format 1, which records neither outcomes nor the copies' code. Changed code "
+                "can change acknowledged results or stop other copies, and a shared constant or a new field "
+                "can stop a copy. Call upgrade() once no process runs comity 0.4",
+                local.key,
+            )
+        elif isinstance(snapshot, State) and local.key == local.methods.default_key:
+            modules = (snapshot.code.origin, local.code.origin)
+            if modules[0] != modules[1] and "__main__" not in modules:
+                message = (
+                    "%s was stored by a class of %s, not of %s; pass `name` if they are different objects"
+                )
+                _LOG.warning(message, local.key, *modules)
+
+    def _settle_skipped_batch(self, replica: AnyReplica) -> None:
+        """Fail the batch in flight if the snapshot that was just loaded may include it."""
+        flight, position = self._local.flight, replica.position
+        if flight and (
+            position.includes(flight.batch) or position.index - flight.batch.base > entries.WINDOW
+        ):
+            self._local.flight = None
+            for call in flight.calls:
+                call.fail(
+                    UnknownOutcomeError(f"{call.name} may have been executed: this copy fell behind the log")
+                )

@@ -1,0 +1,93 @@
+"""One copy's dealings with the others: it registers, answers, and finds out which of them are alive.
+
+There are no heartbeats, so an idle object writes nothing. A member is removed only if it owes an entry and
+stays silent, or if its process is known to be gone. It can register again, and loses only its seniority.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from comity.blocks.replicated.calls import Call
+from comity.blocks.replicated.entries import Entry, Join, Leave, Report
+from comity.blocks.replicated.ledger import Ledger
+from comity.blocks.replicated.local import Local
+
+SILENCE_S = 15.0
+MAX_TICK_S = 1.0
+"""The most silence that counts at once. If this copy was paused or cut off, the others may have been."""
+PROOF_S = 1.0
+"""How long an answer shows that a member is alive."""
+
+_LOG = logging.getLogger("comity")
+
+
+class Membership:
+    """Decides on the entries that keep the ledger's members true."""
+
+    def __init__(self, local: Local, ledger: Ledger) -> None:
+        self._local = local
+        self._ledger = ledger
+        self._caller = local.host.caller
+        self._silence_s: dict[tuple[bytes, int], float] = {}
+        """An awaited member and its last entry -> how long it has been silent."""
+        self._ticked_s = local.host.now_s()
+        self._question_index = -1
+        """A member that has written an entry after this index is alive."""
+        self._proof_ends_s: float | None = self._ticked_s
+        self._compared = (-1, local.code)
+        self._differing: list[bytes] = []
+
+    def differing(self) -> list[bytes]:
+        """Return the members that are registered with other code than this copy has now."""
+        members, code = self._ledger.members, self._local.code
+        if self._compared[0] != self._ledger.joined_index or self._compared[1] is not code:
+            self._compared = (self._ledger.joined_index, code)
+            self._differing = [caller for caller, each in members.items() if each.join.code != code]
+        return [caller for caller in self._differing if caller in members]
+
+    def join(self, *, has_state: bool) -> Join | None:
+        """Return the entry that registers this copy, unless it is registered as it is."""
+        member = self._ledger.members.get(self._caller)
+        if member is not None and member.join.has_state == has_state and self._caller not in self.differing():
+            return None
+        return Join(self._caller, self._local.host.process, self._local.code, has_state)
+
+    def screen(self, call: Call) -> str:
+        """Refuse a call that a live member could not execute. Return why it must wait, if that is unknown."""
+        waiting_for = ""
+        for caller in self.differing():
+            member = self._ledger.members[caller]
+            if missing := self._local.methods.missing_in(member.join.code, call.encoded):
+                now_s = self._local.host.now_s()
+                if self._proof_ends_s is not None and now_s >= self._proof_ends_s:
+                    self._question_index, self._proof_ends_s = self._ledger.position.index, None
+                if member.seen > self._question_index >= member.since:
+                    self._proof_ends_s = self._proof_ends_s or now_s + PROOF_S
+                    call.abandon(f"a running copy lacks {missing}; deploy the new code everywhere first")
+                    return ""
+                self._question_index = max(self._question_index, member.since)
+                waiting_for = f"a copy that lacks {missing} has not answered, and may still be running"
+        return waiting_for
+
+    def next_entry(self) -> Entry | None:
+        """Return a question, an answer or the removal of a member, if one is due."""
+        ledger, host = self._ledger, self._local.host
+        now_s = host.now_s()
+        tick_s, self._ticked_s = min(now_s - self._ticked_s, MAX_TICK_S), now_s
+        awaited = [(caller, each.seen) for caller, each in ledger.members.items() if ledger.awaits(caller)]
+        self._silence_s = {each: self._silence_s.get(each, -tick_s) + tick_s for each in awaited}
+        if ledger.asked_index <= self._question_index:
+            return Report(self._caller, ledger.decided_index, [], asks=True)
+        for (caller, seen), silence_s in self._silence_s.items():
+            if caller == self._caller:
+                # The vote answers a checkpoint, unless it takes long.
+                is_voting = (
+                    ledger.comparison is not None and ledger.asked_index == ledger.position.checked_index
+                )
+                if (seen < ledger.asked_index and not is_voting) or silence_s >= SILENCE_S / 5:
+                    return Report(caller, ledger.decided_index, [])
+            elif silence_s >= SILENCE_S or host.has_exited(ledger.members[caller].join.process):
+                _LOG.info("%s: a copy has exited or does not answer, so it no longer counts", self._local.key)
+                return Leave(caller, seen)
+        return None

@@ -1,0 +1,215 @@
+"""Executes the batches of a log of format 2, and holds the user's code to their recorded outcomes.
+
+A batch normally runs once it has a verdict. A copy that has to report runs it before, and its state is then
+tentative: it serves no read, and answers no call, until the verdict agrees.
+
+Some differences only raise a *doubt*, which the next checkpoint settles: a result that differs under changed
+code, since the states may still be equal, and a state that differs from that of a live copy with the same
+code, since either may be wrong. A copy in doubt serves nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from numbers import Number
+from typing import Any, NamedTuple
+
+from comity.blocks.replicated.calls import Call, DivergedError, MissingCodeError
+from comity.blocks.replicated.digests import digest
+from comity.blocks.replicated.entries import Calls, Outcome
+from comity.blocks.replicated.ledger import Ledger, Verdict
+from comity.blocks.replicated.local import Local
+from comity.blocks.replicated.methods import Result, answer_for, run
+from comity.blocks.replicated.values import Fields
+from comity.client.errors import UnknownOutcomeError
+
+SMALL_VALUES = 256
+"""A state or a result with more values has no digest in an outcome."""
+NOT_APPLIED = ""
+"""Stands for the exception of a call that the reporting copy had no code for. No copy executes it."""
+_NUMBER = b"#"
+_STATE = ""
+_LOG = logging.getLogger("comity")
+
+
+class ReloadError(Exception):
+    """The copy must start again from the newest snapshot."""
+
+
+@dataclass
+class Step:
+    """A batch that this copy has not yet checked against its verdict."""
+
+    index: int
+    batch: Calls
+    written: Fields
+    defaults: Fields
+    verdict: Verdict | None = None
+    outcome: Outcome | None = None
+    """What it did here, once it has run."""
+    names: list[str] = field(default_factory=list)
+    errors: dict[int, BaseException] = field(default_factory=dict)
+    answers: list[Callable[[], None]] = field(default_factory=list)
+
+
+class Doubt(NamedTuple):
+    """A difference at the index `at`. A grave one stops the copy unless others confirm its state."""
+
+    at: int
+    reason: str
+    is_grave: bool
+
+
+class Replay:
+    """The user's object. The methods raise `DivergedError`, `MissingCodeError` or `ReloadError`."""
+
+    def __init__(self, local: Local, ledger: Ledger, state: Any) -> None:
+        self.state = state
+        self.doubts: dict[str, Doubt] = {}
+        """By the name of the method whose result differs, or `_STATE`."""
+        self.is_small = True
+        self._local = local
+        self._ledger = ledger
+        self._foreign_index = 0
+        """The last batch whose verdict came from other code."""
+        self._harmless: set[str] = set()
+        """The methods whose results have differed while the states were equal."""
+        self._answers: list[Callable[[], None]] = []
+
+    @property
+    def is_author(self) -> bool:
+        """Whether code like this copy's has decided every batch since the last snapshot."""
+        return self._foreign_index <= self._ledger.position.snapshot_index
+
+    def execute(self, step: Step) -> None:
+        """Run a batch, and set its outcome."""
+        flight, results = self._local.flight_of(step.batch), []
+        recorded = dict(step.verdict.outcome.raised) if step.verdict else {}
+        needs_results = step.verdict is None or self._is_foreign(step.verdict) or not self.is_author
+        raised = []
+        for number, (encoded, call) in enumerate(
+            zip_longest(step.batch.calls, flight.calls if flight else ())
+        ):
+            result = self._call(step, encoded, recorded.get(number))
+            if result is None:
+                raised.append((number, recorded.get(number, NOT_APPLIED)))
+            elif result.error is not None:
+                raised.append((number, type(result.error).__name__))
+                step.errors[number] = result.error
+            if call is not None:
+                step.answers.append(answer_for(call, result or _left_out(call)))
+            results.append(self._result_digest(result.value, step) if result and needs_results else b"")
+        state = b""
+        if step.verdict.outcome.state if step.verdict else self.is_small:
+            # New fields can take a state beyond the limit that it had met.
+            limit = 16 * SMALL_VALUES if step.verdict else SMALL_VALUES
+            state = digest(self._local.methods.codec, self.state, step.defaults, limit)
+            self.is_small = bool(state)
+        step.outcome = Outcome(step.index, tuple(raised), tuple(results), state)
+
+    def _call(self, step: Step, encoded: bytes, recorded: str | None) -> Result | None:
+        """Run one call, or return None if it is left out."""
+        local = self._local
+        try:
+            name, args, kwargs = local.methods.decode(encoded, step.written)
+        except MissingCodeError:
+            is_needed = recorded != NOT_APPLIED if step.verdict else not local.is_used
+            if is_needed and step.index > local.accepted_index:
+                raise
+            step.names.append("a call that this code lacks")
+            return None
+        step.names.append(name)
+        if recorded == NOT_APPLIED or (name, recorded) in local.skipped:
+            return None
+        result = run(lambda: getattr(self.state, name)(*args, **kwargs))
+        if step.verdict is None and not local.is_used and isinstance(result.error, NameError):
+            raise DivergedError(f"{name} raises {result.error!r} in this process")  # It may be importing.
+        return result
+
+    def _result_digest(self, value: object, step: Step) -> bytes:
+        found = (
+            b"-" if value is None else digest(self._local.methods.codec, value, step.defaults, SMALL_VALUES)
+        )
+        return found and (_NUMBER if isinstance(value, Number) else b"=") + found[:4]
+
+    def _is_foreign(self, verdict: Verdict) -> bool:
+        return self._ledger.version_of(verdict.code) != self._ledger.version_of(self._local.code)
+
+    def confirm(self, step: Step) -> None:
+        """Compare the outcome of a batch with its verdict."""
+        assert step.outcome is not None
+        assert step.verdict is not None
+        ours, theirs = step.outcome, step.verdict.outcome
+        if self._is_foreign(step.verdict):
+            self._foreign_index = step.index
+        if ours.raised != theirs.raised:
+            self._compare_exceptions(step, dict(ours.raised), dict(theirs.raised))
+        if step.index <= self._local.accepted_index:
+            self.doubts[_STATE] = Doubt(step.index, "a changed history is accepted", is_grave=False)
+        elif ours.state and theirs.state:
+            if ours.state != theirs.state:
+                self._on_other_state(step)
+        elif not self.is_author:
+            for name, mine, other in zip(step.names, ours.results, theirs.results, strict=True):
+                if mine and other and mine != other and name not in self._harmless:
+                    reason = f"the code has changed, and {name} does not return what was acknowledged"
+                    self.doubts.setdefault(name, Doubt(step.index, reason, mine[:1] == other[:1] == _NUMBER))
+        self._answers += step.answers
+
+    def _compare_exceptions(self, step: Step, ours: dict[int, str], theirs: dict[int, str]) -> None:
+        for number, name in enumerate(step.names):
+            if number in theirs and number not in ours:
+                message = (
+                    "%s: calls of %s that had raised %s would succeed with this code, so they are left out"
+                )
+                _LOG.warning(message, self._local.key, name, theirs[number] or "an error")
+                self._local.skipped.add((name, theirs[number]))
+                raise ReloadError
+            if number in ours and number not in theirs and step.index > self._local.accepted_index:
+                if number not in step.errors:
+                    raise ReloadError  # With its verdict, the call is needed.
+                error = step.errors[number]
+                raise self.diverged(f"{name} had succeeded, but raises {error!r} in this process") from error
+
+    def _on_other_state(self, step: Step) -> None:
+        reason = f"its state differs from the acknowledged one after {', '.join(step.batch.methods)}"
+        member = self._ledger.members.get(self._local.host.caller)
+        if not self.is_author or member is None or member.since > step.index:
+            raise self.diverged(reason)
+        self.doubts[_STATE] = Doubt(step.index, reason, is_grave=True)
+
+    def diverged(self, reason: str) -> DivergedError:
+        """Return the error that stops this copy."""
+        causes = "A method is not deterministic, a read changed the state, or the code differs"
+        return DivergedError(f"{reason}. {causes}. {self.advice()}")
+
+    def advice(self) -> str:
+        """Return what the user can do about a history that this code cannot repeat."""
+        return (
+            "Start the earlier code again to recover. To keep what this code computes instead, stop all "
+            f"copies and pass accept_history={self._ledger.position.changed_index}"
+        )
+
+    def settle_doubts(self, index: int, *, is_agreed: bool) -> None:
+        """Act on the end of the checkpoint at `index`, at which this state has won or none has."""
+        for name, doubt in list(self.doubts.items()):
+            if doubt.at < index:
+                if doubt.is_grave and not is_agreed:
+                    raise self.diverged(doubt.reason)
+                _LOG.warning("%s: %s; no running copy has another state", self._local.key, doubt.reason)
+                self._harmless.add(name)
+                del self.doubts[name]
+
+    def acknowledge(self) -> None:
+        """Answer this copy's confirmed calls, unless it is in doubt."""
+        if not self.doubts:
+            answers, self._answers = self._answers, []
+            for answer in answers:
+                answer()
+
+
+def _left_out(call: Call) -> Result:
+    return Result(None, UnknownOutcomeError(f"{call.name} has raised an exception in copies with other code"))
