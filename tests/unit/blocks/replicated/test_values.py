@@ -165,3 +165,10 @@ def test_base_from_the_standard_library_offers_no_classes():
 
     with pytest.raises(ValueError, match="ForwardRef is unknown"):
         Codec(Stack).decode(msgspec.msgpack.encode(["object", "ForwardRef", [], []]))
+
+
+@pytest.mark.parametrize("length", [0, 15, 16, 1024, 1025, 65535, 65536])
+def test_collection_that_is_encoded_in_chunks_is_one_array(length):
+    items, pack = list(range(-5, length - 5)), msgspec.msgpack.encode
+    assert CODEC.encode(items) == pack(["list", items])
+    assert CODEC.encode(set(items[:3000])) == pack(["set", sorted(items[:3000], key=pack)])
