@@ -27,12 +27,12 @@ def test_fixture_of_object_format_1_has_each_stage_of_a_log(tmp_path):
 
 @pytest.mark.slow
 @each_fixture("library")
-def test_replicated_objects_keep_every_call_through_a_write_a_snapshot_and_reopening(fixture, tmp_path):
+def test_replicated_objects_keep_every_call_through_a_write_an_upgrade_and_reopening(fixture, tmp_path):
     added = unpack(fixture, tmp_path)["objects"]
     models = {name: Journal() for name in added}
     for name, model in models.items():
         add_values(model, added[name])
-    for takes_snapshot in False, True, False:
+    for upgrades in False, True, False:
         with comity.open(tmp_path / "store") as store:
             for name, model in models.items():
                 copy, other = (blocks.ReplicatedObject(Journal, store, name, create=False) for _ in range(2))
@@ -42,8 +42,8 @@ def test_replicated_objects_keep_every_call_through_a_write_a_snapshot_and_reope
                     assert repr(journal.entries) == repr(second.entries) == repr(model.entries), name
                     for given, (value, _) in zip(added[name], journal.entries, strict=False):
                         assert given != "shared" or value[0] is value[1]
-                    if takes_snapshot:
-                        copy.snapshot()
+                    if upgrades:
+                        copy.upgrade()
 
 
 @pytest.mark.parametrize("kind", ["file", pytest.param("cluster", marks=pytest.mark.slow)])

@@ -35,6 +35,7 @@ class Membership:
         self._question_index = -1
         """A member that has written an entry after this index is alive."""
         self._proof_ends_s: float | None = self._ticked_s
+        self._screened: object = None
         self._compared = (-1, local.code)
         self._differing: list[bytes] = []
 
@@ -55,18 +56,20 @@ class Membership:
 
     def screen(self, call: Call) -> str:
         """Refuse a call that a live member could not execute. Return why it must wait, if that is unknown."""
-        waiting_for = ""
+        # The member may just have left, so a refusal waits until the log has been read again.
+        is_current, self._screened, waiting_for = self._screened is call.future, None, ""
         for caller in self.differing():
             member = self._ledger.members[caller]
             if missing := self._local.methods.missing_in(member.join.code, call.encoded):
                 now_s = self._local.host.now_s()
                 if self._proof_ends_s is not None and now_s >= self._proof_ends_s:
                     self._question_index, self._proof_ends_s = self._ledger.position.index, None
-                if member.seen > self._question_index >= member.since:
+                if is_current and member.seen > self._question_index >= member.since:
                     self._proof_ends_s = self._proof_ends_s or now_s + PROOF_S
                     call.abandon(f"a running copy lacks {missing}; deploy the new code everywhere first")
                     return ""
                 self._question_index = max(self._question_index, member.since)
+                self._screened = call.future
                 waiting_for = f"a copy that lacks {missing} has not answered, and may still be running"
         return waiting_for
 

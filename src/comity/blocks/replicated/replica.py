@@ -121,7 +121,8 @@ class Replica:
         if check.encoded is not None and check.agreed is not None and not self._is_overruled(check):
             if check.agreed not in (b"", check.encoded[1]):
                 raise self._replay.diverged("its state differs from another copy's")
-            self._replay.settle_doubts(check.index, is_agreed=bool(check.agreed))
+            if not self._is_open(check):  # Until it is stored, a crash could bring back another state.
+                self._replay.settle_doubts(check.index, is_agreed=bool(check.agreed))
         if not self._is_open(check):
             del self._checks[check.index]
 

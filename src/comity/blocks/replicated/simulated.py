@@ -132,8 +132,10 @@ class SimulatedDriver(RespConnection):
             return
         self._step, self._step_count = None, step_count + 1
         resume: Callable[[Any], Command | Pause] = self._steps.send
+        if isinstance(reply, CommandError):
+            resume = self._steps.throw
         try:
-            step = self._context.run(self._steps.throw if isinstance(reply, CommandError) else resume, reply)
+            step = self._context.run(resume, reply)
         except StopIteration:
             self.close()
             return

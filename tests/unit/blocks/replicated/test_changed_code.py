@@ -1,0 +1,217 @@
+"""What a copy does with a history that other code has written, for small and large states."""
+
+import decimal
+import itertools
+
+import pytest
+
+from comity.blocks import (
+    CopyStoppedError,
+    DivergedError,
+    NotDoneError,
+    ReplicatedObject,
+    SimulatedCluster,
+    UnknownOutcomeError,
+)
+
+pytestmark = pytest.mark.slow
+NAMES = (f"account-{number}" for number in itertools.count())
+
+
+class Account:
+    balance = 0
+
+    def pad(self, count):
+        self.padding = list(range(count))
+
+    def deposit(self, amount):
+        self.balance += amount
+        return self.balance
+
+    def tags(self):
+        return ["a", "b"]
+
+    def third(self):
+        return decimal.Decimal(1) / 3
+
+    def spoil(self):
+        self.function = len
+
+
+class Typo(Account):
+    def deposit(self, amount):
+        self.balance += amount - self.fee
+
+
+class WithFee(Account):
+    def deposit(self, amount):
+        return super().deposit(amount - 1)
+
+
+class Newer(Account):
+    def tags(self, *, reverse=True):
+        return sorted("ab", reverse=reverse)
+
+    def double(self):
+        self.balance *= 2
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    return SimulatedCluster(nodes=1)
+
+
+@pytest.fixture(params=[0, 5000], ids=["small", "large"])
+def start(cluster, request):
+    copies, name = [], next(NAMES)
+
+    def start(cls=Account, **options):
+        copies.append(ReplicatedObject(cls, cluster.client(1), name, **options))
+        if len(copies) == 1:
+            copies[0].proxy.pad(request.param)
+        cluster.run(0.05)
+        return copies[-1]
+
+    yield start
+    for each in copies:
+        each.abort()
+
+
+def deposit_and_crash(copy):
+    copy.proxy.deposit(100)
+    copy.abort()
+
+
+def number_to_accept(copy):
+    with pytest.raises(CopyStoppedError, match="accept_history=") as raised:
+        copy.proxy.balance  # noqa: B018
+    return int(str(raised.value).rpartition("=")[2])
+
+
+@pytest.mark.parametrize("faulty", [Typo, WithFee])
+def test_faulty_copies_store_nothing_and_the_earlier_code_recovers(start, faulty):
+    deposit_and_crash(start())
+    for copy in start(faulty), start(faulty):
+        with pytest.raises(DivergedError, match="deposit"):
+            copy.snapshot()
+        copy.close()
+    assert start().proxy.deposit(1) == 101
+
+
+def test_accepted_history_is_stored_and_covers_no_later_call(start):
+    deposit_and_crash(start())
+    number = number_to_accept(start(WithFee))
+    accepting = start(WithFee, accept_history=number)
+    assert accepting.proxy.balance == 99
+    accepting.abort()
+    deposit_and_crash(start())
+    assert number_to_accept(start(WithFee, accept_history=number)) > number
+    assert start().proxy.balance == 199
+
+
+def test_accepting_copy_does_not_overrule_a_running_one(start):
+    running = start().proxy
+    running.deposit(100)
+    with pytest.raises(DivergedError):
+        start(WithFee, accept_history=1000).snapshot()
+    assert running.deposit(1) == 101
+
+
+def test_call_that_a_faulty_release_has_failed_stays_failed_after_the_rollback(start):
+    with start() as account:
+        account.deposit(100)
+    faulty = start(Typo)
+    with pytest.raises(AttributeError):
+        faulty.proxy.deposit(5)
+    faulty.abort()
+    assert start().proxy.balance == 100
+
+
+@pytest.mark.parametrize("faulty", [Typo, WithFee])
+def test_newer_copy_acknowledges_nothing_that_the_older_one_contradicts(start, faulty):
+    old, new = start().proxy, start(faulty).proxy
+    with pytest.raises(UnknownOutcomeError):
+        new.deposit(100)
+    assert old.balance == 100
+
+
+def test_other_result_for_an_equal_state_stops_no_copy(start):
+    old, new = start(), start(Newer)
+    assert (old.proxy.tags(), new.proxy.tags(), old.proxy.tags()) == (["a", "b"], ["b", "a"], ["a", "b"])
+    old.abort()
+    new.abort()
+    assert start(Newer).proxy.deposit(1) == 1
+
+
+@pytest.mark.parametrize(
+    "call", [lambda account: account.double(), lambda account: account.tags(reverse=False)]
+)
+def test_new_call_is_refused_only_while_an_older_copy_lives(start, call):
+    old, new = start(), start(Newer).proxy
+    with pytest.raises(NotDoneError, match="a running copy lacks"):
+        call(new)
+    assert new.deposit(1) == old.proxy.balance == 1
+    old.close()
+    call(new)
+    rolled_back = start()
+    assert rolled_back.proxy.balance == new.balance
+    with pytest.raises(NotDoneError, match="a running copy lacks"):
+        call(new)
+
+
+def test_dead_copy_does_not_block_a_new_method_for_ever(start):
+    deposit_and_crash(start())
+    new = start(Newer).proxy
+    new.double()
+    assert new.balance == 200
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_no_old_call_runs_under_new_code_after_a_close(start, version):
+    with start(format=version) as account:
+        account.deposit(100)
+    assert start(WithFee).proxy.deposit(100) == 199
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_close_warns_and_returns_if_the_state_cannot_be_stored(cluster, start, version, caplog):
+    with start(format=version) as account:
+        account.spoil()
+        began_s = cluster.now_s
+    assert cluster.now_s - began_s < 1
+    assert "closed without a snapshot" in caplog.text
+
+
+def test_typo_does_not_become_permanent_in_format_1(cluster, start, caplog):
+    deposit_and_crash(start(format=1))
+    with start(Typo) as account:
+        account.tags()
+        cluster.run(10)
+    assert "Call upgrade()" in caplog.text
+    assert start().proxy.balance == 100
+
+
+def test_upgrade_keeps_concurrent_calls_and_can_be_repeated(start):
+    first, second = start(format=1), start()
+    results = []
+
+    def deposit(future=None):
+        if future is not None:
+            results.append(future.result())
+        if len(results) < 100:
+            second.submit(Account.deposit, 1).add_done_callback(deposit)
+
+    deposit()
+    first.upgrade()
+    assert len(results) < 100
+    while len(results) < 100:
+        first.upgrade()
+    assert results == list(range(1, 101))
+    with pytest.raises(NotDoneError):
+        start(Newer).proxy.double()
+
+
+def test_callers_decimal_context_does_not_reach_a_method(start):
+    with decimal.localcontext(prec=2):
+        third = start().proxy.third()
+    assert third == Account().third()
