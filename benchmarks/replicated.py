@@ -2,8 +2,9 @@
 
 python -m benchmarks.replicated rates [--seconds S]   calls a second, for 1 and 64 blocking callers
 python -m benchmarks.replicated growth [--calls N]    memory, disk and the time to start as calls accumulate
+python -m benchmarks.replicated pauses [--orders N]   the longest calls and peak memory during a snapshot
 
-The callers run in the leader's process. CPU time is that of all three processes.
+The callers run in the leader's process. CPU time is that of all three processes. `pauses` uses one process.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks import programs
+from benchmarks import programs, replicated_pauses
 from benchmarks.systems import PYSYNCOBJ
 from comity.chaos.ports import free_ports
 from comity.units import MIB
@@ -128,12 +129,15 @@ def growth(calls: int, steps: int = 10) -> None:
 def main() -> None:
     """Run the benchmark that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("benchmark", choices=("rates", "growth"))
+    parser.add_argument("benchmark", choices=("rates", "growth", "pauses"))
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--calls", type=int, default=1_000_000)
+    parser.add_argument("--orders", type=int, default=175_000)
     options = parser.parse_args()
     if options.benchmark == "rates":
         rates(options.seconds)
+    elif options.benchmark == "pauses":
+        replicated_pauses.pauses(options.orders)
     else:
         growth(options.calls)
 
