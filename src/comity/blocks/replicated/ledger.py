@@ -124,7 +124,8 @@ class Ledger(msgspec.Struct, array_like=True):
         self.position.unchecked_bytes += JOIN_BYTES
         known = self.members.get(join.caller)
         self.members[join.caller] = Member(join, known.since if known else index, index)
-        self._drop_reports(join.caller)  # They came from other code.
+        for reports in self.ballots.values():
+            reports.clear()  # Otherwise a process would gain a vote with each restart.
         self.defaults = dict(self.defaults)
         for member in reversed(self.members.values()):
             for name, fields in member.join.code.fields.items():
@@ -171,7 +172,7 @@ class Ledger(msgspec.Struct, array_like=True):
     def _decide_batches(self) -> list[Verdict]:
         verdicts = []
         for index, reports in list(self.ballots.items()):
-            winner = _winning_reporter(reports, self.versions()) if reports else None
+            winner = self._winning_reporter(reports) if reports else None
             if winner is None:
                 break
             del self.ballots[index]
@@ -181,6 +182,25 @@ class Ledger(msgspec.Struct, array_like=True):
                 if outcome != reports[winner]:
                     self._drop_reports(caller)  # Its later outcomes may build on a wrong state.
         return verdicts
+
+    def _winning_reporter(self, reports: dict[bytes, Outcome]) -> bytes | None:
+        """Return the copy whose outcome counts, or None if more reports are needed.
+
+        One report is enough from the code of the oldest member, if at least half of the members run it. That
+        is the usual case. A release that keeps crashing leaves many members. So newer code needs real
+        reports, and against several copies its members count only if heard since the last registration.
+        """
+        versions = self.versions()
+        users, oldest = Counter(versions.values()), next(iter(versions.values()))
+        reporters = [caller for caller in versions if caller in reports]
+        rivals = [self.members[caller] for caller in versions if versions[caller] != oldest]
+        if users[oldest] > 1:
+            rivals = [each for each in rivals if each.seen >= self.joined_index]
+        if users[oldest] >= len(rivals):
+            return next((caller for caller in reporters if versions[caller] == oldest), None)
+        support = Counter(reports.values())
+        best = max(reporters, key=lambda caller: (support[reports[caller]], users[versions[caller]]))
+        return best if 2 * support[reports[best]] > len(versions) or len(reports) == len(versions) else None
 
     def _decide_checkpoint(self) -> list[Agreement]:
         comparison = self.comparison
@@ -193,21 +213,6 @@ class Ledger(msgspec.Struct, array_like=True):
         if not digest:
             self.comparison = None
         return [Agreement(self.position.checked_index, digest)]
-
-
-def _winning_reporter(reports: dict[bytes, Outcome], versions: dict[bytes, Version]) -> bytes | None:
-    """Return the copy whose outcome counts, or None if more reports are needed.
-
-    One report is enough from the code of the oldest member, if at least half of the members run it. That is
-    the usual case. Newer code needs real reports, because a release that keeps crashing leaves many members.
-    """
-    users, oldest = Counter(versions.values()), next(iter(versions.values()))
-    reporters = [caller for caller in versions if caller in reports]
-    if 2 * users[oldest] >= len(versions):
-        return next((caller for caller in reporters if versions[caller] == oldest), None)
-    support = Counter(reports.values())
-    best = max(reporters, key=lambda caller: (support[reports[caller]], users[versions[caller]]))
-    return best if 2 * support[reports[best]] > len(versions) or len(reports) == len(versions) else None
 
 
 def _winning_state(comparison: Comparison, versions: dict[bytes, Version]) -> bytes | None:
