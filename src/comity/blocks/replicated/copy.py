@@ -160,12 +160,16 @@ class Copy:
             if self._refresh_code():
                 return
             yield Pause(MAX_POLL_S, is_idle=True)
-        if not self._local.refresh_code():
+        may_have_snapshot = isinstance(error, MissingCodeError) and not self._local.is_used
+        if not (self._local.refresh_code() or may_have_snapshot):
             raise error
 
     def _store_last_snapshot(self) -> Steps[None]:
         """Leave no call that the next start would have to repeat, perhaps with other code."""
         if self._is_aborted or self._log.replica is None:
+            return
+        if not self._log.replica.stores_at_close:
+            self._warn_if_unsaved("other code may have acknowledged them")
             return
         self.answered_s = self.clock()
         call = Call("snapshot", Future(), self.clock() + CLOSE_S)
@@ -296,11 +300,8 @@ class Copy:
         self._reads = []
         position, schedule = replica.position, replica.schedule
         for call, known in self._snapshot_waiters.items():
-            if isinstance(replica, FirstReplica):
-                if call.name == UPGRADE:
-                    continue
-                if self.stopped and replica.is_suspect:
-                    call.abandon("a logged call has raised an exception")
+            if call.name == UPGRADE and isinstance(replica, FirstReplica):
+                continue
             index = self._snapshot_waiters[call] = position.changed_index if known is None else known
             if position.snapshot_index >= index and not self._owes_trim:
                 call.succeed(None)

@@ -79,6 +79,14 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="leave"):
     seen: int | None
 
 
+class Silence(msgspec.Struct, frozen=True, array_like=True, tag="silence"):
+    """How long a member has owed an answer since its entry at `seen`. The next copy counts on from there."""
+
+    member: bytes
+    seen: int
+    seconds: float
+
+
 class Calls(msgspec.Struct, frozen=True, array_like=True, tag="calls"):
     """Like `Batch`. It is also ignored unless the caller is a member, and no copy has joined since `base`."""
 
@@ -138,7 +146,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
 
 
 FirstEntry = Batch | Vote | Snapshot
-SecondEntry = Upgrade | Join | Leave | Calls | Report | Checkpoint | Digest | State
+SecondEntry = Upgrade | Join | Leave | Silence | Calls | Report | Checkpoint | Digest | State
 Entry = FirstEntry | SecondEntry
 
 encode = msgspec.msgpack.encode

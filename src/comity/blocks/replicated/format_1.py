@@ -18,7 +18,7 @@ from comity.blocks.replicated.calls import Call, DivergedError
 from comity.blocks.replicated.checkpoints import Schedule
 from comity.blocks.replicated.entries import Batch, Entry, Snapshot, Vote
 from comity.blocks.replicated.local import Encoded, Local
-from comity.blocks.replicated.methods import answer_for, run
+from comity.blocks.replicated.methods import DEFECTS, answer_for, run
 from comity.blocks.replicated.position import Position
 from comity.blocks.replicated.snapshots import freeze
 
@@ -30,8 +30,6 @@ DIVERGED = (
     "its state differs from another copy's; a method is not deterministic, a read changed the state, or the "
     "code differs"
 )
-_DEFECTS = (NameError, AttributeError, ImportError, TypeError)
-"""The exceptions that suggest a faulty release, rather than a method that rejects its call."""
 _LOG = logging.getLogger("comity")
 
 
@@ -71,7 +69,14 @@ class FirstReplica:
         self.schedule = Schedule(local, self.position, len(snapshot.state))
         self._local = local
         self._checkpoint = _Checkpoint(snapshot.callers, None, snapshot, snapshot.digest()) if index else None
-        self._suspect_index = 0
+        self._suspect_index = self._failed_index = 0
+        self._is_loading = True
+
+    @property
+    def stores_at_close(self) -> bool:
+        """Whether to store a last snapshot: not if any call raised an exception while it was loading."""
+        has_failures = self._failed_index > self.position.snapshot_index
+        return self._local.is_used and not (has_failures or self.is_suspect)
 
     @property
     def is_suspect(self) -> bool:
@@ -110,7 +115,7 @@ class FirstReplica:
             result = run(partial(methodcaller(name, *args, **kwargs), self.state))
             if call is not None:
                 answer_for(call, result)()
-            elif isinstance(result.error, _DEFECTS):
+            elif type(result.error).__name__ in DEFECTS:
                 if not self.is_suspect:
                     _LOG.warning(
                         "%s: a logged call of %s raises %r, and format 1 does not say what it had done. "
@@ -118,6 +123,8 @@ class FirstReplica:
                         *(self._local.key, name, result.error),
                     )
                 self._suspect_index = self.position.index
+            elif result.error is not None and self._is_loading:
+                self._failed_index = self.position.index
 
     def _encoded_checkpoint(self) -> _Checkpoint | None:
         """Wait for the open checkpoint's state. There is no checkpoint if that cannot be encoded."""
@@ -132,6 +139,7 @@ class FirstReplica:
 
     def advance(self) -> None:
         """Take up a state that has been encoded."""
+        self._is_loading = False
         if self._checkpoint and self._checkpoint.encoding and self._checkpoint.encoding.done():
             self._encoded_checkpoint()
 

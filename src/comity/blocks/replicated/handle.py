@@ -12,16 +12,18 @@ from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from comity.blocks._arguments import duration_ns, text_bytes
-from comity.blocks.replicated.calls import Call
+from comity.blocks.replicated.calls import Call, CopyStoppedError
 from comity.blocks.replicated.copy import UPGRADE, Copy
 from comity.blocks.replicated.entries import Snapshot, State, encode
 from comity.blocks.replicated.ledger import Ledger
 from comity.blocks.replicated.local import Host, Local
+from comity.blocks.replicated.membership import SILENCE_S
 from comity.blocks.replicated.methods import Methods
 from comity.blocks.replicated.position import Position
 from comity.blocks.replicated.snapshots import encode_state
 from comity.blocks.replicated.threaded import ClientLink, EmbeddedLink, ThreadDriver
 from comity.client import Client
+from comity.client.errors import NotDoneError, UnknownOutcomeError
 
 if TYPE_CHECKING:
     from comity.blocks.cluster import SimulatedClient
@@ -126,7 +128,8 @@ class ReplicatedObject(Generic[T]):
         """Wait until the copies have compared their states, and a snapshot includes all completed calls.
 
         Snapshots are automatic, so this is needed only before the behaviour of a method changes. Raises
-        `TypeError` or `ValueError` if the state cannot be encoded, and the errors of a call.
+        `TypeError` or `ValueError` if the state cannot be encoded, and the errors of a call. It waits 15 s
+        longer than a call, because a copy may have crashed.
         """
         self._driver.wait(self._start("snapshot"))
 
@@ -136,7 +139,10 @@ class ReplicatedObject(Generic[T]):
         Calls go on meanwhile. It is safe to repeat, and raises the errors of `snapshot`.
         """
         self.snapshot()
-        self._driver.wait(self._start(UPGRADE))
+        try:
+            self._driver.wait(self._start(UPGRADE))
+        except (NotDoneError, CopyStoppedError) as error:
+            raise UnknownOutcomeError("the upgrade may have taken effect; call upgrade() again") from error
 
     def close(self) -> None:
         """Fail the calls that still wait, store a snapshot, and stop this copy. The store stays open.
@@ -191,7 +197,8 @@ class ReplicatedObject(Generic[T]):
     def _start(self, name: str, encoded: bytes = b"", read: Callable[[Any], Any] | None = None) -> Call:
         copy, future = self._driver.copy, self._driver.new_future()
         future.set_running_or_notify_cancel()
-        call = Call(name, future, copy.clock() + self._timeout_s, encoded, read, owner=self)
+        timeout_s = self._timeout_s if encoded or read else self._timeout_s + SILENCE_S
+        call = Call(name, future, copy.clock() + timeout_s, encoded, read, owner=self)
         copy.submit(call)
         self._driver.wake()
         return call

@@ -21,6 +21,7 @@ from comity.blocks.replicated.entries import (
     Leave,
     Outcome,
     Report,
+    Silence,
     State,
 )
 from comity.blocks.replicated.position import ENTRY_OVERHEAD_BYTES, Position
@@ -40,6 +41,7 @@ class Member(msgspec.Struct, array_like=True):
     since: int
     seen: int
     """The indexes of its first and its last entry."""
+    silence_s: float = 0.0
 
 
 class Comparison(msgspec.Struct, array_like=True):
@@ -90,6 +92,9 @@ class Ledger(msgspec.Struct, array_like=True):
             self._join(entry)
         elif isinstance(entry, Leave):
             self._leave(entry)
+        elif isinstance(entry, Silence):
+            if (member := self.members.get(entry.member)) and member.seen == entry.seen:
+                member.silence_s = max(member.silence_s, entry.seconds)
         elif isinstance(entry, State):
             self._end_checkpoint(entry)
         elif isinstance(entry, Calls | Report | Checkpoint | Digest) and entry.caller in self.members:
@@ -144,6 +149,7 @@ class Ledger(msgspec.Struct, array_like=True):
     def _hear(self, member: Member, entry: Calls | Report | Checkpoint | Digest) -> None:
         position = self.position
         index = member.seen = position.index
+        member.silence_s = 0.0
         if isinstance(entry, Calls):
             # The caller has checked its calls only against the members that it knew.
             if entry.base >= self.joined_index and position.admit(entry):

@@ -56,8 +56,10 @@ class Local:
     """Whether the program has made a call. Until then, its module may still be importing."""
     flight: InFlight | None = None
     sequence: int = 0
-    skipped: set[tuple[str, str]] = field(default_factory=set)
-    """Methods and exception types. Calls recorded with them would succeed here, so they are left out."""
+    skipped: set[tuple[int, int]] = field(default_factory=set)
+    """The index and the number of calls that had raised, and are left out because they would succeed here."""
+    defects: dict[tuple[str, str | None], int] = field(default_factory=dict)
+    """A method and one of `DEFECTS` -> the index up to which all such calls are left out, to save reloads."""
 
     def next_sequence(self) -> int:
         """Return the number for a new batch."""

@@ -113,6 +113,11 @@ class Log:
         self._apply_page(tail)
         if not self._has_loaded:
             self._has_loaded = True
+            if self._local.accepted_index > self.index:  # It would accept calls that are yet to be made.
+                _LOG.warning(
+                    "%s: accept_history is beyond the end of the log, so it accepts nothing", self._local.key
+                )
+                self._local.accepted_index = 0
             self._warn_about(newest)
 
     def _warn_about(self, snapshot: Snapshot | State) -> None:

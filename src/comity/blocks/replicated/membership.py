@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.entries import Entry, Join, Leave, Report
+from comity.blocks.replicated.entries import Entry, Join, Leave, Report, Silence
 from comity.blocks.replicated.ledger import Ledger
 from comity.blocks.replicated.local import Local
 
@@ -78,8 +78,13 @@ class Membership:
         ledger, host = self._ledger, self._local.host
         now_s = host.now_s()
         tick_s, self._ticked_s = min(now_s - self._ticked_s, MAX_TICK_S), now_s
-        awaited = [(caller, each.seen) for caller, each in ledger.members.items() if ledger.awaits(caller)]
-        self._silence_s = {each: self._silence_s.get(each, -tick_s) + tick_s for each in awaited}
+        self._silence_s = {
+            (caller, each.seen): max(
+                self._silence_s.get((caller, each.seen), -tick_s) + tick_s, each.silence_s
+            )
+            for caller, each in ledger.members.items()
+            if ledger.awaits(caller)
+        }
         if ledger.asked_index <= self._question_index:
             return Report(self._caller, ledger.decided_index, [], asks=True)
         for (caller, seen), silence_s in self._silence_s.items():
@@ -93,4 +98,6 @@ class Membership:
             elif silence_s >= SILENCE_S or host.has_exited(ledger.members[caller].join.process):
                 _LOG.info("%s: a copy has exited or does not answer, so it no longer counts", self._local.key)
                 return Leave(caller, seen)
+            elif silence_s >= ledger.members[caller].silence_s + SILENCE_S / 4:
+                return Silence(caller, seen, silence_s)
         return None

@@ -28,6 +28,15 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 MAX_CALL_BYTES = 16 * MIB
 READING_OPERATORS = ("__len__", "__bool__", "__contains__", "__getitem__", "__iter__")
 WRITING_OPERATORS = ("__setitem__", "__delitem__", "__call__")
+DEFECTS = (
+    "NameError",
+    "UnboundLocalError",
+    "AttributeError",
+    "ImportError",
+    "ModuleNotFoundError",
+    "TypeError",
+)
+"""The exceptions that suggest a faulty release, rather than a method that rejects its call."""
 _READ_ONLY = "_comity_read_only"
 
 

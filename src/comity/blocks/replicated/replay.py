@@ -3,15 +3,15 @@
 A batch normally runs once it has a verdict. A copy that has to report runs it before, and its state is then
 tentative: it serves no read, and answers no call, until the verdict agrees.
 
-Some differences only raise a *doubt*, which the next checkpoint settles: a result that differs under changed
-code, since the states may still be equal, and a state that differs from that of a live copy with the same
-code, since either may be wrong. A copy in doubt serves nothing.
+Some findings only raise a *doubt*, which the next checkpoint settles. One is a changed method on a state that
+is too large for a digest in each outcome. Another is a state that differs from that of a live copy with the
+same code, since either may be wrong. A copy in doubt serves nothing.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from numbers import Number
@@ -22,7 +22,7 @@ from comity.blocks.replicated.digests import digest
 from comity.blocks.replicated.entries import Calls, Outcome
 from comity.blocks.replicated.ledger import Ledger, Verdict
 from comity.blocks.replicated.local import Local
-from comity.blocks.replicated.methods import Result, answer_for, run
+from comity.blocks.replicated.methods import DEFECTS, Result, answer_for, run
 from comity.blocks.replicated.values import Fields
 from comity.client.errors import UnknownOutcomeError
 
@@ -69,14 +69,14 @@ class Replay:
     def __init__(self, local: Local, ledger: Ledger, state: Any) -> None:
         self.state = state
         self.doubts: dict[str, Doubt] = {}
-        """By the name of the method whose result differs, or `_STATE`."""
+        """By their reason, or `_STATE`."""
         self.is_small = True
         self._local = local
         self._ledger = ledger
         self._foreign_index = 0
         """The last batch whose verdict came from other code."""
         self._harmless: set[str] = set()
-        """The methods whose results have differed while the states were equal."""
+        """The doubts that were settled. They are not raised again."""
         self._answers: list[Callable[[], None]] = []
 
     @property
@@ -93,7 +93,7 @@ class Replay:
         for number, (encoded, call) in enumerate(
             zip_longest(step.batch.calls, flight.calls if flight else ())
         ):
-            result = self._call(step, encoded, recorded.get(number))
+            result = self._call(step, number, encoded, recorded.get(number))
             if result is None:
                 raised.append((number, recorded.get(number, NOT_APPLIED)))
             elif result.error is not None:
@@ -110,7 +110,7 @@ class Replay:
             self.is_small = bool(state)
         step.outcome = Outcome(step.index, tuple(raised), tuple(results), state)
 
-    def _call(self, step: Step, encoded: bytes, recorded: str | None) -> Result | None:
+    def _call(self, step: Step, number: int, encoded: bytes, recorded: str | None) -> Result | None:
         """Run one call, or return None if it is left out."""
         local = self._local
         try:
@@ -122,7 +122,11 @@ class Replay:
             step.names.append("a call that this code lacks")
             return None
         step.names.append(name)
-        if recorded == NOT_APPLIED or (name, recorded) in local.skipped:
+        if recorded is not None and (
+            recorded == NOT_APPLIED
+            or (step.index, number) in local.skipped
+            or step.index <= local.defects.get((name, recorded), 0)
+        ):
             return None
         result = run(lambda: getattr(self.state, name)(*args, **kwargs))
         if step.verdict is None and not local.is_used and isinstance(result.error, NameError):
@@ -152,21 +156,39 @@ class Replay:
         elif ours.state and theirs.state:
             if ours.state != theirs.state:
                 self._on_other_state(step)
-        elif not self.is_author:
-            for name, mine, other in zip(step.names, ours.results, theirs.results, strict=True):
-                if mine and other and mine != other and name not in self._harmless:
-                    reason = f"the code has changed, and {name} does not return what was acknowledged"
-                    self.doubts.setdefault(name, Doubt(step.index, reason, mine[:1] == other[:1] == _NUMBER))
+        elif not self.is_author or ours.raised != theirs.raised:
+            for reason, is_grave in self._signs_of_change(step, ours, step.verdict):
+                if reason not in self._harmless:
+                    self.doubts.setdefault(reason, Doubt(step.index, reason, is_grave))
         self._answers += step.answers
+
+    def _signs_of_change(self, step: Step, ours: Outcome, verdict: Verdict) -> Iterator[tuple[str, bool]]:
+        """Yield the reasons to doubt a state without a digest, and whether each is grave."""
+        raised, recorded = dict(ours.raised), dict(verdict.outcome.raised)
+        for number, name in enumerate(step.names):
+            if raised.get(number) != recorded.get(number):
+                reason = f"{name} had raised {recorded[number]}, but raises {raised[number]} in this process"
+                yield reason, raised[number] in DEFECTS
+            mine, other = ours.results[number], verdict.outcome.results[number]
+            if mine and other and mine != other and not self.is_author:
+                is_number = mine[:1] == other[:1] == _NUMBER
+                yield (
+                    f"{name} does not return the acknowledged {'number' if is_number else 'result'}",
+                    is_number,
+                )
+            if verdict.code.methods.get(name) != self._local.code.methods.get(name):
+                yield f"calls of {name} were acknowledged by other code", False
 
     def _compare_exceptions(self, step: Step, ours: dict[int, str], theirs: dict[int, str]) -> None:
         for number, name in enumerate(step.names):
             if number in theirs and number not in ours:
                 message = (
-                    "%s: calls of %s that had raised %s would succeed with this code, so they are left out"
+                    "%s: a call of %s that had raised %s would succeed with this code, so it is left out"
                 )
                 _LOG.warning(message, self._local.key, name, theirs[number] or "an error")
-                self._local.skipped.add((name, theirs[number]))
+                self._local.skipped.add((step.index, number))
+                if theirs[number] in DEFECTS:
+                    self._local.defects[name, theirs[number]] = self._ledger.decided_index
                 raise ReloadError
             if number in ours and number not in theirs and step.index > self._local.accepted_index:
                 if number not in step.errors:
@@ -195,11 +217,14 @@ class Replay:
 
     def settle_doubts(self, index: int, *, is_agreed: bool) -> None:
         """Act on the end of the checkpoint at `index`, at which this state has won or none has."""
+        methods = self._local.code.methods
+        has_other_code = any(each.join.code.methods != methods for each in self._ledger.members.values())
         for name, doubt in list(self.doubts.items()):
             if doubt.at < index:
                 if doubt.is_grave and not is_agreed:
                     raise self.diverged(doubt.reason)
-                _LOG.warning("%s: %s; no running copy has another state", self._local.key, doubt.reason)
+                if not (is_agreed and has_other_code):
+                    _LOG.warning("%s: %s; this copy's state now counts", self._local.key, doubt.reason)
                 self._harmless.add(name)
                 del self.doubts[name]
 

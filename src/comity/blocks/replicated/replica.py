@@ -71,7 +71,7 @@ class Replica:
                 if isinstance(step := self._steps.get(decision.outcome.index), Step):
                     step.verdict = decision
             elif check := self._checks.get(decision.at):
-                is_ours = isinstance(entry, Digest) and entry.caller == self._caller
+                is_ours = not isinstance(entry, Digest) or entry.caller == self._caller
                 check.agreed = decision.digest
                 check.store_at_s = self._local.host.now_s() + (0 if is_ours else STORING_S)
 
@@ -121,6 +121,9 @@ class Replica:
         if check.encoded is not None and check.agreed is not None and not self._is_overruled(check):
             if check.agreed not in (b"", check.encoded[1]):
                 raise self._replay.diverged("its state differs from another copy's")
+            if not check.agreed and check.encoded[1]:
+                self.schedule.error = ValueError("another copy cannot encode the state")
+                self.schedule.error_index = check.index
             if not self._is_open(check):  # Until it is stored, a crash could bring back another state.
                 self._replay.settle_doubts(check.index, is_agreed=bool(check.agreed))
         if not self._is_open(check):
@@ -131,6 +134,11 @@ class Replica:
         member = self.ledger.members.get(self._caller)
         is_earlier = member is None or check.index < member.since
         return is_earlier and self.position.snapshot_index < self._local.accepted_index
+
+    @property
+    def stores_at_close(self) -> bool:
+        """Whether to store a last snapshot. A release that fails as it starts must leave the log alone."""
+        return self._local.is_used or (self._replay.is_author and not self.trouble)
 
     @property
     def is_tentative(self) -> bool:

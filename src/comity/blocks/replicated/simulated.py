@@ -141,7 +141,7 @@ class SimulatedDriver(RespConnection):
             return
         self._step = step
         if isinstance(step, Pause):
-            self._resume_after(step.seconds, None)
+            self._resume_after(0 if step.is_idle and self.copy.inbox else step.seconds, None)
         else:
             self._send(step)
 

@@ -19,6 +19,7 @@ NAMES = (f"account-{number}" for number in itertools.count())
 
 
 class Account:
+    LIMIT = 10
     balance = 0
 
     def pad(self, count):
@@ -27,6 +28,16 @@ class Account:
     def deposit(self, amount):
         self.balance += amount
         return self.balance
+
+    def add(self, amount):
+        self.balance += amount
+
+    def charge(self, amount):
+        if amount > self.LIMIT:
+            raise ValueError("over the limit")
+        self.balance -= 1
+        if amount < 0:
+            raise ValueError("negative, and the fee is kept")
 
     def tags(self):
         return ["a", "b"]
@@ -42,8 +53,16 @@ class Typo(Account):
     def deposit(self, amount):
         self.balance += amount - self.fee
 
+    def charge(self, amount):
+        return self.fee + amount
+
 
 class WithFee(Account):
+    LIMIT = 20
+
+    def add(self, amount):
+        self.deposit(amount)
+
     def deposit(self, amount):
         return super().deposit(amount - 1)
 
@@ -109,12 +128,12 @@ def test_accepted_history_is_stored_and_covers_no_later_call(start):
     assert start().proxy.balance == 199
 
 
-def test_accepting_copy_does_not_overrule_a_running_one(start):
-    running = start().proxy
-    running.deposit(100)
-    with pytest.raises(DivergedError):
-        start(WithFee, accept_history=1000).snapshot()
-    assert running.deposit(1) == 101
+def test_accepting_copy_does_not_overrule_a_running_one(cluster, start):
+    running = start()
+    running.proxy.deposit(100)
+    with pytest.raises(DivergedError, match="another copy"):
+        start(WithFee, accept_history=cluster.execute(1, "XLEN", running.name) - 1).snapshot()
+    assert running.proxy.deposit(1) == 101
 
 
 def test_call_that_a_faulty_release_has_failed_stays_failed_after_the_rollback(start):
@@ -215,3 +234,60 @@ def test_callers_decimal_context_does_not_reach_a_method(start):
     with decimal.localcontext(prec=2):
         third = start().proxy.third()
     assert third == Account().third()
+
+
+def test_new_copies_do_not_outvote_the_one_that_acknowledged_a_call(start):
+    old = start().proxy
+    old.add(100)
+    for copy in start(WithFee), start(WithFee):
+        with pytest.raises(DivergedError):
+            copy.proxy.add(0)
+    assert old.balance == 100
+
+
+def test_only_the_call_that_would_now_succeed_is_left_out(start):
+    old = start()
+    for amount in -1, 15, -1:
+        assert isinstance(old.submit(Account.charge, amount).exception(), ValueError)
+    old.abort()
+    assert start(WithFee).proxy.balance == -2
+
+
+def test_typo_does_not_pass_for_the_recorded_exception(start):
+    old = start()
+    assert isinstance(old.submit(Account.charge, -1).exception(), ValueError)
+    old.abort()
+    assert number_to_accept(start(Typo))
+    assert start().proxy.balance == -1
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_release_that_exits_before_its_first_call_stores_nothing(start, version):
+    old = start(format=version)
+    old.proxy.add(100)
+    old.abort()
+    start(WithFee).close()
+    assert start().proxy.balance == 100
+
+
+def test_number_beyond_the_log_accepts_nothing(start):
+    deposit_and_crash(start())
+    assert number_to_accept(start(Typo, accept_history=1000)) < 1000
+
+
+def test_short_lives_together_outlast_a_dead_copy(cluster, start):
+    first = start()
+    first.snapshot()
+    first.abort()
+    for _ in range(3):
+        with start(Newer):
+            cluster.run(8)
+    assert start(Newer, timeout_s=1).proxy.double() is None
+
+
+def test_snapshot_with_a_short_timeout_outlasts_a_dead_copy(start):
+    deposit_and_crash(start())
+    copy = start(timeout_s=2)
+    copy.snapshot()
+    copy.abort()
+    assert start(WithFee).proxy.balance == 100
