@@ -6,11 +6,13 @@ from collections import deque
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
 import comity
-from comity.blocks import CopyStoppedError, ReplicatedObject
+from comity.blocks import CopyStoppedError, ReplicatedObject, SimulatedCluster
+from comity.blocks.replicated import entries
 
 ENTRIES = list(map(bytes.fromhex, Path(__file__).with_name("stream_format_1.hex").read_text().split()))
 """The initial snapshot, a batch that begins a checkpoint, a vote, its snapshot, and another batch."""
@@ -50,6 +52,23 @@ def test_stream_of_format_1_is_replayed_and_loaded_and_a_newer_one_is_not(tmp_pa
         assert replaying.orders == {}
         store.execute_many(commands[1:], atomic=True)
         assert replaying.orders == ReplicatedObject(Shop, store).proxy.orders == {(1, "a"): first, "b": None}
-        store.execute("XADD", "replicated:Shop", "7-*", "2", "")
+        store.execute("XADD", "replicated:Shop", "7-*", "3", "")
         with pytest.raises(CopyStoppedError, match="newer version"):
             len(replaying.orders)
+
+
+@pytest.mark.slow
+def test_stream_of_format_2_gives_its_decided_calls_wherever_it_ends():
+    """A line has the number of decided orders, the format and the entry. Every kind of entry occurs."""
+    lines = [
+        line.split() for line in Path(__file__).with_name("stream_format_2.hex").read_text().splitlines()
+    ]
+    log = [[version.encode(), bytes.fromhex(entry)] for _, version, entry in lines]
+    assert {type(entries.decode(fields)) for fields in log} == set(get_args(entries.Entry))
+    cluster = SimulatedCluster(nodes=1)
+    for index, fields in enumerate(log):
+        cluster.execute(1, "XADD", "whole", f"7-{index}", *fields)
+        cluster.execute(1, "COPY", "whole", f"part-{index}")
+        copy = ReplicatedObject(Shop, cluster.client(1), f"part-{index}", create=False)
+        assert copy.proxy.orders == {key: Order(Decimal(key)) for key in range(int(lines[index][0]))}
+        copy.abort()
