@@ -16,7 +16,7 @@ CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("--load",): ("--generated", "--mixed"),
     ("--crowd",): ("--generated", "--load", "--mixed"),
     ("--bystanders",): ("--generated", "--load", "--crowd", "--mixed"),
-    ("--lookalikes",): ("--generated", "--load", "--crowd", "--bystanders", "--mixed"),
+    ("--lookalikes",): ("--generated", "--load", "--crowd", "--bystanders", "--mixed", "--history"),
     (*_WORKLOADS, "--change-feed", "--search", "--generated"): ("--all", *_NO_CAMPAIGN),
     ("--mixed",): ("--mutants", "--mutant", "--replay", TWO_PHASE, "byzantine"),
     (TWO_PHASE,): ("--all", "--mutants", "--mutant", "--byzantine", "--replay", "--history"),
