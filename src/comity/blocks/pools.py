@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Generic, NoReturn, Self, TypeVar
 from comity.blocks._arguments import integer, number
 from comity.pooling.blocking import run_blocking
 from comity.pooling.fair_pool import FairPool
+from comity.pooling.transactions import is_in_transaction
 from comity.pooling.waiters import TaskWaiter, ThreadWaiter, Waiter
 
 __all__ = ["AsyncConnectionPool", "ConnectionPool", "PoolClosedError", "PoolTimeoutError"]
@@ -205,8 +206,12 @@ class _Pool(Generic[T]):
         if self._check is None:
             return True
         try:
+            was_idle = is_in_transaction(slot.connection) is False
             result = await self._call(self._check, slot.connection)
-            return result is None or bool(result)
+            is_healthy = result is None or bool(result)
+            if is_healthy and was_idle and is_in_transaction(slot.connection):
+                await self._call(slot.connection.commit)  # A rollback would undo what the check has set.
+            return is_healthy
         except Exception as error:  # noqa: BLE001 - any failure of the user's check condemns the connection
             _log.warning("replacing a pooled connection, because its check raised %r", error)
             return False
@@ -277,7 +282,7 @@ class ConnectionPool(_Pool[T]):
         timeout_s: The longest wait while all are in use. It may be 0 or `math.inf`. It does not limit the
             three functions, which run in the caller's thread and delay no other caller.
         check: Tests a connection before each reuse. If it raises, or returns a false value other than None,
-            the connection is replaced.
+            the connection is replaced. A database transaction that the check has opened is committed.
         close: Closes a connection. The default calls its `close` method, if it has one. Errors are logged.
         max_age_s: A connection of this age is closed when it is next borrowed or returned.
         clock: Returns the time in seconds, for ages and statistics.
