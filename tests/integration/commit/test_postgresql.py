@@ -1,78 +1,27 @@
 """Two-phase commit between two databases of a real PostgreSQL server."""
 
 import asyncio
-import importlib.util
 import multiprocessing
 import signal
 from contextlib import closing, nullcontext, suppress
 from itertools import count
 
+import psycopg
 import pytest
+from psycopg.rows import dict_row
+from tests.integration.commit.bank import query
+from tests.integration.commit.transfer import opened, run_sessions_until_killed, run_until_killed, transfer
 from tests.support.ledgers import Ledger, failing
 
 import comity
 from comity.blocks import (
     ClusterDecisionLog,
     DatabaseParticipant,
-    FileDecisionLog,
     IndeterminateError,
     TransactionAbortedError,
     TwoPhaseCoordinator,
 )
 from comity.chaos.cluster import Cluster
-from comity.chaos.targets.postgresql import PostgreSQL
-
-if missing := PostgreSQL.missing_dependency():
-    pytest.skip(missing, allow_module_level=True)
-
-import psycopg
-from psycopg.rows import dict_row
-from tests.integration.commit.transfer import opened, run_until_killed, transfer
-
-TOTAL = 1000
-SCHEMA = f"""CREATE TABLE account AS SELECT {TOTAL // 2} AS balance;
-    CREATE TABLE once (number int UNIQUE DEFERRABLE INITIALLY DEFERRED)"""
-
-
-def query(url, statement):
-    with psycopg.connect(url, autocommit=True) as connection:
-        cursor = connection.execute(statement)
-        return [row[0] for row in cursor] if cursor.description else []
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgreSQL(1) as server:
-        with psycopg.connect(server.url) as connection, pytest.raises(ValueError, match="transactions = 0"):
-            DatabaseParticipant(connection)
-        server.sql("ALTER SYSTEM SET max_prepared_transactions = 10")
-        server.primary.stop()
-        server.primary.start()
-        server.wait_ready()
-        yield server
-
-
-class Bank:
-    def __init__(self, server):
-        self.urls = [psycopg.conninfo.make_conninfo(server.url, dbname=name) for name in ("east", "west")]
-        for name, url in zip(("east", "west"), self.urls, strict=True):
-            query(server.url, f"CREATE DATABASE {name}")
-            query(url, SCHEMA)
-
-    def prepared(self):
-        return query(self.urls[0], "SELECT gid FROM pg_prepared_xacts")
-
-    def moved(self):
-        """Check that the databases are consistent, and return the number of transfers since the last call."""
-        east, west = (query(url, "SELECT balance FROM account")[0] for url in self.urls)
-        assert (east + west, self.prepared()) == (TOTAL, [])
-        before, self.west = getattr(self, "west", TOTAL // 2), west
-        return west - before
-
-
-@pytest.fixture(scope="module")
-def bank(server):
-    return Bank(server)
 
 
 @pytest.fixture(scope="module", params=["file", "cluster"])
@@ -85,10 +34,18 @@ def place(request, tmp_path_factory):
             yield cluster.nodes[0].endpoint.redis_address
 
 
-def is_killed(bank, place, point, recovers=False):
+def is_killed(bank, place, point, recovers=False, target=run_until_killed):
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["psycopg", "comity.client", "comity.blocks.commit"])
-    process = context.Process(target=run_until_killed, args=(bank.urls, place, point, recovers))
+    context.set_forkserver_preload(
+        [
+            "psycopg",
+            "sqlalchemy.orm",
+            "sqlalchemy.dialects.postgresql",
+            "comity.client",
+            "comity.blocks.commit",
+        ]
+    )
+    process = context.Process(target=target, args=(bank.urls, place, point, recovers))
     process.start()
     process.join()
     assert process.exitcode in (0, -signal.SIGKILL)
@@ -101,10 +58,16 @@ def recover(bank, place):
         assert log._commits(fence=False) == {}
 
 
-def test_total_is_kept_when_the_coordinator_is_killed_at_each_step(bank, place):
+@pytest.mark.parametrize(
+    ("place", "target"),
+    [("file", run_until_killed), ("file", run_sessions_until_killed), ("cluster", run_until_killed)],
+    indirect=["place"],
+    scope="module",
+)
+def test_total_is_kept_when_the_coordinator_is_killed_at_each_step(bank, place, target):
     prepared, moved = [], []
     for point in count():
-        if not is_killed(bank, place, point):
+        if not is_killed(bank, place, point, target=target):
             break
         prepared.append(len(bank.prepared()))
         recover(bank, place)
@@ -124,11 +87,6 @@ def test_total_is_kept_when_recovery_is_killed_at_each_step(bank, place, crash_p
         assert bank.moved() == moved
 
 
-@pytest.fixture(params=["psycopg", "psycopg2"] if importlib.util.find_spec("psycopg2") else ["psycopg"])
-def driver(request):
-    return importlib.import_module(request.param)
-
-
 class Teller:
     def __init__(self, bank, driver, log):
         self.east, self.west = (driver.connect(url) for url in bank.urls)
@@ -144,8 +102,8 @@ class Teller:
 
 
 @pytest.fixture
-def teller(bank, driver, tmp_path):
-    with FileDecisionLog(tmp_path / "decisions") as log, closing(Teller(bank, driver, log)) as teller:
+def teller(bank, driver, log):
+    with closing(Teller(bank, driver, log)) as teller:
         yield teller
 
 

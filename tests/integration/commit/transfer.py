@@ -6,6 +6,9 @@ from contextlib import contextmanager
 from functools import partial
 
 import psycopg
+from sqlalchemy import create_engine
+from sqlalchemy.orm import Session
+from tests.integration.commit.bank import Account
 
 import comity
 from comity.blocks import ClusterDecisionLog, DatabaseParticipant, FileDecisionLog, TwoPhaseCoordinator
@@ -29,8 +32,8 @@ def transfer(coordinator, east, west):
     return transaction
 
 
-def run_until_killed(urls, place, point, recovers):
-    """Transfer or recover. Each step has two points: one before it, and one after it."""
+def kill_at(point, log, connections):
+    """Arrange the kill. Each step has two points: one before it, and one after it."""
     points = iter(range(1000))
 
     def pass_point():
@@ -43,16 +46,38 @@ def run_until_killed(urls, place, point, recovers):
         pass_point()
         return result
 
+    steps = [(log, name) for name in ("_epoch", "_record_commit", "_commits", "_forget")]
+    steps += [
+        (each, f"tpc_{name}") for each in connections for name in ("begin", "prepare", "commit", "rollback")
+    ]
+    for owner, name in steps:
+        setattr(owner, name, partial(step, getattr(owner, name)))
+
+
+def run_until_killed(urls, place, point, recovers):
     with opened(urls, place) as (east, west, log, coordinator):
-        steps = [(log, name) for name in ("_epoch", "_record_commit", "_commits", "_forget")]
-        steps += [
-            (each, f"tpc_{name}")
-            for each in (east, west)
-            for name in ("begin", "prepare", "commit", "rollback")
-        ]
-        for owner, name in steps:
-            setattr(owner, name, partial(step, getattr(owner, name)))
+        kill_at(point, log, (east, west))
         if recovers:
             coordinator.recover()
         else:
             transfer(coordinator, east, west)
+
+
+def session_on(connection):
+    return Session(create_engine("postgresql+psycopg://", creator=lambda: connection))
+
+
+def run_sessions_until_killed(urls, place, point, recovers):
+    with opened(urls, place) as (*connections, log, _):
+        east, west = map(session_on, connections)
+        coordinator = TwoPhaseCoordinator(
+            {"east": DatabaseParticipant(east), "west": DatabaseParticipant(west)}, log
+        )
+        kill_at(point, log, connections)
+        if recovers:
+            coordinator.recover()
+        else:
+            with coordinator.transaction():
+                east.get(Account, 1).balance -= 1
+                east.flush()
+                west.get(Account, 1).balance += 1

@@ -248,7 +248,8 @@ def _check_participant(name: str, participant: object) -> None:
     for step in "prepare", "commit", "abort", "in_doubt":
         method = getattr(participant, step, None)
         if not callable(method):
-            advice = "; wrap a connection in DatabaseParticipant" if hasattr(participant, "cursor") else ""
+            is_connection = hasattr(participant, "cursor") or hasattr(participant, "begin_nested")
+            advice = "; wrap a connection in DatabaseParticipant" if is_connection else ""
             if hasattr(type(participant), "proxy"):
                 advice = "; pass its .proxy"
             raise TypeError(f"participant {name!r} has no method {step}(){advice}")
