@@ -23,7 +23,7 @@ from comity.blocks.replicated.entries import Calls, Outcome
 from comity.blocks.replicated.ledger import Ledger, Verdict
 from comity.blocks.replicated.local import Local
 from comity.blocks.replicated.methods import DEFECTS, Result, answer_for, run
-from comity.blocks.replicated.values import Fields
+from comity.blocks.replicated.values import SCALARS, Fields
 from comity.client.errors import UnknownOutcomeError
 
 SMALL_VALUES = 256
@@ -86,7 +86,8 @@ class Replay:
 
     def execute(self, step: Step) -> None:
         """Run a batch, and set its outcome."""
-        flight, results = self._local.flight_of(step.batch), []
+        flight, results = self._local.flight_of(step.batch), [b""] * len(step.batch.calls)
+        scalars = {}  # Later calls cannot change them, so they get digests only if the state has none.
         recorded = dict(step.verdict.outcome.raised) if step.verdict else {}
         needs_results = step.verdict is None or self._is_foreign(step.verdict) or not self.is_author
         raised = []
@@ -101,13 +102,20 @@ class Replay:
                 step.errors[number] = result.error
             if call is not None:
                 step.answers.append(answer_for(call, result or _left_out(call)))
-            results.append(self._result_digest(result.value, step) if result and needs_results else b"")
+            if result is not None and needs_results:
+                if type(result.value) in SCALARS:
+                    scalars[number] = result.value
+                else:
+                    results[number] = self._result_digest(result.value, step)
         state = b""
         if step.verdict.outcome.state if step.verdict else self.is_small:
             # New fields can take a state beyond the limit that it had met.
             limit = 16 * SMALL_VALUES if step.verdict else SMALL_VALUES
             state = digest(self._local.methods.codec, self.state, step.defaults, limit)
             self.is_small = bool(state)
+        if not state:
+            for number, value in scalars.items():
+                results[number] = self._result_digest(value, step)
         step.outcome = Outcome(step.index, tuple(raised), tuple(results), state)
 
     def _call(self, step: Step, number: int, encoded: bytes, recorded: str | None) -> Result | None:
