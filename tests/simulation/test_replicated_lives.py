@@ -1,0 +1,72 @@
+"""A replicated object keeps every acknowledged call through restarts, deploys and rollbacks."""
+
+import pytest
+from tests.support.lives.life import DEPLOYS, Life
+
+from comity.blocks.replicated import membership
+from comity.blocks.replicated.copy import Copy
+from comity.blocks.replicated.ledger import Ledger
+from comity.blocks.replicated.replay import Replay
+from comity.blocks.replicated.values import Codec
+
+
+@pytest.mark.parametrize(
+    "seed", [n if n < len(DEPLOYS) else pytest.param(n, marks=pytest.mark.soak) for n in range(200)]
+)
+def test_acknowledged_results_hold_and_correct_copies_serve(seed):
+    assert len(Life(seed).run().split()) >= 25
+
+
+def test_same_seed_gives_same_history():
+    assert Life(0).run(["restart_one"]) == Life(0).run(["restart_one"])
+
+
+def ignore_recorded_outcomes(monkeypatch):
+    monkeypatch.setattr(Replay, "confirm", lambda replay, step: replay._answers.extend(step.answers))
+
+
+def close_without_a_snapshot(monkeypatch):
+    monkeypatch.setattr(Copy, "_store_last_snapshot", lambda _: ())
+
+
+def send_calls_that_others_lack(monkeypatch):
+    monkeypatch.setattr(membership.Membership, "screen", lambda *_: "")
+
+
+def outvote_slow_copies(monkeypatch):
+    monkeypatch.setattr(membership, "SILENCE_S", 2)
+
+
+def count_reports_of_each_restart(monkeypatch):
+    join = Ledger._join
+
+    def planted(ledger, entry):
+        ballots = {index: dict(reports) for index, reports in ledger.ballots.items()}
+        join(ledger, entry)
+        ledger.ballots = ballots
+        for member in ledger.members.values():
+            member.seen = ledger.joined_index
+
+    monkeypatch.setattr(Ledger, "_join", planted)
+
+
+def decode_without_new_fields(monkeypatch):
+    decode = Codec.decode
+    monkeypatch.setattr(Codec, "decode", lambda codec, data, written=None: decode(codec, data))
+
+
+@pytest.mark.parametrize(
+    ("plant", "episode", "first_seed", "symptom"),
+    [
+        (ignore_recorded_outcomes, "faulty_everywhere", 0, "acknowledged calls are lost"),
+        (close_without_a_snapshot, "change_rule", 2, "acknowledged calls are lost|a correct copy does not"),
+        (send_calls_that_others_lack, "add_method", 0, "a correct copy does not"),
+        (outvote_slow_copies, "faulty_canary", 2, "a faulty copy decided|a correct copy does not"),
+        (count_reports_of_each_restart, "crash_loop", 4, "one process holds up|a correct copy does not"),
+        (decode_without_new_fields, "add_fields", 0, "a correct copy does not"),
+    ],
+)
+def test_planted_bug_fails(plant, episode, first_seed, symptom, monkeypatch):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=f"^({symptom})"):
+        [Life(seed).run([episode]) for seed in range(first_seed, first_seed + 20)]
