@@ -29,6 +29,8 @@ Import each of these names from `comity.blocks`. [The library](../library/README
 """
 WIDTH = 100
 Function = ast.FunctionDef | ast.AsyncFunctionDef
+Owners = dict[tuple[ast.stmt, str], str]
+"""The class under which each definition, with its docstring, first appears on the page."""
 
 
 def names_by_module() -> dict[str, list[str]]:
@@ -176,7 +178,27 @@ def one_line(text: str) -> str:
     return " ".join(text.split()).replace("( ", "(").replace(", )", ")")
 
 
-def entry(module: str, name: str) -> Iterator[str]:
+def link(name: str) -> str:
+    """Return a link to the entry of a public name."""
+    return f"[`{name}`](#{name.lower()})"
+
+
+def member_list(name: str, found: dict[str, tuple[ast.stmt, str]], owners: Owners) -> Iterator[str]:
+    """Yield the list items for a class's members. Those that an earlier class shares are only named."""
+    shared: dict[str, list[str]] = {}
+    for member, (node, text) in found.items():
+        if member.startswith("_"):
+            continue
+        if (owner := owners.setdefault((node, text), name)) != name:
+            shared.setdefault(owner, []).append(f"`{member}`")
+        else:
+            item = f"- `{one_line(declaration(member, node, is_method=True))}`"
+            yield f"{item}: {one_line(text)}" if text else item
+    for owner, names in shared.items():
+        yield f"- {', '.join(names)}: As in {link(owner)}."
+
+
+def entry(module: str, name: str, owners: Owners) -> Iterator[str]:
     """Yield the paragraphs about one public name."""
     value = getattr(blocks, name)
     node, text = definition(f"comity.blocks.{module}", name)
@@ -188,23 +210,21 @@ def entry(module: str, name: str) -> Iterator[str]:
     if signature := constructor(name, value, found):
         yield f"```text\n{signature}\n```"
     yield prose(text)
-    if signature and "__init__" in found:
-        yield prose(found["__init__"][1])
+    if signature and "__init__" in found and (arguments := found["__init__"][1]):
+        owner = owners.setdefault(found["__init__"], name)
+        yield prose(arguments) if owner == name else f"It takes the same arguments as {link(owner)}."
     for base in (each.__name__ for each in public_bases(value)):
-        yield f"Extends [`{base}`](#{base.lower()})." if base in blocks.__all__ else f"Extends `{base}`."
-    yield "\n".join(
-        f"- `{one_line(declaration(member, node, is_method=True))}`{f': {one_line(text)}' if text else ''}"
-        for member, (node, text) in found.items()
-        if not member.startswith("_")
-    )
+        yield f"Extends {link(base)}." if base in blocks.__all__ else f"Extends `{base}`."
+    yield "\n".join(member_list(name, found, owners))
 
 
 def page() -> str:
     """Return the page, with a section for each module."""
     paragraphs = [INTRODUCTION.rstrip()]
+    owners: Owners = {}
     for module, names in names_by_module().items():
         paragraphs.append(f"## comity.blocks.{module}")
-        paragraphs += [paragraph for name in names for paragraph in entry(module, name) if paragraph]
+        paragraphs += [paragraph for name in names for paragraph in entry(module, name, owners) if paragraph]
     return "\n\n".join(paragraphs) + "\n"
 
 
