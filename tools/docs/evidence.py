@@ -66,9 +66,6 @@ includes the mutants of shared code, such as storage, transactions and migration
 A mutant is a deliberate bug that the simulator must detect. `comity simulate --mutants` runs each one
 and prints the rule that it violates. `make mutants` records a seed that catches each one in
 `src/comity/simulator/mutants/seeds.json`, from which the tests start.
-
-| Check | Mutants caught | Most seeds needed |
-|---|--:|--:|
 """
 
 
@@ -101,11 +98,6 @@ def _mode_row(mode: str, found: dict[str, Any]) -> str:
 def page(found: dict[str, Any]) -> str:
     """Return the text of the page."""
     text = HEAD + "".join(_mode_row(mode, found) for mode in sorted(MODES)) + MUTANT_HEAD
-    seeds: dict[str, list[int]] = {}
-    for seed, kind in catching_seeds().values():
-        seeds.setdefault(kind, []).append(seed + 1)
-    for kind, needed in sorted(seeds.items(), key=lambda item: (-len(item[1]), item[0])):
-        text += f"| `{kind}` | {len(needed)} | {max(needed)} |\n"
     current = PAGE.read_text()
     return text + current[current.index(FIRST_KEPT_HEADING) :]
 

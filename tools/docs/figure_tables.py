@@ -74,13 +74,6 @@ def _nodes(output: Any) -> Rows:
                 yield [f"{clients} {kind}", command, *cells]
 
 
-def _shards(output: Any) -> Rows:
-    columns = "16 shards (µs)", "256 shards (µs)", "256 / 16"
-    yield ["Command", *columns]
-    for command in ("GET", "SET"):
-        yield [command, *(_rounds(output, "shards", f"{command}, {each}") for each in columns)]
-
-
 def _choices(output: Any) -> Rows:
     def change(title: str, figure: str) -> str:
         sides = (_rounds(output, "choices", f"{title}, {side}{figure}") for side in ("without", "with"))
@@ -90,13 +83,6 @@ def _choices(output: Any) -> Rows:
     for title in PAIRS:
         changes = (change(title, figure) for figure in (" (µs)", ", busiest (µs)", ", per second"))
         yield [title, *changes, _rounds(output, "choices", f"{title}, gain")]
-
-
-def _bulk(output: Any) -> Rows:
-    yield ["Step", "Strings (µs a key)", "Mixed and encrypted (µs a key)"]
-    for title in output["bulk-strings"]["comity"][0]:
-        cells = (_rounds(output, each, title) for each in ("bulk-strings", "bulk-mixed"))
-        yield [title.removesuffix(" (µs)").capitalize(), *cells]
 
 
 def _failover(output: Any) -> Rows:
@@ -153,9 +139,7 @@ TABLES = {
     "frameworks": Table("benchmarks.applications", _FILE, _frameworks),
     "modes": Table(f"benchmarks --only modes --systems comity {_ROUNDS}", _FOLDER, _modes),
     "nodes": Table("benchmarks.scale --only nodes", _FILE, _nodes),
-    "shards": Table("benchmarks.scale --only shards", _FILE, _shards),
     "choices": Table("benchmarks.scale --only choices --rounds 15", _FILE, _choices),
-    "bulk": Table("benchmarks.scale --only bulk", _FILE, _bulk),
     "failover": Table("benchmarks --only failover", _FOLDER, _failover),
     "sustained": Table("benchmarks.sustained", "--output={}/result.json", _sustained),
     "sizing": Table("benchmarks.sizing --keys 30000000", "--out={}", _sizing),
