@@ -46,6 +46,9 @@ def _headline(results: dict[str, Any]) -> str:
     for name, label in HEADLINE_SYSTEMS.items():
         sets, gets, *_ = (text_of(row[2]) for row in result["rows"] if row[1] == name)
         lines.append(f"| {label} | {sets} | {gets} |")
+    celery = next(row for row in results["frameworks"]["rows"] if row[0] == "Celery, 1 shard")
+    ours, valkey = text_of(celery[1]), text_of(celery[3])
+    lines += ["", f"With TLS, Celery runs {ours} jobs a second on comity, and {valkey} on Valkey."]
     return "\n".join(lines)
 
 
