@@ -19,6 +19,7 @@ from tests.support.waiting import until
 
 from comity.blocks import (
     DatabaseParticipant,
+    FileDecisionLog,
     IndeterminateError,
     TransactionAbortedError,
     TwoPhaseCoordinator,
@@ -304,3 +305,23 @@ def test_cancelled_wait_for_a_standby_is_an_error(server, bank, participant, kin
     west.end("id")
     query(bank.urls[1], "DROP FUNCTION warn CASCADE")
     assert bank.prepared() == []
+
+
+@pytest.mark.parametrize("kind", ["function", "session"])
+def test_recovery_keeps_a_decision_until_the_standby_has_its_commit(
+    server, bank, participant, kind, tmp_path
+):
+    def commit_and_lose_the_reply(transaction_id):
+        del east.commit
+        east.commit(transaction_id)
+        raise ConnectionError
+
+    east = participant(kind, bank.urls[0])
+    east.commit = commit_and_lose_the_reply
+    with FileDecisionLog(tmp_path / "own-decisions") as log:
+        coordinator = TwoPhaseCoordinator({"east": east}, log)
+        with coordinator.transaction() as transaction:
+            execute(east.get_connection(), "UPDATE account SET id = id")
+        with absent_standby(server) as run:
+            assert "standby" in str(run(coordinator.recover).errors)
+        assert [coordinator.recover().committed for _ in range(2)] == [(transaction.id,), ()]

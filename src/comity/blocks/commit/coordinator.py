@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 from comity.blocks._arguments import text_bytes
+from comity.blocks.commit.database import DatabaseParticipant
 from comity.blocks.commit.decisions import DecisionLog
 from comity.formats.calls import IndeterminateError
 
@@ -184,7 +185,12 @@ class TwoPhaseCoordinator:
         aborted: dict[str, None] = {}
         unfinished = set()
         for name, ids in in_doubt.items():
-            for each in ids:
+            # A commit that a database no longer lists may not have reached its standby.
+            is_database = isinstance(self._participants[name], DatabaseParticipant)
+            unlisted = [
+                each for each, names in commits.items() if is_database and name in names and each not in ids
+            ]
+            for each in (*ids, *unlisted):
                 try:
                     if each in commits:
                         self._participants[name].commit(each)

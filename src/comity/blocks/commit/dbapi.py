@@ -138,6 +138,8 @@ class DriverParticipant:
                 except Exception as error:
                     postgresql.explain_refusal(error, xid)
                     raise
+        if method == "tpc_commit" and self.database is not None:
+            postgresql.wait_for_standbys(self._connection)  # An earlier attempt may have committed it.
 
     def _detach(self) -> bool:
         """Make the driver forget the current transaction, or else close the connection and return False.

@@ -12,6 +12,8 @@ _SERVER_QUERY = """SELECT current_database() AS name, pg_is_in_recovery() AS is_
     current_setting('max_prepared_transactions')::int AS slots"""
 _SHOW_WARNINGS = """SELECT set_config('client_min_messages', 'warning', true)
     WHERE current_setting('client_min_messages') = 'error'"""
+_WRITE_FOR_STANDBYS = """SELECT pg_logical_emit_message(true, 'comity', ''::text)
+    WHERE current_setting('synchronous_standby_names') <> ''"""
 _INSUFFICIENT_PRIVILEGE = "42501"
 
 
@@ -41,6 +43,16 @@ def show_warnings(connection: Any) -> None:
     """Make the server send its warnings until the current transaction ends."""
     with closing(connection.cursor()) as cursor:
         cursor.execute(_SHOW_WARNINGS)
+
+
+def wait_for_standbys(connection: Any) -> None:
+    """Wait until the synchronous standbys have every earlier commit. Only a commit that writes WAL waits."""
+    try:
+        show_warnings(connection)
+        with closing(connection.cursor()) as cursor:
+            cursor.execute(_WRITE_FOR_STANDBYS)
+    finally:
+        connection.commit()
 
 
 @contextmanager
