@@ -42,6 +42,8 @@ _HARMLESS = (
 _MAX_ITEMS = 1024
 _MAX_DEPTH = 8
 
+_Step = tuple[str, Any, bool]
+
 
 class _Unknown:
     """Stands for a value that only the caller knows. Nothing can be derived from it."""
@@ -71,6 +73,8 @@ def initial_values(kind: Any) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         if type(function := vars(base).get("__init__")) is FunctionType:
+            if "__init__" not in inspect.unwrap(function).__code__.co_names:  # It does not call its bases.
+                values.clear()
             for name, each in inspect.signature(function).parameters.items():
                 if values.get(name, UNKNOWN) is not UNKNOWN:  # It is passed on to a base.
                     values[name] = UNKNOWN if each.default is each.empty else each.default
@@ -112,7 +116,7 @@ def _declarations(kind: Any) -> Iterator[tuple[str, Any, Any]]:
             yield each.name, UNKNOWN if each.default is dataclasses.MISSING else each.default, factory
 
 
-def _instructions(function: FunctionType) -> Iterator[tuple[str, Any, bool]]:
+def _instructions(function: FunctionType) -> Iterator[_Step]:
     """Yield each operation, its argument, and whether a jump leads to it, alike in all Python versions."""
     for each in dis.get_instructions(function):
         operation, argument = each.opname.replace("LOAD_SMALL_INT", "LOAD_CONST"), each.argval
@@ -129,36 +133,66 @@ def _instructions(function: FunctionType) -> Iterator[tuple[str, Any, bool]]:
             yield operation, argument, each.is_jump_target
 
 
-def _assignments(method: FunctionType) -> dict[str, tuple[str, Any]]:
-    """Return the attributes set on `self`, each with the last instruction of its value, if it has one."""
-    found: dict[str, tuple[str, Any]] = {}
+def _assignments(method: FunctionType) -> dict[str, list[_Step]]:
+    """Return the attributes set on `self`, each with the code that ends in its value, if it has only one."""
+    found: dict[str, list[_Step]] = {}
     steps, receiver = list(_instructions(method)), ("LOAD_FAST", *method.__code__.co_varnames[:1])
-    for source, owner, (operation, name, _) in zip(steps, steps[1:], steps[2:], strict=False):
+    start = 0
+    for index, (owner, (operation, name, _)) in enumerate(pairwise(steps)):
+        if owner[2]:  # What comes before a jump target may not have run.
+            start = index
         if operation == "STORE_ATTR" and owner[:2] == receiver:
-            found[name] = ("", None) if name in found or owner[2] else source[:2]
+            found[name] = [] if name in found else steps[start:index]
     return found
 
 
 def _direct_assignments(init: FunctionType) -> dict[str, Any]:
-    """Return what `__init__` assigns, where that is a literal or the default of an unchanged parameter."""
+    """Return what `__init__` assigns, where that is a constant or the default of an unchanged parameter."""
     parameters = inspect.signature(init).parameters
     defaults = {name: each.default for name, each in parameters.items() if each.default is not each.empty}
+    scope = vars(builtins) | init.__globals__
     for operation, argument, _ in _instructions(init):
         if operation in ("STORE_FAST", "STORE_DEREF"):
             defaults.pop(argument, None)
+        elif operation == "STORE_GLOBAL":
+            scope.pop(argument, None)
     values, conditional = {}, set(_conditional_attributes(init))
     read = {name for operation, name, _ in _instructions(init) if operation == "LOAD_ATTR"}
     for name, source in _assignments(init).items():
-        match None if name in conditional else source:
+        match source[-1][:2] if source and name not in conditional else None:
             case ("LOAD_FAST", parameter):
                 values[name] = defaults.get(parameter, UNKNOWN)
             case ("LOAD_CONST", constant):
                 values[name] = constant
             case ("BUILD_LIST" | "BUILD_MAP" as operation, 0) if name not in read:  # Or it may be filled.
                 values[name] = [] if operation == "BUILD_LIST" else {}
+            case (_, _) if name not in read:
+                values[name] = UNKNOWN
+                with suppress(Exception):
+                    value = _pop_constant(source, scope)
+                    if type(value) in _BUILT_INS or _is_pure(value, 0):
+                        values[name] = value
             case _:
                 values[name] = UNKNOWN
     return values
+
+
+def _pop_constant(steps: list[_Step], scope: dict[str, Any]) -> Any:
+    """Evaluate and remove the last expression, such as `set()`. Raises unless it is a constant."""
+    match steps.pop()[:2]:
+        case ("PRECALL" | "PUSH_NULL", _):
+            return _pop_constant(steps, scope)
+        case ("LOAD_CONST", constant):
+            return constant
+        case ("LOAD_GLOBAL", name):
+            return scope[name]
+        case ("LOAD_ATTR" | "LOAD_METHOD", name):
+            return _member(_pop_constant(steps, scope), name)
+        case ("CALL", count):
+            parts = [_pop_constant(steps, scope) for _ in range(count + 1)]
+            if all(_is_pure(each, 0) for each in parts):
+                return parts.pop()(*reversed(parts))
+    raise ValueError("the expression is not a constant")
 
 
 def _conditional_attributes(init: FunctionType) -> Iterator[str]:

@@ -52,7 +52,7 @@ class _Unpacker:
             case ["int", digits]:
                 return int(digits, 16)
             case ["frozenset", items]:
-                return frozenset(self._each(items))
+                return self._whole(frozenset(self._each(items)), items)
             case ["enum", name, member]:
                 kind = self._class(name, lambda each: issubclass(each, enum.Enum))
                 return kind[member] if type(member) is str else kind(member)
@@ -73,9 +73,11 @@ class _Unpacker:
                 value = self._number(MAPPINGS[tag](*map(self._factory, factory)))
                 for key, each in zip(self._each(keys), self._each(items), strict=True):
                     value[key] = each
+                self._whole(value, keys)
             case ["set", items]:
                 value = self._number(set())
                 value.update(self._each(items))
+                self._whole(value, items)
             case ["deque", items, max_length]:
                 value = self._number(deque(maxlen=max_length))
                 value.extend(self._each(items))
@@ -90,6 +92,14 @@ class _Unpacker:
 
     def _each(self, items: list[Any]) -> list[Any]:
         return list(map(self.unpack, items)) if list in map(type, items) else items
+
+    def _whole(self, value: Any, keys: list[Any]) -> Any:
+        if self._written is not None and len(value) != len(keys):
+            raise ValueError(
+                f"different keys of a {type(value).__name__} are equal in this process; "
+                "their class may lack a field that is in use"
+            )
+        return value
 
     def _number(self, value: object) -> Any:
         self._mutable.append(value)

@@ -78,6 +78,13 @@ def test_used_field_is_never_dropped(kind, name):
             old.receive(new, "Order(1, 'x')")
 
 
+@pytest.mark.parametrize("container", ["dict.fromkeys", "set", "frozenset"])
+def test_keys_that_old_code_cannot_tell_apart_are_not_merged(container):
+    old, new = versions("frozen")
+    with pytest.raises(ValueError, match="are equal in this process"):
+        old.receive(new, f"{container}([Order(1, 'x'), Order(1, 'y')])")
+
+
 @every_kind
 def test_logged_default_overrules_a_changed_one(kind):
     first, second = Module(KINDS[kind][1]), Module(KINDS[kind][1].replace("none", "other"))
@@ -190,6 +197,22 @@ def test_other_factory_is_never_called(template, factory):
         ("self.tags = set()", "set()"),
         ("if id < 0: raise ValueError\n  self.tags = {}", "{}"),
         ("self.tags = str(id)", None),
+        *(
+            (f"if id < 0: raise ValueError\n  self.tags = {each}", each)
+            for each in (
+                "set()",
+                "collections.defaultdict(list)",
+                "datetime.date(1, 2, 3)",
+                "datetime.MAXYEAR",
+            )
+        ),
+        ("self.tags = set(); self.tags.add(id)", None),
+        ("self.tags = Decimal(id or 1)", None),
+        ("self.tags = (list if id else set)()", None),
+        ("self.tags = datetime.date.today()", None),
+        ("self.tags = datetime.timedelta(hours=1); print()", None),
+        ("global N; N += 1; self.tags = N\nN = 0", None),
+        ("self.tags = 1\nclass Order(Order):\n def __init__(self): print()", None),
         ("self.tags = []; self.tags.append(id)", None),
         ("tags = tags or [id + 1]; self.tags = tags", None),
         ("self.tags = id or tags; print()", None),
