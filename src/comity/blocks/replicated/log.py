@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 
 from comity.blocks.replicated import entries, ledger
 from comity.blocks.replicated.calls import CopyStoppedError
@@ -13,7 +12,6 @@ from comity.blocks.replicated.format_1 import FirstReplica
 from comity.blocks.replicated.local import InFlight, Local
 from comity.blocks.replicated.replay import ReloadError
 from comity.blocks.replicated.replica import Replica
-from comity.blocks.replicated.snapshots import encode_state
 from comity.blocks.replicated.stream import DELETED, Steps, Stream
 from comity.client.errors import UnknownOutcomeError
 
@@ -77,11 +75,8 @@ class Log:
         return bool(page)
 
     def _upgraded(self, old: FirstReplica) -> Replica:
-        state, codec = old.state, self._local.methods.codec
-        with suppress(TypeError, ValueError):  # The next checkpoint reports it.
-            state = codec.decode(encode_state(codec, state), {})  # This adds the fields that are new.
         old.position.changed_index = old.position.index
-        return Replica(self._local, ledger.Ledger(old.position), state, old.schedule.state_bytes)
+        return Replica(self._local, ledger.Ledger(old.position), old.state, old.schedule.state_bytes)
 
     def _reload(self) -> Steps[None]:
         """Start again from the newest snapshot."""

@@ -291,3 +291,18 @@ def test_snapshot_with_a_short_timeout_outlasts_a_dead_copy(start):
     copy.snapshot()
     copy.abort()
     assert start(WithFee).proxy.balance == 100
+
+
+def test_upgrade_does_not_bring_back_a_deleted_attribute(start):
+    class WithVoucher(Account):
+        def __init__(self):
+            self.voucher = 5
+
+        def redeem(self):
+            del self.voucher
+
+    copy = start(WithVoucher, format=1)
+    copy.proxy.redeem()
+    copy.upgrade()
+    assert not hasattr(copy.proxy, "voucher")
+    assert not hasattr(start(WithVoucher).proxy, "voucher")
