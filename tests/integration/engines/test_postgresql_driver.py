@@ -179,11 +179,11 @@ def test_read_only_primary_serves_reads_and_says_why_writes_fail(
 
 def test_standby_serves_nothing_until_it_is_promoted(postgresql: Server, space: Space) -> None:
     primary = postgresql.primary
-    primary.stop()
-    (primary.data / "standby.signal").touch()
-    primary.start()
-    postgresql.wait_ready()
-    with pgbouncer(postgresql) as pooled_url:
+    with pgbouncer(postgresql) as pooled_url:  # This may skip the test, so it comes before any change.
+        primary.stop()
+        (primary.data / "standby.signal").touch()
+        primary.start()
+        postgresql.wait_ready()
         try:
             for url in (postgresql.url, pooled_url):
                 with pytest.raises(Unavailable, match="only a standby"):
