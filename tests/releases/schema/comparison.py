@@ -17,17 +17,23 @@ def _own_shape(entry):
     return "\n".join([entry.kind, entry.heading, *entry.lines])
 
 
-def _shapes(entries):
+def _deepened(entries, shapes):
     """A digest for each label, of the entry with each reference replaced by the shape that it refers to."""
-    by_label = {each.label: each for each in entries}
+    texts = {each.label: REFERENCE.sub(lambda found: shapes[found[1]], _own_shape(each)) for each in entries}
+    return {label: hashlib.sha256(text.encode()).hexdigest() for label, text in texts.items()}
 
-    def shape(label, path):
-        if label in path:
-            return f"cycle {path.index(label)}"
-        text = REFERENCE.sub(lambda found: shape(found[1], (*path, label)), _own_shape(by_label[label]))
-        return hashlib.sha256(text.encode()).hexdigest()
 
-    return {label: shape(label, ()) for label in by_label}
+def _shapes(recorded, current):
+    """For both descriptions, a digest for each label. Entries with equal digests are alike at any depth.
+
+    References form cycles, so each round follows them one step further, until it tells no more entries apart.
+    """
+    old, new = ({each.label: "?" for each in entries} for entries in (recorded, current))
+    while True:
+        distinct = len({*old.values(), *new.values()})
+        old, new = _deepened(recorded, old), _deepened(current, new)
+        if len({*old.values(), *new.values()}) == distinct:
+            return old, new
 
 
 def _moved_names(old, new):
@@ -64,7 +70,7 @@ def _diff(old, new):
 
 def differences(recorded, current):
     """One text for each difference on disk or on the wire."""
-    old_shapes, new_shapes = _shapes(recorded), _shapes(current)
+    old_shapes, new_shapes = _shapes(recorded, current)
     old, new = ({each.label: each for each in entries} for entries in (recorded, current))
 
     def same_shape(a, b):
