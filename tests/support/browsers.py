@@ -23,6 +23,9 @@ FLAGS = (
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
+    # The address bar's own web pages, and the new frame and process for each page, only cost CPU time.
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,PreloadTopChromeWebUI,"
+    "InitialWebUI,RenderDocument,BackForwardCache,SpareRendererForSitePerProcess",
     "--window-size=1280,900",
 )
 REQUIRES_BROWSER = (
