@@ -70,6 +70,13 @@ def test_table_equals_the_keyspace_after_kills_and_a_split(tmp_path: Path) -> No
         stack.callback(process.kill)
         return process
 
+    def assert_equal() -> bool:
+        """The cheap checks come first, because reading every key takes seconds."""
+        assert all(row[-1] != b"brief" for row in rows()), log.read_text()
+        assert {row[0] for row in rows()} == set(client.keys("orders:*")), log.read_text()
+        assert contents(client) == rows(), log.read_text()
+        return True
+
     def info() -> dict:
         return json.loads(client.execute_command("KEYSPACE", "INFO", "orders"))
 
@@ -106,9 +113,6 @@ def test_table_equals_the_keyspace_after_kills_and_a_split(tmp_path: Path) -> No
 
         stop.set()
         writer.result()
-        until("the short-lived keys expire", lambda: all(row[-1] != b"brief" for row in contents(client)))
-        with suppress(AssertionError):
-            until("an equal table", lambda: rows() == contents(client))
-        assert rows() == contents(client), log.read_text()
+        until("an equal table", assert_equal, 60, retry_on=AssertionError, pause_s=0.2)
         assert len(rows()) > 1600
         assert "copying all keys again" not in log.read_text()
