@@ -73,7 +73,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="leave"):
-    """Removes a member: at its own wish if `seen` is None, and otherwise if that is still its last entry."""
+    """Removes a member: at its request if `seen` is None, and otherwise if that is still its last entry."""
 
     member: bytes
     seen: int | None

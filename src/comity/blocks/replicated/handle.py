@@ -134,9 +134,9 @@ class ReplicatedObject(Generic[T]):
         self._driver.wait(self._start("snapshot"))
 
     def upgrade(self) -> None:
-        """Move an object from format 1 to format 2, for good. Any copy that still runs comity 0.4 stops.
+        """Move an object from format 1 to format 2, permanently. Any copy that still runs comity 0.4 stops.
 
-        Calls go on meanwhile. It is safe to repeat, and raises the errors of `snapshot`.
+        Calls continue meanwhile. It is safe to repeat, and raises the errors of `snapshot`.
         """
         self.snapshot()
         try:
