@@ -219,7 +219,8 @@ class Replay:
     def advice(self) -> str:
         """Return what the user can do about a history that this code cannot repeat."""
         return (
-            "Start the earlier code again to recover. To keep what this code computes instead, stop all "
+            "To recover, start the code that made the last calls again, and close it before you deploy other "
+            "code. To keep what this code computes instead, stop all "
             f"copies and pass accept_history={self._ledger.position.changed_index}"
         )
 
