@@ -32,6 +32,8 @@ PROCESS_FOLDERS = tuple(
 SLOW_FOLDERS = (*PROCESS_FOLDERS, Path(ROOT, "tests", "simulation"))
 # Tests in these folders measure the memory of nodes, which differs in a fork.
 MEASURING_FOLDERS = (Path(ROOT, "tests", "attacks"), Path(ROOT, "tests", "soak"))
+# These files there do not.
+NOT_MEASURING = ("test_damaged_disk.py", "test_full_disk.py", "test_malicious_member.py")
 
 settings.register_profile(
     "comity", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
@@ -67,7 +69,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.processes)
     if item.path.name == "test_mutants.py" or item.get_closest_marker("all_mutants"):
         item.add_marker(pytest.mark.mutants)
-    if _is_in(MEASURING_FOLDERS, item.path):
+    if _is_in(MEASURING_FOLDERS, item.path) and item.path.name not in NOT_MEASURING:
         item.add_marker(pytest.mark.no_forks)
 
 

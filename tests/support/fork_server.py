@@ -1,19 +1,21 @@
-"""Imports what nodes and tools need, then starts commands as forks of itself. `tests/forks.py` is its client.
+"""Imports what nodes and tools need, then starts commands as forks of itself. `forker.py` is its client.
 
 Standard input is a socket. A request consists of five descriptors: the command's standard streams, a file
 with its other settings, and a pipe for the reply, which is the process ID.
 """
 
 import gc
-import importlib
+import importlib.util
 import io
 import os
 import pickle
 import runpy
 import signal
 import socket
+import subprocess
 import sys
 import time
+from pathlib import Path
 
 MODULES = (
     *("comity.cli.main", "comity.cli.serve", "comity.observe.log", "comity.ops.gateway"),
@@ -52,16 +54,40 @@ def fork_for_each_request():
     os._exit(0)
 
 
-def become(stdin, stdout, stderr, settings, reply):
-    """Give this process the state of a new interpreter, and return the module that it must run."""
-    with open(settings, "rb") as file:
-        command, directory, environment, is_new_session, ignored = pickle.load(file)
+def serve():
+    """Return the command in each new process. `comity up` gets a server of its own, for its nodes."""
+    *streams, descriptor, reply = fork_for_each_request()
+    with open(descriptor, "rb") as file:
+        command, *settings = pickle.load(file)
+    if command[3:4] == ["up"]:
+        ours, theirs = socket.socketpair()
+        if os.fork() == 0:
+            os.dup2(theirs.fileno(), 0)
+            for descriptor in (*streams, reply, ours.detach(), theirs.detach()):
+                os.close(descriptor)
+            return serve()
+        theirs.close()
+        subprocess._fork_exec = load_client().Forker(ours).fork_exec
+    become(streams, reply, command, *settings)
+    return command
+
+
+def load_client():
+    """Import `forker.py` without making the tests importable."""
+    spec = importlib.util.spec_from_file_location("forker", Path(__file__).with_name("forker.py"))
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def become(streams, reply, command, directory, environment, is_new_session, ignored):
+    """Give this process the state of a new interpreter."""
     for number in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
         handler = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
         signal.signal(number, signal.SIG_IGN if number in ignored else handler)
     if is_new_session:
         os.setsid()
-    for number, descriptor in enumerate((stdin, stdout, stderr)):
+    for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
         os.close(descriptor)
     os.chdir(directory)
@@ -72,10 +98,8 @@ def become(stdin, stdout, stderr, settings, reply):
     sys.stdout = sys.__stdout__ = stream(sys.stdout, "wb", is_buffered)
     sys.stderr = sys.__stderr__ = stream(sys.stderr, "wb", is_buffered)
     sys.orig_argv, sys.argv = command, command[2:]
-    sys.path.insert(0, os.getcwd())
     os.write(reply, b"%d" % os.getpid())
     os.close(reply)
-    return command[2]
 
 
 def stream(old, mode, is_buffered):
@@ -87,4 +111,9 @@ def stream(old, mode, is_buffered):
 
 if __name__ == "__main__":
     preload()
-    runpy.run_module(become(*fork_for_each_request()), run_name="__main__", alter_sys=True)
+    _, option, program, *_ = serve()
+    if option == "-m":
+        sys.path.insert(0, os.getcwd())
+        runpy.run_module(program, run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(program, run_name="__main__")

@@ -8,8 +8,12 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from tests.forks import FORKER, SERVER
+from tests.forks import FORKER
+from tests.stalls import lineages
+from tests.support.forker import SERVER
+from tests.support.local_cluster import free_base
 from tests.support.real_nodes import running_cluster
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.slow,
@@ -58,3 +62,23 @@ def test_node_is_a_child_with_its_own_session_and_variables(tmp_path, forker):
             assert os.getsid(pid) == pid
             assert node.call("CONFIG", "GET", "maxclients") == [b"maxclients", b"77"]
         assert node.stop() == 0
+
+
+def test_node_of_up_is_a_fork_and_no_child_outlives_up(tmp_path, forker):
+    def has_exited(pid):
+        try:
+            return not Path(f"/proc/{pid}/cmdline").read_text()
+        except OSError:
+            return True
+
+    command = [*COMITY, "up", "--nodes=1", "--no-probe", f"--base-port={free_base()}", f"--data={tmp_path}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as up:
+        try:
+            assert up.stdout.readline().startswith(b"ready ")
+            node = int((tmp_path / "node-1" / "lock").read_text())
+            children = {lineage[0] for lineage in lineages(up.pid)}
+            assert node in children
+            assert is_fork(node) == (forker is not None)
+        finally:
+            up.kill()
+    until("the children exit", lambda: all(map(has_exited, children)))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import redis
 
-COMITY = (sys.executable, "-c", "from comity.console.main import main; main()")
+COMITY = (sys.executable, "-m", "comity.console.main")
 TIMEOUT_S = 60
 
 
