@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -118,3 +119,25 @@ def test_full_tour_gets_every_expected_reply(tmp_path: Path) -> None:
     lines = [part.line for stop in LESSONS.values() for part in stop.parts if isinstance(part, Step)]
     assert [step["line"] for step in steps if step["as_told"]] == lines
     assert (tour.returncode, list(tmp_path.iterdir())) == (0, [])
+
+
+def test_prompt_notices_a_signal_that_does_not_interrupt_its_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    reading, writing = os.pipe()
+    noticed, in_time = threading.Event(), []
+
+    def signal_this_thread() -> None:
+        waiting_in = Path(f"/proc/self/task/{os.getpid()}/wchan")
+        try:
+            until("the prompt to block", lambda: "pipe" in waiting_in.read_text())
+            signal.raise_signal(signal.SIGUSR1)
+            in_time.append(noticed.wait(10))
+        finally:
+            os.close(writing)
+
+    previous = signal.signal(signal.SIGUSR1, lambda *_: noticed.set())
+    with open(reading) as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        threading.Thread(target=signal_this_thread).start()
+        TourSession(MagicMock(), Console(file=io.StringIO()), attended=True).run([*LESSONS][:1])
+    signal.signal(signal.SIGUSR1, previous)
+    assert in_time == [True]

@@ -214,7 +214,15 @@ class TourSession:
         # `input` would discard the exception of a signal that arrives while it flushes the prompt.
         sys.stdout.write("> ")
         sys.stdout.flush()
-        if not (line := sys.stdin.readline()):
+        # A signal that arrives just before the read, or at another thread, waits for the next interruption.
+        previous = signal.signal(signal.SIGALRM, lambda *_: None)
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.5, 0.5)
+            line = sys.stdin.readline()
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, previous)
+        if not line:
             raise EOFError
         return line
 
