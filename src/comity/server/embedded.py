@@ -208,8 +208,8 @@ class Embedded:
         """The sessions that are connected to the node."""
         self.outstanding: set[Future[list[Any]]] = set()
         """The futures of all submitted commands that have no result yet."""
-        self._dependents: set[Callable[[str], None]] = set()
-        """What `close` stops first, because it has something to store. Each is given the reason."""
+        self.dependents: set[Callable[[str], None]] = set()
+        """What `close` stops first, and gives the reason. Applications do not need it."""
         self._close_lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._close_requested: asyncio.Event | None = None
@@ -510,7 +510,7 @@ class Embedded:
     def close(self) -> None:
         """Flush the state to disk, stop the node and unlock the directory. Safe to call twice."""
         if threading.current_thread() is not self._thread:
-            for stop in self._dependents.copy():
+            for stop in self.dependents.copy():
                 stop("the store is closed")
         with self._close_lock:
             loop, ended = self._loop, self._close_requested

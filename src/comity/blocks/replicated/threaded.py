@@ -164,11 +164,11 @@ class EmbeddedLink:
 
     def open(self, stop: Callable[[str], None]) -> None:
         """Have `stop` called before the store closes, which it also does when the program exits."""
-        self._store._dependents.add(stop)  # noqa: SLF001
+        self._store.dependents.add(stop)
 
     def close(self, stop: Callable[[str], None]) -> None:
         """Close the session."""
-        self._store._dependents.discard(stop)  # noqa: SLF001
+        self._store.dependents.discard(stop)
         self._session.close()
 
 
