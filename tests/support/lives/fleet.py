@@ -65,7 +65,7 @@ class Fleet:
         self.options = {}
         """Arguments for each new copy."""
         self.fees = {0}
-        """The rules that may decide a deposit. Without any, nobody deposits."""
+        """The rules that may decide a deposit. If there are none, no deposit is made."""
         self.unused = frozenset()
         """Features that no call uses, so that they can be rolled back."""
         self.diary = []

@@ -1,4 +1,4 @@
-"""What the callers of an account were told, and the check that all of it stays true."""
+"""The acknowledged results of an account, and the check that they still hold."""
 
 from dataclasses import dataclass
 from enum import Enum
