@@ -1,4 +1,4 @@
-"""The table of a node's client connections, and the delivery of their replies in request order.
+"""The table of a node's client connections, their output, and the requeueing of their commands.
 
 Groups and command handlers reply through it. The other direction is `comity.node.dispatch.client_input`.
 """
@@ -11,10 +11,12 @@ from itertools import filterfalse, islice
 from operator import attrgetter
 
 from comity.formats.skipped_requests import SkippedRequest
+from comity.node.clients.accounting import Accounting
 from comity.node.clients.audit import AuditTrail
-from comity.node.clients.command_info import INDEX_CHANGES, LOCAL, LOG, READ, CommandIndex, CommandInfo
-from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
-from comity.node.clients.connection import IDLE, NO_GROUP, Connection, answer_at_once
+from comity.node.clients.command_info import INDEX_CHANGES, LOCAL, LOG, READ, CommandIndex
+from comity.node.clients.command_stats import CommandStats
+from comity.node.clients.connection import IDLE, NO_GROUP, Connection
+from comity.node.clients.delivery import Delivery
 from comity.node.clients.failures import FailureLog
 from comity.node.clients.held_output import MAX_HELD_BYTES, HeldOutput
 from comity.node.clients.idle import IdleReaper
@@ -25,24 +27,18 @@ from comity.node.clients.output_room import OutputRoom
 from comity.node.clients.pacing import Pacing
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
-from comity.node.clients.plain_replies import deliver_one, deliver_plain, single_commands
 from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.session import APPLIED, RetiredReplica
 from comity.node.clients.trace_sampler import TraceSampler
-from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
     HELD,
     INDETERMINATE,
-    LOADING_REPLIES,
     MOVED,
     NO_QUORUM,
-    NOT_EXECUTED_PREFIXES,
-    TIMEOUT_PREFIXES,
 )
-from comity.node.runtime.metrics import Histogram
 from comity.node.runtime.request_memory import SMALL_BYTES
 from comity.node.runtime.turn import Turn
 
@@ -54,8 +50,6 @@ turn, which bounds the output buffered for a client that does not read it.
 UNCOUNTED_INPUT_BYTES = SMALL_BYTES
 """Undispatched input up to this size per client is not counted, and never waits for room."""
 
-_NO_HISTOGRAM = Histogram()
-_is_plain = attrgetter("connection.is_plain")
 _LOCAL_WRITES = frozenset({"exec", "swapdb", "function", "keyspace", *INDEX_CHANGES})
 """The node commands that may change data."""
 
@@ -84,8 +78,6 @@ class ClientManager:
         """The node's configured resource limits."""
         self.failures = FailureLog(context)
         self.stats = CommandStats(context.metrics, command_index, has_key, self.failures)
-        self._get = command_index.by_name[b"GET"]
-        """The metadata of GET, whose hits and misses are counted on a fast path."""
         self.monitor = Monitor(context, self.push)
         self.pause = Pause(context, self._mark_resumable)
         """The state of CLIENT PAUSE."""
@@ -103,7 +95,7 @@ class ClientManager:
         """The size of the replies produced synchronously in this turn. An expensive command adds
         `READ_BYTES_PER_TURN` to it, to yield to other clients.
         """
-        self._connections_to_flush: list[Connection] = []
+        self.connections_to_flush: list[Connection] = []
         self.plain_replies: list[tuple[int, bytes]] = []
         """The (connection number, reply) pairs that bypass `Connection.output`, see `Connection.is_plain`.
         They are sent before that output.
@@ -123,6 +115,10 @@ class ClientManager:
         self.by_client_id: dict[int, Connection] = {}
         self._departed: deque[tuple[int, Connection]] = deque()
         """The `indirect_writers` that have disconnected, each with the time at which it did."""
+        self.accounting = Accounting(context, self.stats, self.monitor, self.sampler)
+        delivery = Delivery(self)
+        self.answer, self.deliver = delivery.answer, delivery.deliver
+        self.answer_reads, self.answer_direct_reads = delivery.answer_reads, delivery.answer_direct_reads
 
     # -- connections
 
@@ -200,7 +196,7 @@ class ClientManager:
         """Close a connection once its outstanding commands are answered. Queued commands are discarded."""
         connection.begin_close()
         if not connection.outstanding:
-            connection.schedule_flush(self._connections_to_flush)
+            connection.schedule_flush(self.connections_to_flush)
 
     def on_refused(self, connection: Connection, args: list[bytes], error: bytes) -> None:
         """Keep the commands behind one that fails for a transient reason from running in the wrong state.
@@ -215,23 +211,6 @@ class ClientManager:
             connection.multi.begin_watch(connection.database, args[1:])
         elif name == b"SELECT" or [name, *map(bytes.upper, args[1:2])] == [b"CLIENT", b"TRACKING"]:
             self.close(connection)
-
-    def _skip_queued_commands(self, connection: Connection, error: bytes) -> None:
-        """After LOADING, reject the queued commands that read or change data too, even if their groups are
-        ready. redis-py takes that error for a lost connection, and sends its whole pipeline again.
-
-        The commands that set the connection's state still run, so a transaction among them aborts.
-        """
-
-        def skipped(args: list[bytes]) -> list[bytes]:
-            info = self.command_index.find(args[0])
-            if info.accesses_data(args) if info else self.command_index.unsupported_reason(args[0]):
-                is_uncertain = connection.may_have_executed(args)
-                return SkippedRequest(INDETERMINATE if is_uncertain else error, args[0])
-            return args
-
-        connection.uncover_reads()
-        connection.rewrite_queue(skipped)
 
     def _refuse(self, connection: Connection, args: list[bytes], error: bytes) -> None:
         self.on_refused(connection, args, error)
@@ -296,7 +275,7 @@ class ClientManager:
         if not connection.closed:
             connection.resume()
             self._mark_resumable(connection)
-            connection.schedule_flush(self._connections_to_flush)
+            connection.schedule_flush(self.connections_to_flush)
 
     def resume_reading(self, connection: Connection) -> None:
         """Tell the I/O driver, in the next turn, to read from a paused connection again."""
@@ -307,65 +286,19 @@ class ClientManager:
         """Whether dispatch must wait until the pending replies are handed to the I/O driver, because the
         previous turn already deferred connections for producing too much output.
         """
-        return self._read_budget_exhausted and bool(self._connections_to_flush or self.plain_replies)
+        return self._read_budget_exhausted and bool(self.connections_to_flush or self.plain_replies)
 
     # -- replies
 
-    def answer(
-        self,
-        connection: Connection,
-        reply: bytes,
-        rejected: CommandInfo | None = None,
-        args: Sequence[bytes] = (),
-    ) -> None:
-        """Reply to a command immediately. The connection must have no earlier command outstanding.
-
-        Pass the command as `rejected` if it was rejected before execution. Its `args` describe a failure.
-        """
-        if connection.recording is not None:
-            is_uncertain = reply[:1] == b"-" and connection.may_have_executed(args)
-            connection.recording.on_reply(INDETERMINATE if is_uncertain else reply)
-        if self.outage.is_active and self.outage.hides(connection, reply):
-            self.outage.on_rejected(connection, args, reply)
-            return
-        if connection.executing_commands:
-            self._count_transaction(connection, reply)
-        if not connection.count_reply():
-            if connection.closing:
-                self.close(connection)
-            return
-        if reply[:1] == b"-":
-            if reply in LOADING_REPLIES and connection.number > 0 and not isinstance(args, SkippedRequest):
-                self._skip_queued_commands(connection, reply)
-            if connection.may_have_executed(args):
-                reply = INDETERMINATE
-            rejected = rejected and self.command_index.counted_as(rejected, args)
-            name = rejected.label if rejected else connection.last_command
-            self.sampler.on_error(connection, name, self.context.now_ns, reply, args)
-            if not connection.is_uncounted:
-                self.failures.add(connection, args, reply, name)
-                self.context.metrics.error(reply)
-                if rejected:
-                    rejected.rejected += 1
-                elif info := self.command_index.find(connection.last_command.encode()):
-                    info.failed += 1
-            # Only real clients get reworded errors. Peers compare the original bytes.
-            if connection.number in self.connections:
-                reply = reworded(reply)
-        tracking = connection.subscriber.tracking
-        if (
-            tracking is not None
-            and connection.multi.commands is None
-            and not connection.last_command.startswith("client")
-        ):
-            tracking.caching = None  # CLIENT CACHING applies to one command only.
+    def send(self, connection: Connection, reply: bytes) -> None:
+        """Add an immediate reply to the output, and charge it to this turn."""
         connection.output.append(reply)
         if connection.pushes_after_reply:
             connection.release_pushes()
         self.read_bytes += len(reply)
         if self.read_bytes >= READ_BYTES_PER_TURN:
             self.defer(connection)
-        connection.schedule_flush(self._connections_to_flush)
+        connection.schedule_flush(self.connections_to_flush)
 
     def reject(self, request: ClientRequest, error: bytes) -> None:
         """Answer at once a request of one command that has not begun."""
@@ -396,7 +329,7 @@ class ClientManager:
         """Send an out-of-band message, which may overtake the replies to outstanding commands."""
         if not (connection.closed or connection.closing):
             connection.output.append(message)
-            connection.schedule_flush(self._connections_to_flush)
+            connection.schedule_flush(self.connections_to_flush)
 
     def _mark_resumable(self, connection: Connection) -> None:
         self.resumable[connection.number] = connection
@@ -420,151 +353,6 @@ class ClientManager:
             connection.input.end_rate_limit()
             self.resumable[number] = connection
 
-    def deliver(self, requests: Sequence[ClientRequest], replies: list[bytes]) -> None:
-        """Deliver the replies to several requests. `replies` has one item for each command, in order."""
-        if self.output_room.is_full:
-            requests, replies = self._without_large_reads(requests, replies)
-        context, slow_ns = self.context, self.monitor.threshold_ns
-        if len(replies) == 1 and deliver_one(requests[0], replies[0], self.plain_replies, context, slow_ns):
-            return
-        now, metrics = context.now_ns, context.metrics
-        position = 0
-        failed = has_error(replies)
-        if not requests:
-            return
-        # Observe the whole batch once, with the latency of its oldest request.
-        group_id, batch_ns = requests[0].connection.group_id, now - requests[0].arrived_ns
-        group_histogram = metrics.group_histogram(group_id)
-        group_histogram.observe(batch_ns, len(replies))
-        group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
-        if not failed and any(map(_is_plain, requests)):
-            if len(requests) != len(replies):
-                deliver_plain(
-                    *single_commands(requests, replies),
-                    self.plain_replies,
-                    self.stats,
-                    now,
-                    self.monitor,
-                    self.sampler,
-                )
-            elif deliver_plain(
-                requests, replies, self.plain_replies, self.stats, now, self.monitor, self.sampler
-            ):
-                return
-        info, histogram = None, _NO_HISTOGRAM
-        plain_get = inspects = False
-        several = len(requests) > 1
-        for request in requests:
-            start, position = position, position + request.count
-            if request.connection.is_own:
-                metrics.observe_own(group_id, batch_ns, replies[start:position] if several else replies)
-            if request.done:
-                continue
-            request.done = True
-            own_replies = replies[start:position] if several else replies
-            if failed:
-                own_replies = naming_database(getattr(request.executor, "keyspace_name", ""), own_replies)
-            if request.finish is not None:
-                finished = request.finish(own_replies)
-                if finished is None:
-                    continue
-                own_replies = finished
-            connection = request.connection
-            connection.finish(request.count)
-            if connection.pace.commands:
-                self.pacing.release(connection)
-            if failed and any(reply.startswith(TIMEOUT_PREFIXES) for reply in own_replies):
-                connection.on_waited()
-            if failed and connection.number > 0 and own_replies and own_replies[-1] in LOADING_REPLIES:
-                self._skip_queued_commands(connection, own_replies[-1])
-            if failed and connection.maybe_executed:
-                own_replies = _doubting_rejections(request, own_replies)
-            if connection.recording is not None:
-                connection.recording.on_reply(own_replies[0])
-            if connection.reply_filter is not None:
-                if (filtered := connection.reply_filter(request, own_replies[0])) is None:
-                    continue
-                own_replies = [filtered, *own_replies[1:]]
-            if self.outage.is_active and has_error(own_replies) and self._hide_outage(request, own_replies):
-                continue
-            if (
-                failed or request.finish is not None or request.info.has_nested_replies
-            ) and connection.number in self.connections:
-                own_replies = list(
-                    map(reworded_within if request.info.has_nested_replies else reworded, own_replies)
-                )
-            connection.add_replies(own_replies)
-            # Commands that nodes send each other are not client traffic.
-            if not (connection.is_internal or connection.is_uncounted):
-                took_ns = now - request.arrived_ns
-                if request.info is not info:
-                    info = request.info
-                    histogram = metrics.histogram(info.label)
-                    plain_get = info is self._get and not failed
-                    inspects = failed or info.looks_up_keys or info.has_nested_replies
-                if connection.is_own:
-                    self._count_replies(request, own_replies, failed)
-                elif request.count > 1:
-                    if request.is_uniform:
-                        histogram.observe(took_ns, request.count)
-                    else:
-                        self.stats.observe_pipeline(request.commands[: request.count], took_ns)
-                    if inspects or not request.is_uniform:
-                        self._count_replies(request, own_replies, failed)
-                else:
-                    histogram.observe(took_ns)
-                    if plain_get and connection.number > 0:
-                        if own_replies[0] in NULL_REPLIES:
-                            metrics.keyspace_misses += 1
-                        else:
-                            metrics.keyspace_hits += 1
-                    elif inspects:
-                        self._count_replies(request, own_replies, failed)
-                if took_ns >= slow_ns and not connection.is_subrequest:
-                    self.monitor.record_latency([request], took_ns)
-                    self.sampler.on_slow(request)
-            if not connection.closed:
-                if connection.subscriber.tracking is not None:
-                    self.on_tracked_reply(
-                        connection, request.commands, request.count if request.mode == LOG else 0
-                    )
-                self._on_answered(connection)
-
-    def _hide_outage(self, request: ClientRequest, replies: list[bytes]) -> bool:
-        """If `Outage` hides one of the replies, deliver those before it, pass on the rest and return True."""
-        connection = request.connection
-        start = next((at for at, reply in enumerate(replies) if self.outage.hides(connection, reply)), None)
-        if start is None:
-            return False
-        if start:
-            connection.add_replies(list(map(reworded_within, replies[:start])))
-            if connection.subscriber.tracking is not None:
-                self.on_tracked_reply(connection, request.commands[:start], 0)
-        held = len(connection.held_commands)
-        self.outage.on_failed(request, replies, start)
-        if not connection.is_uncounted:
-            self.stats.add_calls(connection.held_commands[held:], -1)
-        if not connection.closed:
-            self._on_answered(connection)
-        return True
-
-    def _without_large_reads(
-        self, requests: Sequence[ClientRequest], replies: list[bytes]
-    ) -> tuple[list[ClientRequest], list[bytes]]:
-        """Make the large reads among answered requests wait for room. Return the others and their replies."""
-        kept_requests, kept_replies, position = [], [], 0
-        for request in requests:
-            own = replies[position : position + request.count] if len(requests) > 1 else replies
-            position += request.count
-            if self.may_wait_for_room(request) and self._wait_for_room(
-                request.connection, request.commands[: request.count], own
-            ):
-                request.done = True
-            else:
-                kept_requests.append(request)
-                kept_replies += own
-        return kept_requests, kept_replies
-
     def may_wait_for_room(self, request: ClientRequest) -> bool:
         """Return whether a request has a client's only unanswered commands, and these can run again."""
         connection = request.connection
@@ -577,7 +365,7 @@ class ClientManager:
             and not connection.closing
         )
 
-    def _wait_for_room(
+    def wait_for_room(
         self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]
     ) -> bool:
         """Requeue a client's only unanswered reads and return True, if their replies have no room."""
@@ -595,22 +383,6 @@ class ClientManager:
         self._deferred.pop(connection.number, None)
         self.output_room.wait(connection, reply_bytes)
 
-    def _count_replies(self, request: ClientRequest, replies: list[bytes], failed: bool) -> None:
-        """Count the errors, hits and misses in a request's replies. With `failed`, there may be errors."""
-        connection = request.connection
-        if failed:
-            self.stats.count_errors(connection, request.info, request.commands, replies)
-            if replies[0][:1] == b"-" and not request.follows_traced:
-                args = request.commands[0] if request.commands else ()
-                self.sampler.on_error(connection, request.info.label, request.arrived_ns, replies[0], args)
-        if connection.executing_commands:
-            self._count_transaction(connection, replies[0])
-        elif connection.number > 0:  # The node that has proxied a read counts its keys.
-            self.stats.count_lookups(connection.database, request.commands, replies, failed)
-
-    def _count_transaction(self, connection: Connection, reply: bytes) -> None:
-        self.stats.count_transaction(connection, connection.end_exec(), reply)
-
     def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
         """Reply with the same error to every command of these requests."""
         for request in requests:
@@ -621,57 +393,19 @@ class ClientManager:
                 self._refuse(request.connection, args, NO_QUORUM)
             self.deliver([request], [error] * request.count)
 
-    def answer_reads(self, request: ClientRequest, group_id: int, replies: list[bytes]) -> None:
-        """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
-        connection, commands = request.connection, request.commands
-        connection.move_to(group_id)
-        if self.output_room.is_full and self._wait_for_room(connection, commands, replies):
-            return
-        self.context.metrics.local_reads += len(commands)
-        self.read_bytes += sum(map(len, replies))
-        failed = has_error(replies)
-        if not connection.is_uncounted:
-            if failed:
-                self.stats.count_errors(connection, None, commands, replies)
-            if connection.number > 0:
-                self.stats.count_lookups(connection.database, commands, replies, failed)
-        if failed and connection.number in self.connections:
-            replies = list(map(reworded, replies))
-        connection.add_replies(replies)
-        if connection.subscriber.tracking is not None:
-            self.on_tracked_reply(connection, commands[: len(replies)], 0)
-        connection.schedule_flush(self._connections_to_flush)
-        if len(replies) < len(commands):
-            self._defer_reads(connection, commands[len(replies) :])
-
-    def answer_direct_reads(
-        self, requests: list[ClientRequest], group_id: int, commands: list[list[bytes]], replies: list[bytes]
-    ) -> None:
-        """Deliver the replies to reads that `DirectDispatch` has submitted and that were served
-        synchronously. Each request has one command. Those beyond the end of `replies` are requeued.
-        """
-        if len(replies) < len(requests) or has_error(replies) or self.output_room.is_full:
-            for at, request in enumerate(requests):
-                self.answer_reads(request, group_id, replies[at : at + 1])
-            return
-        self.context.metrics.local_reads += len(replies)
-        self.read_bytes += sum(map(len, replies))
-        self.stats.count_lookups(requests[0].connection.database, commands, replies, False)
-        answer_at_once(requests, replies, self.plain_replies, self._connections_to_flush)
-
     def requeue_reads(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
         """Requeue outstanding reads that were not executed, for a later turn."""
         if commands:
             request.connection.finish(len(commands))
-            self._defer_reads(request.connection, commands)
+            self.defer_reads(request.connection, commands)
 
-    def _defer_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
+    def defer_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
         """Return unexecuted reads to the head of the queue, and suspend the connection until the
         next turn.
         """
         if connection.closed or connection.closing:
             if not connection.outstanding:
-                connection.schedule_flush(self._connections_to_flush)
+                connection.schedule_flush(self.connections_to_flush)
             return
         connection.requeue_reads(commands, self.cover_epoch)
         self.defer(connection)
@@ -753,7 +487,7 @@ class ClientManager:
         if not (connection.is_uncounted or connection.is_subrequest):
             self.stats.add_calls(commands, -1)
             self.monitor.on_requeued(commands)
-        self._on_answered(connection)
+        self.on_answered(connection)
         if hold and connection.queue:
             self.resumable.pop(connection.number, None)
             self.parked.park(connection)
@@ -807,7 +541,7 @@ class ClientManager:
         """
         self.cover_epoch += 1
 
-    def _on_answered(self, connection: Connection) -> None:
+    def on_answered(self, connection: Connection) -> None:
         """Schedule a connection's output, and let it continue if it was waiting for these replies."""
         if not connection.outstanding:
             connection.become_idle()
@@ -815,14 +549,14 @@ class ClientManager:
                 self.resumable[connection.number] = connection
         elif connection.input.paused:
             self.resumable[connection.number] = connection
-        connection.schedule_flush(self._connections_to_flush)
+        connection.schedule_flush(self.connections_to_flush)
 
     @property
     def has_work(self) -> bool:
         """Whether the next turn has work to do for clients."""
         return bool(
             self.plain_replies
-            or self._connections_to_flush
+            or self.connections_to_flush
             or self.resumable
             or self._deferred
             or self._connections_to_unpause
@@ -831,7 +565,7 @@ class ClientManager:
     @property
     def has_other_work(self) -> object:
         """A true value if the next turn has more to do for clients than to send `plain_replies`."""
-        return self._connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
+        return self.connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
 
     def collect_output(self, turn: Turn) -> None:
         """Add to `turn` the pending replies and the connections to close or to resume reading from, and reset
@@ -839,12 +573,12 @@ class ClientManager:
         """
         if self.plain_replies:
             turn.replies, self.plain_replies = [*turn.replies, *self.plain_replies], []
-        for connection in self._connections_to_flush:
+        for connection in self.connections_to_flush:
             if connection.tracing.span is not None:
                 self.sampler.on_reply(connection)
             if connection.flush(turn.replies):
                 turn.close.append(connection.number)
-        self._connections_to_flush.clear()
+        self.connections_to_flush.clear()
         self.read_bytes = self.pacing.spent_ns = 0
         if self.pacing.waiting:
             self.pacing.wake_heads()
@@ -867,13 +601,3 @@ class ClientManager:
             assert connection.outstanding or connection.mode == IDLE, (
                 f"connection {connection.number} has no pending request, but is in mode {connection.mode}"
             )
-
-
-def _doubting_rejections(request: ClientRequest, replies: list[bytes]) -> list[bytes]:
-    """Return `replies`, with the rejection of a command that may have run before changed to indeterminate."""
-    may_have_executed = request.connection.may_have_executed
-    uncertain = {position for position, args in enumerate(request.commands) if may_have_executed(args)}
-    return [
-        INDETERMINATE if position in uncertain and reply.startswith(NOT_EXECUTED_PREFIXES) else reply
-        for position, reply in enumerate(replies)
-    ]
