@@ -85,6 +85,18 @@ def test_listeners_hear_of_work_that_an_earlier_notice_covers(cluster):
     assert heard == [500_000, "turn"]
 
 
+@pytest.mark.parametrize("reports", [100, 5000])
+def test_listeners_of_a_long_turn_run_by_its_duration_not_by_its_reports(cluster, reports):
+    slow_down(cluster, 1, 0)
+    extension, heard = cluster.hosts[1].context.timeout_extension, []
+    extension.long_turn_listeners.append(lambda: heard.append("turn"))
+    began_ns, took_ns = cluster.now_ns + 500 * MILLISECOND_NS, 100 * MILLISECOND_NS
+    extension.read_clock_ns = iter(range(began_ns, began_ns + took_ns, took_ns // reports)).__next__
+    for _ in range(reports):
+        extension.on_progress(0)
+    assert 10 <= len(heard) <= 20
+
+
 def test_short_turn_sends_no_notice(cluster):
     notices = slow_down(cluster, leader_of(cluster), 20)
     assert cluster.call(leader_of(cluster), STORE) == b":1000\r\n"

@@ -32,6 +32,8 @@ NS_PER_ELEMENT = 2000
 """The typical time that a command takes for one stored element."""
 LONG_TURN_NS = SECOND_NS // 10
 """A turn is announced once it has taken this long, or is expected to."""
+LISTENER_INTERVAL_NS = SECOND_NS // 200
+"""The least time between two calls of a long turn's listeners, which may make system calls."""
 LONG_TURN_MARGIN_NS = 2 * SECOND_NS
 """Added to the extension for a long turn, to cover the time until the next report of progress."""
 MIN_EXTENSION_NS = SECOND_NS
@@ -73,7 +75,8 @@ class TimeoutExtension:
         self.request_listeners: list[Callable[[int, int], object]] = []
         """Called with the arguments and bytes of a request whenever `expect_request` finds it large."""
         self.long_turn_listeners: list[Callable[[], None]] = []
-        """Called in the middle of a long turn, at each report of progress."""
+        """Called in the middle of a long turn, at most once in `LISTENER_INTERVAL_NS`."""
+        self._listeners_due_ns = 0
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:
@@ -118,12 +121,15 @@ class TimeoutExtension:
         clock_ns = self.read_clock_ns()
         elapsed_ns = clock_ns - self._now_ns()
         turn_ns = elapsed_ns + upcoming_elements * NS_PER_ELEMENT
+        if turn_ns < LONG_TURN_NS:
+            return
         needed_ns = min(LONG_TURN_MARGIN_NS + STALL_FACTOR * turn_ns, MAX_EXTENSION_NS)
-        if elapsed_ns >= LONG_TURN_NS:
+        if elapsed_ns >= LONG_TURN_NS and clock_ns >= self._listeners_due_ns:
+            self._listeners_due_ns = clock_ns + LISTENER_INTERVAL_NS
             for listener in self.long_turn_listeners:
                 listener()
         is_unsent = self._queued_ns == self._now_ns()
-        if turn_ns >= LONG_TURN_NS and (is_unsent or not self._is_announced(needed_ns, clock_ns)):
+        if is_unsent or not self._is_announced(needed_ns, clock_ns):
             self._queued_ns = -1
             # The followers take as long after the leader, so a silence may last for both turns.
             silence_ns = max(needed_ns, STALL_FACTOR * elapsed_ns)
