@@ -11,6 +11,7 @@ import pytest
 
 from comity.node import HostConfig, NodeLimits
 from comity.node.clients.output_room import OutputRoom
+from comity.node.clients.waits import Waits
 from comity.node.runtime.context import NodeContext
 from comity.server import clients
 from comity.server.clients import Client, ClientPort
@@ -67,7 +68,7 @@ class Port:
         self.resumed: list[Any] = []
         self.subscribers: set[int] = set()
         context = node_context(NodeLimits(**bounds))
-        self.room = OutputRoom(context, self.resumed.append)
+        self.room = OutputRoom(context, Waits(context, self.resumed.append))
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
             clients=SimpleNamespace(connections={n: Mock() for n in range(10)}, output_room=self.room),
@@ -179,7 +180,7 @@ def test_large_read_waits_until_a_slow_reader_has_freed_its_whole_reply(
     client, transport = port.client()
     port.answer(client, 60 * MEGABYTE)
     assert [port.room.admits(8, size * MEGABYTE) for size in (1, 10)] == [True, False]
-    port.room.wait(Mock(number=9), 10 * MEGABYTE)
+    port.room.wait(Mock(number=9, waits=0, closed=False), 10 * MEGABYTE)
     while transport.waiting:
         transport.waiting -= MEGABYTE // 2
         port.advance(1)

@@ -164,10 +164,8 @@ class Connection(msgspec.Struct, eq=False):
     """The parsed commands that have not been dispatched yet."""
     # The approximate size of `queue`. Meaningless while the queue is empty.
     queue_bytes: int = 0
-    deferred: bool = False
-    """Whether dispatch is suspended, either until the next event-loop turn or while the next command waits
-    for migrating or locked keys.
-    """
+    waits: int = 0
+    """The reasons for which the connection waits, one bit for each. `Waits` owns it."""
     covered_reads: int = 0
     """The number of reads at the head of `queue` that may skip the ReadIndex round once nothing is
     outstanding, because the write or read before them has shown that the local replica is recent enough.
@@ -241,7 +239,7 @@ class Connection(msgspec.Struct, eq=False):
     """
     on_output: Callable[[], None] | None = None
     """For an internal connection, the callback that consumes `output`. It is called at the end of each turn
-    in which the connection was answered. A client has one during `ClientManager.hold_output`.
+    in which the connection was answered. A client has one during `HELD_OUTPUT`.
     """
     suppressed_replies: int = 0
     """The number of upcoming replies to discard, see CLIENT REPLY."""
@@ -304,7 +302,7 @@ class Connection(msgspec.Struct, eq=False):
             or self.is_uncounted
             or self.is_own
             or self.on_output
-            or self.deferred
+            or self.waits
             or self.input.paused
             or self.closing
             or self.input.final_error is not None
@@ -445,15 +443,6 @@ class Connection(msgspec.Struct, eq=False):
     def run_one_by_one(self, count: int) -> None:
         """Keep the next `count` commands out of combined pipelines."""
         self.one_by_one_until = self.answered_commands + count
-
-    def suspend(self) -> None:
-        """Dispatch nothing until `resume`."""
-        self.deferred, self.is_plain = True, False
-
-    def resume(self) -> bool:
-        """Allow dispatch again, and return whether it was suspended."""
-        was_suspended, self.deferred = self.deferred, False
-        return was_suspended
 
     def on_waited(self) -> None:
         """Record that the current pipeline has been held up; see `has_waited`."""

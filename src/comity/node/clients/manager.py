@@ -18,7 +18,7 @@ from comity.node.clients.command_stats import CommandStats
 from comity.node.clients.connection import IDLE, NO_GROUP, Connection
 from comity.node.clients.delivery import Delivery
 from comity.node.clients.failures import FailureLog
-from comity.node.clients.held_output import MAX_HELD_BYTES, HeldOutput
+from comity.node.clients.held_output import HeldOutput
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.input_room import InputRoom
 from comity.node.clients.monitor import Monitor
@@ -32,6 +32,7 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.session import APPLIED, RetiredReplica
 from comity.node.clients.trace_sampler import TraceSampler
+from comity.node.clients.waits import NEXT_TURN, OUTPUT_ROOM, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
     HELD,
@@ -78,6 +79,7 @@ class ClientManager:
         """The node's configured resource limits."""
         self.failures = FailureLog(context)
         self.stats = CommandStats(context.metrics, command_index, has_key, self.failures)
+        self.waits = Waits(context, self._mark_resumable)
         self.monitor = Monitor(context, self.push)
         self.pause = Pause(context, self._mark_resumable)
         """The state of CLIENT PAUSE."""
@@ -88,7 +90,6 @@ class ClientManager:
         """The connections that may be able to dispatch more commands, or to resume reading."""
         self._deferred: dict[int, Connection] = {}
         """The connections whose dispatch is suspended until the next turn."""
-        self._held_output: dict[Connection, HeldOutput] = {}
         self.cover_epoch = 0
         """Counts the calls of `reset_covered_reads`, which must reach internal connections too."""
         self.read_bytes = 0
@@ -100,12 +101,13 @@ class ClientManager:
         """The (connection number, reply) pairs that bypass `Connection.output`, see `Connection.is_plain`.
         They are sent before that output.
         """
-        self.parked = ParkedClients(context, self._mark_resumable, self._refuse)
+        self.held_output = HeldOutput(self.waits, self._send_first, self.connections_to_flush)
+        self.parked = ParkedClients(context, self.waits, self._refuse)
         """The clients whose next command waits for migrating or locked keys."""
         self.outage = Outage(context, command_index, self._mark_resumable, self.close, has_recovered)
         self.pacing = Pacing(context, self._mark_resumable)
         self.input_room = InputRoom(context, self._mark_resumable)
-        self.output_room = OutputRoom(context, self._mark_resumable)
+        self.output_room = OutputRoom(context, self.waits)
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
         """Whether the previous turn deferred a connection, usually because it reached
@@ -224,58 +226,9 @@ class ClientManager:
 
     def defer(self, connection: Connection) -> None:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
-        connection.suspend()
-        if connection.number not in self.output_room.waiting:
+        if not connection.waits & OUTPUT_ROOM:  # That wait lasts longer, and needs no further turn.
+            self.waits.begin(connection, NEXT_TURN)
             self._deferred[connection.number] = connection
-
-    def hold_output(self, connection: Connection) -> None:
-        """Send nothing to a client until `release_output`, and dispatch none of its commands after this turn.
-
-        Replies and pushes keep their order, and pipelined commands share the wait.
-        """
-        self._hold_of(connection).is_total = True
-
-    def release_output(self, connection: Connection) -> None:
-        """End `hold_output`."""
-        self._hold_of(connection).is_total = False
-        self._send_released(connection)
-
-    def hold_later_output(self, connection: Connection) -> None:
-        """Keep back a client's output from here on, until `release_oldest_hold`. Its commands still run."""
-        held = self._hold_of(connection)
-        held.starts.append(held.sent + len(connection.output))
-
-    def release_oldest_hold(self, connection: Connection) -> None:
-        """End a client's oldest `hold_later_output`."""
-        self._held_output[connection].starts.popleft()
-        self._send_released(connection)
-
-    def _hold_of(self, connection: Connection) -> HeldOutput:
-        held = self._held_output.setdefault(connection, HeldOutput())
-
-        def on_output() -> None:
-            """Keep the output buffered. If dispatch must stop, do not resume it in the next turn."""
-            if held.is_total or connection.deferred or sum(map(len, connection.output)) > MAX_HELD_BYTES:
-                connection.suspend()
-                self._deferred.pop(connection.number, None)
-
-        connection.divert_output(on_output)
-        return held
-
-    def _send_released(self, connection: Connection) -> None:
-        held = self._held_output[connection]
-        if held.is_total:
-            return
-        if held.starts:
-            connection.flush_first(held.starts[0] - held.sent, self.plain_replies)
-            held.sent = held.starts[0]
-            return
-        del self._held_output[connection]
-        connection.divert_output(None)
-        if not connection.closed:
-            connection.resume()
-            self._mark_resumable(connection)
-            connection.schedule_flush(self.connections_to_flush)
 
     def resume_reading(self, connection: Connection) -> None:
         """Tell the I/O driver, in the next turn, to read from a paused connection again."""
@@ -331,6 +284,9 @@ class ClientManager:
             connection.output.append(message)
             connection.schedule_flush(self.connections_to_flush)
 
+    def _send_first(self, connection: Connection, count: int) -> None:
+        connection.flush_first(count, self.plain_replies)
+
     def _mark_resumable(self, connection: Connection) -> None:
         self.resumable[connection.number] = connection
 
@@ -380,7 +336,6 @@ class ClientManager:
         """Requeue a client's only unanswered reads, until there is room for replies of this size."""
         connection.finish(connection.outstanding)
         self._requeue(connection, commands)
-        self._deferred.pop(connection.number, None)
         self.output_room.wait(connection, reply_bytes)
 
     def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
@@ -585,8 +540,7 @@ class ClientManager:
         self._read_budget_exhausted = bool(self._deferred)
         if self._deferred:
             for connection in self._deferred.values():
-                connection.resume()
-            self.resumable.update(self._deferred)
+                self.waits.end(connection, NEXT_TURN)
             self._deferred.clear()
         if self._connections_to_unpause:
             turn.resume, self._connections_to_unpause = self._connections_to_unpause, []

@@ -10,9 +10,10 @@ lasts, and only a part of what remains of it goes to each, so a smaller one stil
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.waits import OUTPUT_ROOM, STOPS_DISPATCH, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, Use
 from comity.node.runtime.timers import TimerId
@@ -32,8 +33,8 @@ TURN_NS = 2 * SECOND_NS
 class OutputRoom:
     """The connections whose reads wait for other clients to take their replies."""
 
-    def __init__(self, context: NodeContext, resume: Callable[[Connection], None]) -> None:
-        self._context, self._resume = context, resume
+    def __init__(self, context: NodeContext, waits: Waits) -> None:
+        self._context, self._waits = context, waits
         self.is_full = False
         """Whether the replies to reads must pass `admits`."""
         self.waiting: dict[int, tuple[Connection, int]] = {}
@@ -95,7 +96,7 @@ class OutputRoom:
 
     def wait(self, connection: Connection, reply_bytes: int) -> None:
         """Suspend a connection until there is room."""
-        connection.suspend()
+        self._waits.begin(connection, OUTPUT_ROOM)
         self.waiting[connection.number] = connection, reply_bytes
         self.is_full = True
         self._timer.advance(self._context.now_ns + POLL_NS)
@@ -137,8 +138,7 @@ class OutputRoom:
             connection, reply_bytes = self.waiting.pop(next(iter(self.waiting)))
             self._called[connection.number] = reply_bytes, now_ns + TURN_NS
             self._free_bytes -= reply_bytes
-            connection.resume()
-            self._resume(connection)
+            self._waits.end(connection, OUTPUT_ROOM)
         self.is_full = bool(self.waiting or self._called) or held.total() > limit
         if not self.is_full:
             self._in_reserve.clear()
@@ -154,5 +154,6 @@ class OutputRoom:
 
 def _expects_replies(connection: Connection) -> bool:
     """Return whether the commands for which a connection has reserved room are running, or about to."""
-    is_ready = connection.queue and connection.position < connection.forecast.end and not connection.deferred
+    is_stopped = connection.waits & STOPS_DISPATCH
+    is_ready = connection.queue and connection.position < connection.forecast.end and not is_stopped
     return bool(connection.outstanding or is_ready)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.waits import PARKED, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
@@ -28,8 +29,7 @@ class ParkedClients:
     """
 
     context: NodeContext
-    resume: Callable[[Connection], None]
-    """Lets a connection continue with its queued commands."""
+    waits: Waits
     refuse: Callable[[Connection, list[bytes], bytes], None]
     """Sends an error in reply to a command that has waited too long."""
     _waiting: dict[int, tuple[Connection, int, int, int]] = field(default_factory=dict)
@@ -50,13 +50,13 @@ class ParkedClients:
             since_ns = now_ns  # The earlier wait was for another command.
         if since_ns <= self.context.deadlines.late_ns():
             del self._waiting[connection.number]
-            connection.resume()
+            self.waits.end(connection, PARKED)
             args = connection.take()
             connection.multi.on_timed_out(args)
             self.refuse(connection, args, PARK_TIMEOUT)
-            self.resume(connection)
+            self.waits.wake(connection)
             return
-        connection.suspend()
+        self.waits.begin(connection, PARKED)
         self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
         self.timer.advance(now_ns + RETRY_NS)
 
@@ -67,10 +67,6 @@ class ParkedClients:
             end_ns = self.context.now_ns + self.context.bounds.request_deadline_ns
             self._waiting[connection.number] = (connection, since_ns, end_ns, connection.answered_commands)
 
-    def forget(self, connection: Connection) -> None:
-        """Keep `retry_all` from resuming a connection that was parked earlier, and now waits otherwise."""
-        self._waiting.pop(connection.number, None)
-
     def parked_since_ns(self, connection: Connection) -> int:
         """Return when the connection's current command was first parked, or 0 if it never was."""
         _, since_ns, _, commands = self._waiting.get(connection.number, (connection, 0, 0, 0))
@@ -80,8 +76,7 @@ class ParkedClients:
         """Let all parked connections retry."""
         self.timer.set(NEVER)
         for number, (connection, _, last_ns, _) in list(self._waiting.items()):
-            parked = connection.resume()
+            parked = connection.waits & PARKED
+            self.waits.end(connection, PARKED)
             if connection.closed or (not parked and self.context.now_ns - last_ns > MAX_GAP_NS):
                 del self._waiting[number]
-            elif parked:
-                self.resume(connection)

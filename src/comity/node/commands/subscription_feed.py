@@ -86,7 +86,7 @@ class SubscriptionFeed:
         if awaited and not connection.closed:
             self._held.append(HeldConfirmation(connection, awaited, now_ns + ACK_TIMEOUT_NS))
             # A client may subscribe again without waiting, and must not miss that channel's messages.
-            self.clients.hold_later_output(connection)
+            self.clients.held_output.hold_later(connection)
             self._timer.advance(now_ns + ACK_TIMEOUT_NS)
         self._refresh_ns = min(self._refresh_ns, now_ns + REFRESH_INTERVAL_NS)
         self._timer.advance(self._refresh_ns)
@@ -147,7 +147,7 @@ class SubscriptionFeed:
                         return
                     stream.is_late = True
             self._held.popleft()
-            self.clients.release_oldest_hold(held.connection)
+            self.clients.held_output.release_oldest(held.connection)
 
     def _on_timer(self) -> None:
         if self.context.now_ns >= self._refresh_ns:

@@ -15,6 +15,7 @@ from typing import cast
 
 from comity.node.clients.command_info import INDEX_CHANGES, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.waits import PARKED
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.internal_requests import submit_empty_read
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
@@ -168,7 +169,7 @@ class CatalogueLease(Commands):
             if error is None or not is_required:
                 connection.finish()
                 if (reply := run()) is None:
-                    if not (connection.outstanding or connection.deferred):
+                    if not (connection.outstanding or connection.waits & PARKED):
                         self.clients.requeue_commands(connection, [])  # It is answered, and may continue.
                     return
                 request.begin(request.mode, NO_GROUP)

@@ -205,11 +205,9 @@ class DestructiveRecorder(Commands):
         def on_result(result: bytes) -> None:
             if result != resp.OK and reply in (output := connection.output):
                 output[len(output) - 1 - output[::-1].index(reply)] = INDEXES_REMAIN
-            lease.after_expiry(self.context.now_ns, partial(clients.release_output, connection))
+            lease.after_expiry(self.context.now_ns, partial(clients.held_output.release_all, connection))
 
-        clients.hold_output(connection)
-        clients.parked.forget(connection)
-        connection.suspend()
+        clients.held_output.hold_all(connection)
         edit = partial(indexes.without_indexes, numbers=numbers)
         self.delay(0, partial(self._edit_until_stored, edit, on_result))  # Once the reply is in the output.
 

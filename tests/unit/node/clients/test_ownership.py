@@ -29,6 +29,7 @@ OWNERS = {
 """The modules that may assign the fields of each part of a connection."""
 FAST_PATH = {("dispatch/direct.py", name) for name in ("last_input_ns", "last_command", "received_bytes")}
 """Statistics for which a call would add to the cost of every SET and GET."""
+WAITS = {("clients/waits.py", name) for name in ("waits", "last_served_ns")}
 QUEUE_MUTATORS = {
     *("append", "appendleft", "extend", "extendleft", "insert"),
     *("pop", "popleft", "remove", "clear", "reverse", "rotate"),
@@ -92,7 +93,7 @@ def forbidden_assignments(module: str, source: str) -> Iterator[str]:
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
             holder = ast.unparse(node.value).rpartition(".")[2]
             if holder in names and node.attr in Connection.__struct_fields__:
-                if (module, node.attr) not in FAST_PATH:
+                if (module, node.attr) not in FAST_PATH | WAITS:
                     yield ast.unparse(node)
             elif (
                 holder in OWNERS
@@ -119,7 +120,7 @@ def test_only_owners_assign_the_state_of_a_connection() -> None:
     "code",
     [
         "request.connection.outstanding -= 1",
-        "client = request.connection\nclient.deferred = True",
+        "client = request.connection\nclient.waits = 0",
         "def f(reader: Connection): reader.mode, x = 1, 2",
         "connection.multi.failed = True",
         "connection.login = None",

@@ -127,7 +127,7 @@ def test_later_subscription_does_not_delay_an_earlier_confirmation(cluster):
 
 
 def test_client_with_much_held_output_starts_no_command(cluster, monkeypatch):
-    monkeypatch.setattr("comity.node.clients.manager.MAX_HELD_BYTES", 10)
+    monkeypatch.setattr("comity.node.clients.held_output.MAX_HELD_BYTES", 10)
     client = subscriber(cluster, 1)
     cluster.cut.add((1, 3))
     client.send("SUBSCRIBE first")

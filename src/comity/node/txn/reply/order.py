@@ -17,6 +17,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
+from comity.node.clients.waits import STOPS_DISPATCH
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import MOVED
@@ -150,7 +151,7 @@ class ReplyOrder(Commands):
         queue, sampler = connection.queue, self.clients.sampler
         info_of = self.admission.command_index.by_spelling.get
         # The dispatcher gets the command whose turn it is to be traced.
-        while queue and sampler.countdown > 1 and not connection.deferred:
+        while queue and sampler.countdown > 1 and not connection.waits & STOPS_DISPATCH:
             args = queue[0]
             info = None if args[0] in _EXEC_SPELLINGS else info_of(args[0])
             if info is None or info.kind == LOCAL or not info.min_args <= len(args) <= info.max_args:

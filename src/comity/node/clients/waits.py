@@ -1,0 +1,77 @@
+"""Why a connection waits: one bit of `Connection.waits` for each reason.
+
+A mechanism begins and ends only its own reason, so none can wake a client that another still holds up. Each
+keeps its own policy for who goes next. The reasons are plain integers, because every dispatch tests them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Flag, auto
+from typing import TYPE_CHECKING
+
+from comity.node.runtime.context import NodeContext
+
+if TYPE_CHECKING:
+    from comity.node.clients.connection import Connection
+
+NEXT_TURN = 1 << 0
+"""This turn has done enough for the client, or has produced enough output. See `ClientManager.defer`."""
+PARKED = 1 << 1
+"""The next command needs keys that are migrating or locked. See `ParkedClients`."""
+HELD_OUTPUT = 1 << 2
+"""A reply must not leave until other nodes know of its effect. See `HeldOutput`."""
+BEHIND_HELD_OUTPUT = 1 << 3
+"""The next command must not start until that reply has left."""
+OUTPUT_ROOM = 1 << 4
+"""The node has no room for a large reply. See `OutputRoom`."""
+
+
+class Effect(Flag):
+    """What a reason means for its connection."""
+
+    NONE = 0
+    NO_DISPATCH = auto()
+    """No queued command starts."""
+
+
+EFFECTS = {
+    NEXT_TURN: Effect.NO_DISPATCH,
+    PARKED: Effect.NO_DISPATCH,
+    HELD_OUTPUT: Effect.NONE,
+    BEHIND_HELD_OUTPUT: Effect.NO_DISPATCH,
+    OUTPUT_ROOM: Effect.NO_DISPATCH,
+}
+
+
+def _reasons_with(effect: Effect) -> int:
+    return sum(reason for reason, effects in EFFECTS.items() if effect in effects)
+
+
+STOPS_DISPATCH = _reasons_with(Effect.NO_DISPATCH)
+
+
+def is_waiting(connection: Connection) -> bool:
+    """Return whether a client waits for the node: for a reply, or for its input to be read or dispatched."""
+    return bool(connection.outstanding or connection.waits)
+
+
+class Waits:
+    """Begins and ends the waits of one node's connections."""
+
+    def __init__(self, context: NodeContext, wake: Callable[[Connection], None]) -> None:
+        self._context = context
+        self.wake = wake
+        """Has `ClientInput.resume` continue with a connection, as far as its remaining reasons allow."""
+
+    def begin(self, connection: Connection, reason: int) -> None:
+        """Make a connection wait. The caller must remember it, and `end` the wait unless it closes."""
+        connection.waits |= reason
+        connection.end_plain()
+
+    def end(self, connection: Connection, reason: int, wakes: bool = True) -> None:
+        """End a wait, if it has begun. Without `wakes`, the caller continues with the connection itself."""
+        if connection.waits & reason:
+            connection.waits &= ~reason
+            if wakes and not connection.closed:
+                self.wake(connection)
