@@ -287,7 +287,6 @@ class Connection(msgspec.Struct, eq=False):
         """
         return self.input.parser.accepts_single and not (
             self.queue
-            or self.held_commands
             or self.multi.commands is not None
             or self.multi.size_bytes
             or self.reply_filter

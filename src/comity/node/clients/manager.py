@@ -81,7 +81,7 @@ class ClientManager:
         self.stats = CommandStats(context.metrics, command_index, has_key, self.failures)
         self.waits = Waits(context, self._mark_resumable)
         self.monitor = Monitor(context, self.push)
-        self.pause = Pause(context, self._mark_resumable)
+        self.pause = Pause(context, self.waits)
         """The state of CLIENT PAUSE."""
         self.rate_limiter = RateLimiter(context, self._end_rate_limit)
         self.connections: dict[int, Connection] = {}
@@ -104,7 +104,7 @@ class ClientManager:
         self.held_output = HeldOutput(self.waits, self._send_first, self.connections_to_flush)
         self.parked = ParkedClients(context, self.waits, self._refuse)
         """The clients whose next command waits for migrating or locked keys."""
-        self.outage = Outage(context, command_index, self._mark_resumable, self.close, has_recovered)
+        self.outage = Outage(context, command_index, self.waits, self.close, has_recovered)
         self.pacing = Pacing(context, self._mark_resumable)
         self.input_room = InputRoom(context, self._mark_resumable)
         self.output_room = OutputRoom(context, self.waits)

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from comity.node.clients.command_info import LOCAL, READ, CommandIndex
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.waits import OUTAGE, Waits
 from comity.node.runtime import errors
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
@@ -66,7 +67,7 @@ class Outage:
 
     context: NodeContext
     command_index: CommandIndex
-    resume: Callable[[Connection], None]
+    waits: Waits
     close: Callable[[Connection], None]
     has_recovered: Callable[[Connection, int], bool]
     """Returns whether the groups of a client's first held command have answered since a given time."""
@@ -80,17 +81,17 @@ class Outage:
 
     def configure(self) -> None:
         """Adopt the setting, and the start of a graceful stop."""
-        self._waits = self.context.settings.text("comity-outage") == "wait"
-        self.is_active = self._waits or self.context.stopping or bool(self._holds)
+        self._is_enabled = self.context.settings.text("comity-outage") == "wait"
+        self.is_active = self._is_enabled or self.context.stopping or bool(self._holds)
 
     def hides(self, connection: Connection, reply: bytes) -> bool:
         """Return whether a client must not get this reply."""
-        is_on = self._waits or self.context.stopping
+        is_on = self._is_enabled or self.context.stopping
         return is_on and is_outage_error(reply) and not connection.needs_outage_errors
 
     def covers(self, request: ClientRequest) -> bool:
         """Return whether `comity-outage wait` applies to all clients of a request."""
-        return self._waits and not any(each.needs_outage_errors for each in request.connection.origins())
+        return self._is_enabled and not any(each.needs_outage_errors for each in request.connection.origins())
 
     def has_lost_client(self, request: ClientRequest) -> bool:
         """Return whether a request that has waited for its group must not run, because a client has left."""
@@ -172,6 +173,7 @@ class Outage:
             hold = self._holds[connection] = _Hold(connection.answered_commands, limit_ns)
         hold.changed_ns = context.now_ns
         connection.hold(commands)
+        self.waits.begin(connection, OUTAGE)
         self._timer.advance(context.now_ns + RETRY_NS)
 
     def _hang_up(self, connection: Connection) -> None:
@@ -188,10 +190,10 @@ class Outage:
             elif now_ns >= hold.limit_ns or not connection.can_outlast_outage():
                 self._hang_up(connection)
             elif not connection.outstanding and (
-                not self._waits or self.has_recovered(connection, hold.changed_ns)
+                not self._is_enabled or self.has_recovered(connection, hold.changed_ns)
             ):
                 hold.changed_ns = now_ns
                 connection.release_held()
-                self.resume(connection)
+                self.waits.end(connection, OUTAGE)
         self._timer.set(now_ns + RETRY_NS if self._holds else NEVER)
         self.configure()

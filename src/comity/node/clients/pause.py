@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from comity.node.clients.command_info import LOCAL, READ, CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.clients.waits import PAUSED, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -18,8 +19,7 @@ class Pause:
     """The state of CLIENT PAUSE on this node, and the connections that it holds."""
 
     context: NodeContext
-    resume: Callable[[Connection], None]
-    """Lets a connection continue with its queued commands."""
+    waits: Waits
     until_ns: int = 0
     """The end of the pause, or 0 if there is none."""
     writes_only: bool = False
@@ -47,6 +47,7 @@ class Pause:
         if self.writes_only and (info.kind == READ or (info.is_search and "readonly" in info.command.flags)):
             return False
         self.paused_connections[connection.number] = connection
+        self.waits.begin(connection, PAUSED)
         return True
 
     def end(self) -> None:
@@ -55,5 +56,4 @@ class Pause:
         self.timer.set(NEVER)
         held, self.paused_connections = self.paused_connections, {}
         for connection in held.values():
-            if not connection.closed:
-                self.resume(connection)
+            self.waits.end(connection, PAUSED)

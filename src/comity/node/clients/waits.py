@@ -25,6 +25,10 @@ BEHIND_HELD_OUTPUT = 1 << 3
 """The next command must not start until that reply has left."""
 OUTPUT_ROOM = 1 << 4
 """The node has no room for a large reply. See `OutputRoom`."""
+PAUSED = 1 << 5
+"""CLIENT PAUSE covers the next command. See `Pause`."""
+OUTAGE = 1 << 6
+"""Commands have failed without effect, and run again when their group is back. See `Outage`."""
 
 
 class Effect(Flag):
@@ -33,6 +37,8 @@ class Effect(Flag):
     NONE = 0
     NO_DISPATCH = auto()
     """No queued command starts."""
+    NO_DEADLINE = auto()
+    """The wait may outlast any request, so a client that has closed its sending side counts as gone."""
 
 
 EFFECTS = {
@@ -41,6 +47,8 @@ EFFECTS = {
     HELD_OUTPUT: Effect.NONE,
     BEHIND_HELD_OUTPUT: Effect.NO_DISPATCH,
     OUTPUT_ROOM: Effect.NO_DISPATCH,
+    PAUSED: Effect.NO_DISPATCH | Effect.NO_DEADLINE,
+    OUTAGE: Effect.NO_DISPATCH | Effect.NO_DEADLINE,
 }
 
 
@@ -49,6 +57,7 @@ def _reasons_with(effect: Effect) -> int:
 
 
 STOPS_DISPATCH = _reasons_with(Effect.NO_DISPATCH)
+HAS_NO_DEADLINE = _reasons_with(Effect.NO_DEADLINE)
 
 
 def is_waiting(connection: Connection) -> bool:
