@@ -9,7 +9,6 @@ from tests.support.waiting import run_until
 
 from comity.formats import resp
 from comity.node.clients.pacing import SLICE_NS
-from comity.node.groups.log import replica
 from comity.node.groups.log.read_slices import SLICES_PER_TURN
 from comity.store.machine import trial_reads
 from comity.store.types.lists import commands as list_commands
@@ -49,8 +48,7 @@ def test_pipeline_keeps_its_order_around_a_long_read(cluster, level):
 
 
 @pytest.mark.slow
-def test_other_clients_write_during_a_full_description_of_a_stream(cluster, monkeypatch):
-    monkeypatch.setattr(replica, "LARGE_STREAM_ELEMENTS", 100)
+def test_other_clients_write_during_a_full_description_of_a_stream(cluster):
     info = ("XINFO", "STREAM", "s", "FULL", "COUNT", 0)
     group = [("XGROUP", "CREATE", "s", "g", 0), ("XREADGROUP", "GROUP", "g", "c", "STREAMS", "s", ">")]
     send(cluster, *[("XADD", "s", n, "f", n) for n in range(1, 200)], *group)
@@ -76,7 +74,6 @@ def test_other_clients_write_during_a_full_description_of_a_stream(cluster, monk
     ],
 )
 def test_long_read_leaves_the_batch_of_its_pipeline(cluster, monkeypatch, read, before, copies):
-    monkeypatch.setattr(replica, "LARGE_STREAM_ELEMENTS", 100)
     send(cluster, *[("XADD", "s", n, "f", n) for n in range(1, 200)])
     after = [("RPUSH", "big", 5), ("XADD", "s", 200, "f", 1), ("LLEN", "big")] * (copies == 1)
     pipeline = [*before, *[read] * copies, *after]

@@ -81,8 +81,8 @@ class CommandInfo:
         """Whether the command may read the keys that match a pattern among its arguments."""
         self.may_store = "stores" in command.flags
         """Whether the command writes only if it has an option such as STORE."""
-        self.may_skip_log = self.may_store or command.name == b"XINFO"
-        """Whether the command goes through the log, except with arguments that make it a plain read."""
+        self.may_skip_log = self.may_store or "timed" in command.flags
+        """Whether the command is dispatched like a write, but may turn out to need only the read path."""
         alone = command.last_key == command.first_key and not (self.may_store or self.reads_patterns)
         self.is_range_command = command.tips == (RANGE_SCAN_TIP,)
         """Whether the command operates on a range of keys."""
@@ -132,7 +132,7 @@ class CommandInfo:
             and self.kind != LOCAL
             and not (self.may_block or self.runs_script or self.may_name_database or self.is_range_command)
             and command.name != b"DUMP"  # It may have to extend the timeouts first.
-            and not self.may_store  # It may turn out to be a read.
+            and (not self.may_skip_log or "fast" in command.flags)  # It may turn out to be a long read.
         )
         """Whether the command starts with a key and needs only its group, as `DirectDispatch` requires."""
 

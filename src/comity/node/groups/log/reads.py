@@ -40,6 +40,8 @@ LATE_READ_NS = 100 * MILLISECOND_NS
 ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS
 ONCE_INDEXED = 1 << 63
 """Stands for the log index of searches that wait until no key's indexing is deferred."""
+FIRST_BARRIER = ONCE_INDEXED + 1
+"""This and later numbers stand for the log indexes of barriers in flight; see `timed_reads`."""
 
 _commands = attrgetter("commands")
 
@@ -448,6 +450,12 @@ class ReadPipeline:
             elif waiting := self._pass_catalogue_reads(index, runs):
                 self.awaiting_apply.append((index, requested_ms, waiting))
 
+    def take_waiting(self, index: int) -> list[ClientRequest]:
+        """Remove and return the reads that wait for exactly this index."""
+        taken = [run for awaited, _, runs in self.awaiting_apply if awaited == index for run in runs]
+        self.awaiting_apply = [each for each in self.awaiting_apply if each[0] != index]
+        return taken
+
     def _pass_catalogue_reads(self, index: int, runs: list[ClientRequest]) -> list[ClientRequest]:
         """Answer the reads that need not wait for the group's indexing, and return the others."""
         if not self.replica.machine.indexes_lag:
@@ -484,8 +492,9 @@ class ReadPipeline:
         """Move the reads that wait for an index back to the next ReadIndex round, because a snapshot has
         replaced the log's history.
         """
-        at, self.awaiting_apply = self.awaiting_apply, []
-        self.awaiting_round[:0] = self.cold.take_all() + [run for _, _, runs in at for run in runs]
+        moved = [run for index, _, runs in self.awaiting_apply if index < FIRST_BARRIER for run in runs]
+        self.awaiting_apply = [each for each in self.awaiting_apply if each[0] >= FIRST_BARRIER]
+        self.awaiting_round[:0] = self.cold.take_all() + moved
 
     # -- timers
 

@@ -6,6 +6,7 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.compat.replies import bulk
 from comity.store.state.context import CommandContext
+from comity.store.types.elements import check_count
 from comity.store.types.large_sort import large_sorted
 from comity.store.types.streams.pel import PendingEntries, in_steps
 from comity.store.types.streams.state import Consumer, Group, format_id, unpack
@@ -15,16 +16,15 @@ from comity.store.values.value import Value
 def idle_ids(ctx: CommandContext, value: Value, group: Group, min_idle_ms: int, count: int) -> list[bytes]:
     """Return up to `count` (-1 for all) pending IDs that are idle and not deleted, the longest idle first."""
     pel = PendingEntries(value, group)
-    places = pel.ids_of_group(
-        ctx,
-    )
-    ctx.charge_visits(len(places))
+    positions = pel.positions(None)
+    ctx.charge_visits(check_count(ctx, len(positions)))
+    times = {
+        place: at_ms for place, (_, at_ms, _) in pel.deliveries(None, positions, ctx.now_ms - min_idle_ms)
+    }
     idle = [
-        (at_ms, place)
-        for some in in_steps(places)
-        for entries in [value.trees[0].lookup(some)]
-        for place, (_, at_ms, _) in pel.records(some).items()
-        if ctx.now_ms - at_ms >= min_idle_ms and place in entries
+        (times[place], place)
+        for some in in_steps(list(times))
+        for place in filter(value.trees[0].lookup(some).__contains__, some)
     ]
     return [place for _, place in large_sorted(idle)[: None if count < 0 else count]]
 

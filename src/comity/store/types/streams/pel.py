@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 
 import msgspec
 
@@ -11,6 +12,7 @@ from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
 from comity.store.types.large_sort import large_sorted
 from comity.store.types.streams.state import LAST_ID, ZERO_ID, Consumer, Group
+from comity.store.values.tree import MIN_BATCH_ENTRIES
 from comity.store.values.value import Value
 
 DeliveryRecord = tuple[int, int, int]
@@ -18,7 +20,11 @@ DeliveryRecord = tuple[int, int, int]
 
 _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder(DeliveryRecord).decode
+_unpack_array = msgspec.msgpack.Decoder(list[DeliveryRecord]).decode
+_delivery_ms = itemgetter(1)
 
+ANY_TIME_MS = 1 << 64
+"""A time that is later than every delivery."""
 STEP_IDS = 4096
 """A long list of IDs is looked up this many at a time."""
 
@@ -31,6 +37,11 @@ def in_steps(places: list[bytes], size: int = 0) -> Iterator[list[bytes]]:
 
 def _prefixed(prefix: bytes, places: list[bytes]) -> list[bytes]:
     return [prefix + place for place in places]
+
+
+def _unpack_all(packed: list[bytes]) -> list[DeliveryRecord]:
+    """Decode records in one call, as the items of a MessagePack array."""
+    return _unpack_array(b"\xdd" + len(packed).to_bytes(4, "big") + b"".join(packed))
 
 
 class PendingEntries:
@@ -49,17 +60,37 @@ class PendingEntries:
         """
         return b"\1" + consumer.to_bytes(8, "big")
 
-    def _ids_between(
-        self, ctx: CommandContext, prefix: bytes, first: bytes, last: bytes, count: int
-    ) -> list[bytes]:
-        start, stop = self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0")
-        if count >= 0:
-            stop = min(stop, start + count)
-        check_count(ctx, stop - start)
-        return [key[len(prefix) :] for key in self.tree.span_keys(start, stop)] if start < stop else []
+    def positions(self, consumer: Consumer | None, first: bytes = ZERO_ID, last: bytes = LAST_ID) -> range:
+        """Return where the tree has the IDs from `first` to `last`, inclusive, of one consumer or of all."""
+        prefix = self.prefix if consumer is None else self._prefix_of(consumer.number)
+        return range(self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0"))
+
+    def deliveries(
+        self, consumer: Consumer | None, positions: range, until_ms: int = ANY_TIME_MS
+    ) -> Iterator[tuple[bytes, DeliveryRecord]]:
+        """Yield the ID and the record of each entry at `positions` whose last delivery is no later than
+        `until_ms`, reading only as far as needed.
+        """
+        skip = len(self.prefix)
+        for keys, packed in (self._owned_spans if consumer else self.tree.spans)(
+            positions.start, positions.stop
+        ):
+            records = _unpack_all(packed)
+            if records and min(map(_delivery_ms, records)) <= until_ms:
+                for key, record in zip(keys, records, strict=True):
+                    if _delivery_ms(record) <= until_ms:
+                        yield key[skip:], record
+
+    def _owned_spans(self, start: int, stop: int) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Like `Tree.spans` in the index by consumer, but with the records that the index by ID has."""
+        prefix, skip, size = self.prefix, len(self.prefix), MIN_BATCH_ENTRIES
+        while start < stop:
+            keys = [prefix + key[skip:] for key in self.tree.span_keys(start, min(stop, start + size))]
+            yield keys, list(map(self.tree.lookup(keys).__getitem__, keys))
+            start, size = start + size, min(2 * size, STEP_IDS)
 
     def __len__(self) -> int:
-        return self.tree.rank(self.prefix + LAST_ID + b"\0") - self.tree.rank(self.prefix)
+        return len(self.positions(None))
 
     def bounds(self) -> tuple[bytes, bytes]:
         """Return the lowest and the highest pending id. The group must have one."""
@@ -68,21 +99,13 @@ class PendingEntries:
 
     def scan(self, consumer: Consumer | None, first: bytes, last: bytes) -> Iterator[bytes]:
         """Yield the pending ids in a range, of one consumer or of all, reading only as far as needed."""
-        prefix = self.prefix if consumer is None else self._prefix_of(consumer.number)
-        start, stop = self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0")
-        for keys, _ in self.tree.spans(start, stop):
-            yield from (key[len(prefix) :] for key in keys)
+        found, skip = self.positions(consumer, first, last), len(self.prefix)
+        for keys, _ in self.tree.spans(found.start, found.stop):
+            yield from (key[skip:] for key in keys)
 
     def count_of(self, consumer: Consumer) -> int:
         """Return the number of entries pending for a consumer."""
-        prefix = self._prefix_of(consumer.number)
-        return self.tree.rank(prefix + LAST_ID + b"\0") - self.tree.rank(prefix)
-
-    def ids_of_group(
-        self, ctx: CommandContext, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1
-    ) -> list[bytes]:
-        """Return up to `count` (-1 for all) of the group's pending IDs from `first` to `last`, inclusive."""
-        return self._ids_between(ctx, self.prefix, first, last, count)
+        return len(self.positions(consumer))
 
     def ids_of_consumer(
         self,
@@ -93,7 +116,9 @@ class PendingEntries:
         count: int = -1,
     ) -> list[bytes]:
         """Return up to `count` (-1 for all) of a consumer's pending IDs from `first` to `last`, inclusive."""
-        return self._ids_between(ctx, self._prefix_of(consumer.number), first, last, count)
+        found, skip = self.positions(consumer, first, last)[: None if count < 0 else count], len(self.prefix)
+        check_count(ctx, len(found))
+        return [key[skip:] for key in self.tree.span_keys(found.start, found.stop)] if found else []
 
     def get(self, place: bytes) -> DeliveryRecord:
         """Return the delivery record of the ID `place`, which must be pending."""

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
-from itertools import groupby
+from itertools import groupby, islice
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -22,10 +21,9 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, check_count
 from comity.store.types.streams.groups import announce_if_new, with_consumer
-from comity.store.types.streams.pel import PendingEntries, in_steps
+from comity.store.types.streams.pel import ANY_TIME_MS, STEP_IDS, PendingEntries
 from comity.store.types.streams.state import (
     ENTRY_REPLY_BYTES,
-    LAST_ID,
     Group,
     StreamMetadata,
     entry_reply,
@@ -46,10 +44,12 @@ MAX_COUNT = ((1 << 63) - 1) // 16
 """The largest COUNT that XAUTOCLAIM accepts."""
 
 
-def _idle_ms(ctx: CommandContext, delivered_ms: int) -> int:
-    """Return the time since a delivery. A restored one is in the future if its server's clock was ahead."""
-    idle_ms = ctx.now_ms - delivered_ms
-    return max(idle_ms, 0) if ctx.format >= WITH_NONNEGATIVE_IDLE_TIMES else idle_ms
+def _idle_until_ms(ctx: CommandContext, min_idle_ms: int) -> int:
+    """Return the time of the latest delivery that is idle. A restored one is in the future if its server's
+    clock was ahead, and then has an idle time of 0.
+    """
+    is_any = min_idle_ms <= 0 and ctx.format >= WITH_NONNEGATIVE_IDLE_TIMES
+    return ANY_TIME_MS if is_any else ctx.now_ms - min_idle_ms
 
 
 def xack(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -91,23 +91,17 @@ def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
     consumer = group.consumers.get(args[at + 3]) if len(args) == at + 4 else None
     if len(args) == at + 4 and consumer is None:
         return array([])
-    places: Iterable[bytes]
-    if idle_ms and ctx.format >= WITH_ENTRY_FORMATS:
-        places = pel.scan(consumer, first, last)
-    elif consumer is None:
-        places = pel.ids_of_group(ctx, first, last, -1 if idle_ms else count)
-    else:
-        places = pel.ids_of_consumer(ctx, consumer, first, last, -1 if idle_ms else count)
+    positions = pel.positions(consumer, first, last)[: None if idle_ms else count]
+    if not idle_ms or ctx.format < WITH_ENTRY_FORMATS:
+        check_count(ctx, len(positions))
+    found = pel.deliveries(consumer, positions[: ctx.max_elements], _idle_until_ms(ctx, idle_ms))
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
-    replies: list[bytes] = []
-    for scanned, place in enumerate(places, start=1):
-        if len(replies) == count:
-            break
-        check_count(ctx, scanned)
-        owner, at_ms, times = pel.get(place)
-        if _idle_ms(ctx, at_ms) >= idle_ms:
-            idle = number(max(0, ctx.now_ms - at_ms))
-            replies.append(array([bulk(format_id(place)), bulk(names[owner]), idle, number(times)]))
+    replies = [
+        array([bulk(format_id(place)), bulk(names[owner]), number(max(0, ctx.now_ms - at_ms)), number(times)])
+        for place, (owner, at_ms, times) in islice(found, count)
+    ]
+    if len(replies) < count and len(positions) > ctx.max_elements:
+        check_count(ctx, len(positions))  # The scan has stopped at the limit.
     return array(replies)
 
 
@@ -181,7 +175,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         if place not in tree:
             pel.acknowledge(place)  # The entry was deleted, so drop it from the PEL.
             continue
-        if (held is None and not forces) or (held is not None and _idle_ms(ctx, held[1]) < min_idle_ms):
+        if (held is None and not forces) or (held is not None and held[1] > _idle_until_ms(ctx, min_idle_ms)):
             continue
         delivered = times if times >= 0 else (forced_count if held is None else held[2]) + (not just_id)
         pel.deliver(place, consumer, when_ms, delivered)
@@ -245,17 +239,15 @@ def _claimable(
     """
     pel, tree = PendingEntries(value, group), value.trees[0]
     found: list[tuple[bytes, bytes | None, int]] = []
-    candidates = pel.ids_of_group(ctx, first, LAST_ID, SCAN_FACTOR * count + 1)
-    ctx.charge_visits(len(candidates))
-    seen = 0
-    for some in in_steps(candidates, count):
-        for place, fields, (_, at_ms, times) in zip(
-            some, fields_of(tree, some), pel.records(some).values(), strict=False
-        ):
+    positions = pel.positions(None, first)[: SCAN_FACTOR * count + 1]
+    ctx.charge_visits(check_count(ctx, len(positions)))
+    candidates, until_ms, seen = pel.deliveries(None, positions), _idle_until_ms(ctx, min_idle_ms), 0
+    while some := dict(islice(candidates, min(count, STEP_IDS))):
+        for (place, (_, at_ms, times)), fields in zip(some.items(), fields_of(tree, list(some)), strict=True):
             if seen == SCAN_FACTOR * count or len(found) == count:
                 return found, format_id(place)
             seen += 1
-            if fields is None or _idle_ms(ctx, at_ms) >= min_idle_ms:
+            if fields is None or at_ms <= until_ms:
                 found.append((place, fields, times))
     return found, b"0-0"
 
@@ -276,13 +268,15 @@ COMMANDS = (
     ),
     command(
         "XCLAIM key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] "
-        "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]", -6, "write fast", xclaim, "stream", "5.0.0",
-        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE_ACCESS,
-        complexity=_PER_ID_COMPLEXITY, tips="nondeterministic_output", min_format=WITH_COLLECTIONS, event="",
+        "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]", -6, "write fast takes_work",
+        xclaim, "stream", "5.0.0", "Transfer idle pending entries to a consumer", key=ONE_KEY,
+        access=UPDATE_ACCESS, complexity=_PER_ID_COMPLEXITY, tips="nondeterministic_output",
+        min_format=WITH_COLLECTIONS, event="",
     ),
     command(
-        "XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]", -6, "write fast",
-        xautoclaim, "stream", "6.2.0", "Scan for idle pending entries and transfer them to a consumer",
+        "XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]", -6,
+        "write fast takes_work", xautoclaim, "stream", "6.2.0",
+        "Scan for idle pending entries and transfer them to a consumer",
         key=ONE_KEY, access=("RW delete",), complexity=_PER_ID_COMPLEXITY, tips="nondeterministic_output",
         min_format=WITH_COLLECTIONS, event="",
     ),

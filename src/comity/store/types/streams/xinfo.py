@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
@@ -10,12 +12,14 @@ from comity.store.compat.arguments import NO_SUCH_KEY, integer, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
+from comity.store.types.elements import check_count
 from comity.store.types.streams.groups import no_group
-from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.streams.pel import DeliveryRecord, PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
     UNKNOWN_READ_COUNT,
     ZERO_ID,
+    Consumer,
     Group,
     StreamMetadata,
     entries_between,
@@ -105,13 +109,18 @@ def _stream_reply(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _full_group_reply(ctx: CommandContext, value: Value, name: bytes, group: Group, count: int) -> bytes:
     pel = PendingEntries(value, group)
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
+
+    def deliveries(consumer: Consumer | None) -> Iterator[tuple[bytes, DeliveryRecord]]:
+        positions = pel.positions(consumer)[: None if count < 0 else count]
+        check_count(ctx, len(positions))
+        return pel.deliveries(consumer, positions)
+
     pending = []
-    for place in pel.ids_of_group(ctx, count=count):
-        owner, at_ms, times = pel.get(place)
+    for place, (owner, at_ms, times) in deliveries(None):
         pending.append(array([bulk(format_id(place)), bulk(names[owner]), number(at_ms), number(times)]))
     consumers = []
     for consumer_name, consumer in sorted(group.consumers.items()):
-        held = [(place, pel.get(place)) for place in pel.ids_of_consumer(ctx, consumer, count=count)]
+        held = deliveries(consumer)
         fields = {
             "name": bulk(consumer_name),
             "seen-time": number(consumer.seen_ms),
@@ -175,11 +184,6 @@ _SUBCOMMANDS = {
     b"GROUPS": (_groups_reply, 3, 3),
     b"CONSUMERS": (_consumers_reply, 4, 4),
 }
-
-
-def is_full_stream_info(args: list[bytes]) -> bool:
-    """Return whether a command is XINFO STREAM with FULL."""
-    return len(args) > 3 and [args[at].upper() for at in (0, 1, 3)] == [b"XINFO", b"STREAM", b"FULL"]
 
 
 def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
