@@ -34,6 +34,7 @@ from comity.node.clients.request import ClientRequest, Executor
 from comity.node.clients.session import APPLIED
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.early_replies import ExecutedCommand
 from comity.node.dispatch.first_format import FirstFormatGate
 from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.scatter_gather import ScatterGather
@@ -114,6 +115,8 @@ class Dispatcher:
         Return None if the queue is empty or its first command has to wait. Invalid and rejected commands are
         answered here.
         """
+        if connection.is_subrequest and self.executors.scatter_gather.stop_if_full(connection):
+            return None
         if connection.covered_reads:
             return None if connection.outstanding else self._dequeue_covered_reads(connection)
         queue = connection.queue
@@ -134,6 +137,8 @@ class Dispatcher:
             if connection.proxied_group == REROUTED:
                 outcome = MOVED
             elif info is None or not info.min_args <= len(args) <= info.max_args:
+                if isinstance(args, ExecutedCommand) and not connection.outstanding:
+                    return self.executors.scatter_gather.parallel_request(connection)
                 outcome = None if connection.outstanding else self._syntax_error(connection, info, args)
             elif error := self._rejection(connection, info, args):
                 outcome = error

@@ -6,13 +6,15 @@ so it is parked and rerouted during a migration like any client's command.
 
 A pipeline of plain commands is split in the same way: in order within each group, and in parallel across
 groups. If it has only reads, and their replies are too large to buffer, the remaining ones are retried one
-group at a time, which lets the client's backpressure take effect. Reads join writes only if they are small.
+group at a time, which lets the client's backpressure take effect. Reads join writes only if they seem small.
+If a pipeline with writes has large replies all the same, its parts stop, and the rest of it is requeued; see
+`comity.node.dispatch.early_replies`.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -28,12 +30,13 @@ from comity.node.clients.pipeline_order import MAX_SERIAL_STEPS, is_unordered
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import LEVELS
 from comity.node.dispatch.admission import Admission, unsupported_level_error
+from comity.node.dispatch.early_replies import EarlyReplies, ExecutedCommand
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.reply_estimate import ReplyEstimate
 from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, Merge, SubRequest
-from comity.node.groups.base import GroupGuarantees, GroupHandle, RemoteGroup
+from comity.node.groups.base import GroupGuarantees, GroupHandle
 from comity.node.groups.internal_requests import anonymous_session, size_of
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
@@ -59,7 +62,7 @@ COMBINED_REPLY_TOO_LARGE = (
     b"-ERR the combined reply of all shards is too large: request fewer keys at a time\r\n"
 )
 RETRY_LATER = b""
-"""The placeholder for the reply to a read that will be retried."""
+"""The placeholder for the reply to a command that will be requeued."""
 
 
 class FanOut(msgspec.Struct, eq=False):
@@ -79,6 +82,8 @@ class FanOut(msgspec.Struct, eq=False):
     """How much of that counts in `ScatterGather.buffered_bytes`."""
     is_discarded: bool = False
     """Whether this read keeps no replies, for lack of room. It runs again once their size is known."""
+    early_replies: dict[int, bytes] = {}
+    """By position in a pipeline, the replies from before it was requeued."""
 
 
 class ScatterGather(GroupHandle):
@@ -109,6 +114,11 @@ class ScatterGather(GroupHandle):
         """The sum of the `ReplyEstimate`s of the running pipelines."""
         self._local_readers: dict[tuple[int, int], Connection] = {}
         """The connections that local reads share, by group number and RESP version."""
+        self.early_replies = EarlyReplies()
+        self._dequeued: dict[ClientRequest, dict[int, bytes]] = {}
+        """The pipelines that are about to be submitted, with their `FanOut.early_replies`."""
+        self._stoppable: dict[Connection, tuple[FanOut, SubRequest]] = {}
+        """The unfinished parts of the pipelines that write."""
         context.memory.track(Use.TRANSIT, lambda: self.buffered_bytes)
 
     def check_command(self, request: ClientRequest, info: CommandInfo, args: list[bytes]) -> bytes | None:
@@ -124,8 +134,8 @@ class ScatterGather(GroupHandle):
         """Split a request and start its parts. If the request is one command and any group would reject its
         part, no part is started.
         """
-        if request.count > 1:
-            self._start(request, None, self._split_pipeline(request))
+        if request in self._dequeued:
+            self._start_pipeline(request, self._dequeued.pop(request))
             return
         connection, info, args = request.connection, request.info, request.commands[0]
         if info.is_range_command:
@@ -143,13 +153,14 @@ class ScatterGather(GroupHandle):
         if rejection := next(filter(None, refusals), None):
             self.clients.answer(connection, rejection, info, args)
             return
-        self._start(request, MERGE_FUNCTION_BY_TIPS[frozenset(info.command.tips)], parts)
+        merge = MERGE_FUNCTION_BY_TIPS[frozenset(info.command.tips)]
+        self._start(FanOut(request, merge, parts, deque(), len(parts)))
 
-    def _start(self, request: ClientRequest, merge: Merge | None, parts: list[SubRequest]) -> None:
+    def _start(self, fan_out: FanOut) -> None:
         """Count the request as outstanding, and start its local reads and up to `MAX_CONCURRENT_PARTS` of its
         other parts.
         """
-        fan_out = FanOut(request, merge, parts, deque(), len(parts))
+        request, parts = fan_out.request, fan_out.parts
         request.connection.add_outstanding(request.mode, self.number, request.count)
         holds_parts = request.mode != READ and request.info.first_key and self.clients.outage.covers(request)
         for part in parts:
@@ -227,13 +238,16 @@ class ScatterGather(GroupHandle):
         estimate = ReplyEstimate(self.context.bounds, self.buffered_bytes + self._expected_bytes)
         routes = self._parallel_routes(connection, estimate)
         leading = list(islice(routes, LOOKAHEAD_COMMANDS))
-        if len({group for _, group in leading}) < 2 or (
-            leading[0][0].kind == READ and connection.serial_reads
+        groups = {group for _, group in leading}
+        if self not in groups and (
+            len(groups) < 2 or (leading[0][0].kind == READ and connection.serial_reads)
         ):
             return None
         leading += routes
-        count, mode = len(leading), READ if all(info.kind == READ for info, _ in leading) else LOG
-        total, commands = len(connection.queue), connection.take_many(count)
+        total, count = len(connection.queue), len(leading)
+        commands = connection.take_many(count)
+        early_replies = self.early_replies.take(connection, commands)
+        mode = READ if not early_replies and all(info.kind == READ for info, _ in leading) else LOG
         self.clients.stats.add_calls(commands, 1)
         request = ClientRequest(
             connection, self, leading[0][0], mode, "", commands, self.context.now_ns, 0, count
@@ -241,6 +255,7 @@ class ScatterGather(GroupHandle):
         request.output_bytes = estimate.total_bytes
         self._expected_bytes += request.output_bytes
         connection.on_dequeued(request, total)
+        self._dequeued[request] = early_replies
         return request
 
     def _parallel_routes(
@@ -249,18 +264,22 @@ class ScatterGather(GroupHandle):
         """Yield the metadata and group of each queued command, while they can run in parallel.
 
         Only linearizable commands on one group qualify, because the weaker levels guarantee an order across
-        keys. Reads and writes are mixed only while `estimate` allows it.
+        keys. Reads and writes are mixed only while `estimate` allows it. An executed command has this
+        executor as its group.
         """
         table, level, queue = (
             self.router.tables[connection.database],
             connection.session.level,
             connection.queue,
         )
-        infos, estimated = [], 0
+        commands, estimated = [], 0
         steps: dict[GroupHandle, int] = {}
         for args in islice(queue, connection.startable(self.context.bounds.batch_commands)):
             info = self.admission.batchable_command(connection, args)
-            if info is None or not info.first_key or info.kind not in (LOG, READ):
+            if info is None and isinstance(args, ExecutedCommand):
+                yield args.info, self
+                continue
+            if info is None or not info.first_key or info.kind not in (LOG, READ) or not table.exists:
                 return
             group = table.route_command(info, args)
             if group.closed_reason or group.frozen or (level or group.level) != LINEARIZABLE:
@@ -269,18 +288,48 @@ class ScatterGather(GroupHandle):
                 steps[group] = steps.get(group, 0) + 1
                 if steps[group] > MAX_SERIAL_STEPS and not is_unordered(connection):
                     return
-            infos.append(info)
-            if estimated or info.kind != infos[0].kind:
-                if not all(estimate.add(table, infos[at], queue[at]) for at in range(estimated, len(infos))):
+            commands.append((info, args))
+            if estimated or info.kind != commands[0][0].kind:
+                if not all(estimate.add(table, *each) for each in commands[estimated:]):
                     return
-                estimated = len(infos)
+                estimated = len(commands)
             yield info, group
 
-    def _split_pipeline(self, request: ClientRequest) -> list[SubRequest]:
-        """Split a pipeline into one sub-request for each group."""
+    def _start_pipeline(self, request: ClientRequest, early_replies: dict[int, bytes]) -> None:
+        parts = self._split_pipeline(request, early_replies)
+        size = sum(map(len, early_replies.values())) + self.early_replies.held_bytes(request.sender)
+        fan_out = FanOut(request, None, parts, deque(), len(parts), size, early_replies=early_replies)
+        if request.mode != READ:
+            self._stoppable.update({part.connection: (fan_out, part) for part in parts})
+        self._start(fan_out)
+        if not parts:
+            self._finish(fan_out)
+
+    def stop_if_full(self, fork: Connection) -> bool:
+        """Return True if a sub-request must start no further command, because its pipeline has too many
+        replies. It then ends as soon as it is idle. The pipeline's first command always runs.
+        """
+        if fork not in self._stoppable or fork.held_commands:
+            return False
+        fan_out, part = self._stoppable[fork]
+        size = fan_out.reply_bytes + sum(map(len, fork.output))
+        is_crowded = size > SMALL_BYTES and self.buffered_bytes > self._repeatable_bytes()
+        is_first = fork.position == part.positions[0] == 0
+        if is_first or not (is_crowded or size >= READ_BYTES_PER_TURN):
+            return False
+        if not fork.outstanding:
+            part.unstarted = fork.take_all()
+            part.count -= len(part.unstarted)
+            self.clients.close(fork)
+        return True
+
+    def _split_pipeline(self, request: ClientRequest, executed: Container[int]) -> list[SubRequest]:
+        """Split a pipeline into one sub-request for each group, without the `executed` positions."""
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
         table, by_name = self.router.tables[request.connection.database], self.admission.command_index.by_name
         for position, args in enumerate(request.commands):
+            if position in executed:
+                continue
             group = table.route_command(by_name[args[0].upper()], args)
             found.setdefault(group.number, (group, []))[1].append(position)
         return [
@@ -363,25 +412,26 @@ class ScatterGather(GroupHandle):
             output += [INDETERMINATE] * (part.count - len(part.replies) - len(output))
         if self._gather(fan_out, part, output):
             part.connection.close_internal()
+            self._stoppable.pop(part.connection, None)
             if part.local_read is None:
                 self._start_next(fan_out)
             self._on_part_finished(fan_out)
 
     def _gather(self, fan_out: FanOut, part: SubRequest, output: list[bytes]) -> bool:
         """Buffer a sub-request's replies within the size limits. Return whether it now has all of them."""
-        bounds, limits = self.context.bounds, self.context.request_limits
-        retry = fan_out.merge is None and fan_out.request.mode == READ
+        if fan_out.merge is None and fan_out.request.mode != READ:  # `stop_if_full` limits these.
+            self._buffer(fan_out, part, output)
+            return len(part.replies) >= part.count
+        bounds, limits, retry = self.context.bounds, self.context.request_limits, fan_out.merge is None
         shared = self._repeatable_bytes() if retry else bounds.waiting_bytes + limits.extra_bytes
-        reply_room = limits.pipeline_reply_room if fan_out.merge is None else limits.reply_room
         for reply in output:
             used = fan_out.reply_bytes
             if used + len(reply) > SMALL_BYTES and fan_out.merge and self._discards(fan_out, len(reply)):
                 fan_out.reply_bytes += len(reply)
                 part.replies.append(RETRY_LATER)
                 continue
-            own = READ_BYTES_PER_TURN - used if retry else reply_room(used)
-            is_reserved = fan_out.request.output_bytes and not retry and self._is_remote_read(fan_out, part)
-            room = own if is_reserved else min(own, shared - self.buffered_bytes)
+            own = READ_BYTES_PER_TURN - used if retry else limits.reply_room(used)
+            room = min(own, shared - self.buffered_bytes)
             if retry and (len(reply) > room or reply == TOO_LARGE):
                 self._abandon_reads(fan_out)
                 return False
@@ -390,12 +440,15 @@ class ScatterGather(GroupHandle):
                 if len(reply) <= room
                 else (COMBINED_REPLY_TOO_LARGE if fan_out.request.mode == READ else REPLY_DROPPED)
             )
-            fan_out.reply_bytes += len(kept)
-            if not is_reserved:
-                fan_out.shared_bytes += len(kept)
-                self.buffered_bytes += len(kept)
-            part.replies.append(kept)
+            self._buffer(fan_out, part, [kept])
         return len(part.replies) >= part.count
+
+    def _buffer(self, fan_out: FanOut, part: SubRequest, replies: list[bytes]) -> None:
+        size = sum(map(len, replies))
+        fan_out.reply_bytes += size
+        fan_out.shared_bytes += size
+        self.buffered_bytes += size
+        part.replies += replies
 
     def _discards(self, fan_out: FanOut, reply_bytes: int) -> bool:
         """Return whether a large read has to wait, because other requests fill the buffer."""
@@ -419,15 +472,6 @@ class ScatterGather(GroupHandle):
         """Return the room of the reads that can run again. They leave the rest to replies that cannot."""
         return min(self.context.bounds.waiting_bytes, self.context.memory.share(Use.TRANSIT) // 2) // 2
 
-    def _is_remote_read(self, fan_out: FanOut, part: SubRequest) -> bool:
-        """Return whether the next reply of a pipeline's part is that of a read at another node. Among writes
-        it cannot be repeated, and its size was unknown, so `ReplyEstimate` limits the number of such reads.
-        """
-        if fan_out.merge is not None or not isinstance(part.group, RemoteGroup):
-            return False
-        name = fan_out.request.commands[part.positions[len(part.replies)]][0]
-        return self.admission.command_index.by_name[name.upper()].kind == READ
-
     def _on_part_finished(self, fan_out: FanOut) -> None:
         fan_out.unfinished_parts -= 1
         if not fan_out.unfinished_parts:
@@ -445,16 +489,16 @@ class ScatterGather(GroupHandle):
         self._finish(fan_out)
 
     def _finish_pipeline(self, fan_out: FanOut) -> None:
-        """Deliver a pipeline's replies up to the first abandoned read, and requeue the rest."""
+        """Deliver a pipeline's replies up to the first missing one, and requeue the rest."""
         request = fan_out.request
         self._expected_bytes -= request.output_bytes
-        found = {
-            position: reply
-            for part in fan_out.parts
-            for position, reply in zip(part.positions, part.replies, strict=True)
-        }
-        replies = [found[position] for position in range(request.count)]
-        if RETRY_LATER in replies:
+        found = fan_out.early_replies
+        for part in fan_out.parts:
+            found.update(zip(part.positions[: part.count], part.replies, strict=True))
+        replies = [found.get(position, RETRY_LATER) for position in range(request.count)]
+        if len(found) < request.count:
+            self._requeue_stopped(fan_out, replies)
+        elif RETRY_LATER in replies:
             answered = replies.index(RETRY_LATER)
             retry, request.commands = request.commands[answered:], request.commands[:answered]
             request.count = answered
@@ -462,6 +506,28 @@ class ScatterGather(GroupHandle):
             request.connection.read_serially()
         if request.count:
             self.clients.deliver([request], replies[: request.count])
+
+    def _requeue_stopped(self, fan_out: FanOut, replies: list[bytes]) -> None:
+        """Shorten a pipeline to the commands before the first that `stop_if_full` has left unstarted."""
+        request, by_name = fan_out.request, self.admission.command_index.by_name
+        answered = request.count = replies.index(RETRY_LATER)
+        rest, request.commands = request.commands[answered:], request.commands[:answered]
+        uncertain: list[list[bytes]] = []
+        for part in fan_out.parts:
+            # A write that was sent once may have gained a request ID, which its retry needs.
+            for position, args in zip(part.positions[part.count :], part.unstarted, strict=True):
+                rest[position - answered] = args
+            uncertain += filter(part.connection.may_have_executed, part.unstarted)
+        request.connection.enqueue((), size_of(rest))
+        self.clients.requeue_rest(request, rest)
+        if uncertain:
+            request.mark_maybe_executed(uncertain)
+        executed = {
+            at: ExecutedCommand(by_name[args[0].upper()], args, reply)
+            for at, (args, reply) in enumerate(zip(rest, replies[answered:], strict=True))
+            if reply != RETRY_LATER
+        }
+        self.early_replies.keep(request.connection, executed)
 
     def _finish(self, fan_out: FanOut) -> None:
         """Merge and deliver the replies of all sub-requests."""

@@ -51,6 +51,8 @@ class SubRequest(msgspec.Struct, eq=False):
     """The command, if it goes straight to a local replica's next ReadIndex round. `connection` is then shared
     with other requests, and the part does not count towards the limit on concurrent parts.
     """
+    unstarted: list[list[bytes]] = []
+    """The last commands of a pipeline's part that has stopped. `count` leaves them out."""
 
 
 Merge = Callable[[list[bytes], list[SubRequest], KeyRouter], bytes]
