@@ -83,6 +83,7 @@ from comity.node.dispatch.proxy_server import ProxyServer
 from comity.node.dispatch.recovery import Recovery
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.tracking import TrackingTable
+from comity.node.dispatch.worker_grace import WorkerGrace
 from comity.node.feed.readers import FeedReaders
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
@@ -573,6 +574,13 @@ class Components:
         gate = FirstFormatGate(self.admission, self.router, is_negotiated, starts_empty, is_joining)
         dispatcher = Dispatcher(self.admission, self.router, executors, gate)
         blocked = self.blocked_clients.waiters, self.feed_readers.readers
+        self.worker_grace = WorkerGrace(
+            self.context,
+            self.clients,
+            self.blocked_clients,
+            self.feed_readers.readers,
+            self.scripts.takes_work,
+        )
         self.client_input = ClientInput(
             self.context,
             self.clients,
@@ -581,6 +589,7 @@ class Components:
             self.traffic,
             blocked,
             self.direct_transactions.submit,
+            self.worker_grace,
         )
         proxy_server = ProxyServer(
             *self._common_arguments, self.client_input.dispatch, self.client_input.direct, self.peers

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 
 from comity.node import Host, Job, Turn, WalWrite
 from comity.node.control.disk_stalls import DiskWork
+from comity.node.dispatch.worker_grace import MAX_GRACE_NS
 from comity.node.fast_path import StepOutput
 from comity.node.runtime.request_memory import Use
 from comity.node.runtime.turn import LongTask, ReadTask
@@ -24,6 +26,7 @@ from comity.server.tls import Tls
 from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, NoFiles, WalFiles
 from comity.server.watchdog import DiskWatchdog
 from comity.system.elapsed import elapsed_ns
+from comity.units import SECOND_NS
 
 FULL_DISK_RETRY_S = 1.0
 ENGINE_WRITE_BYTES = 1 << 20
@@ -31,6 +34,8 @@ ENGINE_WRITE_BYTES = 1 << 20
 counts as a large write, so the engine never gets the last part of the ballast, which is kept for votes and
 startup.
 """
+WORKER_GRACE_SHARE = 0.4
+"""The part of the time limit of a graceful stop that `WorkerGrace` may use."""
 WORKER_STOP_S = 5.0
 SPACE_CHECK_BYTES = 256 << 10
 """Free and preallocated disk space are checked each time the WAL has grown by this much. They are also
@@ -332,9 +337,9 @@ class AsyncioDriver(HostLoop):
 
     # -- shutdown
 
-    def stop(self) -> None:
-        """Begin a graceful stop; `ended` is set when it is done."""
-        self.deliver(self.host.stop)
+    def stop(self, timeout_s: float = math.inf) -> None:
+        """Begin a graceful stop that should fit into `timeout_s`; `ended` is set when it is done."""
+        self.deliver(self.host.stop, int(min(MAX_GRACE_NS, WORKER_GRACE_SHARE * timeout_s * SECOND_NS)))
 
     async def close(self) -> None:
         """Close all sockets and stop all threads, briefly flushing pending replies."""

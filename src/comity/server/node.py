@@ -450,7 +450,7 @@ class Node:
     async def stop(self) -> None:
         """Shut down gracefully within `stop_timeout_s`: transfer leadership and make the state durable."""
         assert self.driver is not None
-        self.driver.stop()
+        self.driver.stop(self.settings.stop_timeout_s)
         try:
             await asyncio.wait_for(self.driver.ended.wait(), self.settings.stop_timeout_s)
         except TimeoutError:

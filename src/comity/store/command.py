@@ -86,6 +86,7 @@ class Command:
     - "no_acl_lease": it is answered even if the node cannot confirm that its ACLs are current. It must
       then change nothing and reveal no data.
     - "removes": it only removes data, so it is accepted while the disk is full.
+    - "takes_work": it may give a job to a worker, so a stopping node withholds it.
     - "basic": without options, every leaderless mode supports it.
     - "per_key": a leaderless mode may split it into one operation per key.
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.waits import is_waiting
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import STOPPING
 from comity.replica import NEVER
@@ -26,7 +27,7 @@ RECENT_INPUT_NS = 50 * MILLISECOND_NS
 
 @dataclass(eq=False)
 class ClientDrain:
-    """The first phase of a graceful shutdown. It ends by setting `NodeContext.drained`."""
+    """The phase of a graceful shutdown after `WorkerGrace`. It ends by setting `NodeContext.drained`."""
 
     context: NodeContext
     clients: ClientManager
@@ -39,6 +40,7 @@ class ClientDrain:
     def begin(self) -> None:
         """Start closing the client connections, each as soon as it has no unanswered command."""
         self._began_ns = self.context.now_ns
+        self.context.closes_clients = True
         self.clients.outage.configure()
         self.tick()
 
@@ -54,7 +56,7 @@ class ClientDrain:
             if not connection.address:  # An in-process client has no other node to reconnect to.
                 continue
             has_input = connection.queue or connection.input.partial_bytes or connection.input.paused
-            if not connection.closing and (is_late or not (connection.outstanding or has_input)):
+            if not connection.closing and (is_late or not (is_waiting(connection) or has_input)):
                 self.clients.close(connection)
             if is_late and connection.outstanding:
                 self.unblock(connection.number, STOPPING)

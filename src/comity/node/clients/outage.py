@@ -82,11 +82,11 @@ class Outage:
     def configure(self) -> None:
         """Adopt the setting, and the start of a graceful stop."""
         self._is_enabled = self.context.settings.text("comity-outage") == "wait"
-        self.is_active = self._is_enabled or self.context.stopping or bool(self._holds)
+        self.is_active = self._is_enabled or self.context.closes_clients or bool(self._holds)
 
     def hides(self, connection: Connection, reply: bytes) -> bool:
         """Return whether a client must not get this reply."""
-        is_on = self._is_enabled or self.context.stopping
+        is_on = self._is_enabled or self.context.closes_clients
         return is_on and is_outage_error(reply) and not connection.needs_outage_errors
 
     def covers(self, request: ClientRequest) -> bool:
@@ -165,7 +165,7 @@ class Outage:
 
     def _hold(self, connection: Connection, commands: list[list[bytes]], arrived_ns: int) -> None:
         context, hold = self.context, self._holds.get(connection)
-        if context.stopping or connection.closing or not connection.can_outlast_outage():
+        if context.closes_clients or connection.closing or not connection.can_outlast_outage():
             self._hang_up(connection)
             return
         if hold is None or hold.answered_commands != connection.answered_commands:

@@ -77,6 +77,7 @@ from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command_table import keys_of
 from comity.store.errors import CommandError
 from comity.store.sessions.tickets import FENCED
+from comity.store.work_commands import WORK_LABELS
 from comity.units import MILLISECOND_NS
 
 RETRY_MIN_NS = 2 * MILLISECOND_NS
@@ -92,6 +93,11 @@ _STREAM_ID = re.compile(rb"\d+-\d+")
 
 Finish = Callable[[list[bytes]], list[bytes] | None]
 """See `ClientRequest.finish`."""
+
+
+def _is_worker(waiter: Waiter) -> bool:
+    """Return whether a client from another process waits for a job."""
+    return waiter.request.info.name in WORK_LABELS and bool(waiter.request.connection.address)
 
 
 @dataclass(eq=False)
@@ -348,6 +354,8 @@ class BlockedClients(Commands):
             return self._keep_waiting(waiter, reply)
         if reply in NULL_REPLIES or reply in (HELD, MOVED):
             return self._keep_waiting(waiter, reply)
+        if _is_worker(waiter):
+            self.context.work_taken_ns = self.context.now_ns
         self._finish(waiter)
         return replies
 
@@ -817,8 +825,8 @@ class BlockedClients(Commands):
         )
 
     def _retry(self, waiter: Waiter, filled: bytes | None = None) -> None:
-        """Make another attempt, unless one is in flight or the wait is over."""
-        if not (waiter.in_flight or waiter.finished):
+        """Make another attempt, unless one is in flight, the wait is over, or the node withholds work."""
+        if not (waiter.in_flight or waiter.finished or (self.context.stopping and _is_worker(waiter))):
             self._attempt(waiter, filled)
 
     def check(self) -> None:

@@ -26,6 +26,7 @@ from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.replica import LINEARIZABLE
+from comity.store.work_commands import WORK_LABELS
 
 Declined = list[tuple[int, list[bytes] | None]]
 """The connections whose input takes the general path, each with its command if that is already parsed."""
@@ -70,6 +71,7 @@ class DirectDispatch:
         if (
             clients.pause.until_ns
             or clients.rate_limiter.has_rate_limits
+            or self.context.stopping
             or clients.read_bytes >= READ_BYTES_PER_TURN
             or index.format != self.context.format
         ):
@@ -244,6 +246,8 @@ class DirectDispatch:
             requests.append(ClientRequest(connection, group, info, kind, level, [args], now_ns, size))
         if not requests:
             return
+        if name in WORK_LABELS:
+            self.context.work_taken_ns = now_ns
         count, sampler = len(requests), clients.sampler
         info.calls += count
         if count < sampler.countdown:

@@ -160,6 +160,8 @@ class Program(NamedTuple):
     """Whether it declares its flags, in which case they are checked before it starts."""
     has_own_variables: bool = False
     """Whether the function runs in a new copy of its library, which is dropped afterwards."""
+    takes_work: bool = False
+    """Whether its source names a command with that flag."""
 
 
 class LoadedLibrary(NamedTuple):

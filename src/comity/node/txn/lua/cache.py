@@ -13,6 +13,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.store.compat import replies
 from comity.store.scripts.lua import SCRIPT_OVERHEAD_BYTES, Lua, Program, ScriptError, flags_of, sha_of
+from comity.store.work_commands import names_work_command
 
 MAX_SCRIPT_BYTES = 1 << 20
 MAX_EXCHANGED_SCRIPTS, MAX_EXCHANGED_BYTES = 5000, 8 << 20
@@ -54,7 +55,13 @@ class ScriptCache:
         self._cached_bytes += len(text) + SCRIPT_OVERHEAD_BYTES
         if self._cached_bytes > (limit := self.context.bounds.script_cache_bytes):
             self._evict(limit - limit // 8)
-        self.programs[sha] = Program(sha, text, flags=flags or (), declares_flags=flags is not None)
+        self.programs[sha] = Program(
+            sha,
+            text,
+            flags=flags or (),
+            declares_flags=flags is not None,
+            takes_work=names_work_command(text),
+        )
 
     def _evict(self, target_bytes: int) -> None:
         for sha in sorted(self.programs, key=self.named.__contains__):

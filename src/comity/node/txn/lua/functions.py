@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from comity.node.runtime.context import NodeContext
 from comity.store.scripts.libraries import Library
 from comity.store.scripts.lua import Lua, Program, ScriptError
+from comity.store.work_commands import names_work_command
 
 
 @dataclass(eq=False)
@@ -41,7 +42,14 @@ class FunctionLibraries:
                         loaded if loaded and loaded.code == code else self._load(name, code)
                     )
                 self._programs = {
-                    name.encode().lower(): Program(name.encode(), library.code, True, function.flags, True)
+                    name.encode().lower(): Program(
+                        name.encode(),
+                        library.code,
+                        True,
+                        function.flags,
+                        True,
+                        takes_work=names_work_command(library.code),
+                    )
                     for library in reversed(self._libraries.values())
                     for name, function in library.functions.items()
                 }

@@ -152,7 +152,7 @@ class LongScripts:
 
     def _run_slice(self, script: LongScript) -> None:
         context = self.context
-        script.interruption = script.interruption or (STOPPING if context.stopping else script.check())
+        script.interruption = script.interruption or (STOPPING if context.closes_clients else script.check())
         if script.lua is None:
             script.lua, script.start_ns = new_interpreter(context, LONG_SCRIPT_LIMITS), context.now_ns
             script.lua.timeout_ms = context.settings.number("comity-script-milliseconds")

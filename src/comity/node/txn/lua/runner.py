@@ -54,6 +54,7 @@ from comity.store.script_forms import Reply
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Call, Program, ScriptError
 from comity.store.scripts.overlay import LACKS_DATA, OUTGROWN, Overlay
+from comity.store.work_commands import names_work_command
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 QUEUED_COMMAND_WORK = 2000
@@ -147,6 +148,16 @@ class ScriptRunner(Commands):
         """Return whether a command names a script that is not in this node's cache."""
         return args[0].upper() in _SHA_COMMANDS and args[1].lower() not in self.cache.programs
 
+    def takes_work(self, args: list[bytes]) -> bool:
+        """Return whether a command with arguments runs a script that may give its client a job."""
+        name = args[0].upper()
+        if name not in (b"EVALSHA", b"FCALL"):
+            return name == b"EVAL" and names_work_command(args[1])
+        program = (
+            self.functions.find(args[1]) if name == b"FCALL" else self.cache.programs.get(args[1].lower())
+        )
+        return program is not None and program.takes_work
+
     def parse_call(self, args: list[bytes]) -> ScriptCall:
         """Parse a script command and look up its script or function. Raises `ScriptError`."""
         name, function = args[0].upper(), None
@@ -174,6 +185,8 @@ class ScriptRunner(Commands):
         if read_only and program.declares_flags and "no-writes" not in program.flags:
             raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
         read_only = read_only or "no-writes" in program.flags
+        if program.takes_work and not self.context.stopping:
+            self.context.work_taken_ns = self.context.now_ns
         return ScriptCall(program, args[3 : 3 + count], args[3 + count :], read_only, args)
 
     def declares_growth(self, args: list[bytes]) -> bool:

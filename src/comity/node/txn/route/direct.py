@@ -32,6 +32,7 @@ from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import QueuedCommands
 from comity.replica import LINEARIZABLE
 from comity.store.commands.transactions import encode_exec
+from comity.store.work_commands import WORK_LABELS
 
 _Alike = tuple[int, int, tuple[bytes, ...], tuple[int, ...]]
 """What transactions share if they are checked together: the database, the RESP version, and the name and the
@@ -40,6 +41,7 @@ argument count of each command.
 _Arrival = tuple[Connection, list[list[bytes]], int]
 """The commands of a transaction, with its connection and its size in bytes."""
 _name, _size, _is_direct = itemgetter(0), itemgetter(2), attrgetter("is_direct")
+_label = attrgetter("label")
 
 
 @dataclass(eq=False)
@@ -135,6 +137,8 @@ class DirectTransactions(Stage):
         may_need_room = self.context.memory.has_large_data and any(
             map(may_return_values, infos, map(len, arrivals[0][1]))
         )
+        if not WORK_LABELS.isdisjoint(map(_label, infos)):
+            self.context.work_taken_ns = now_ns
         publishes, requests = not all(map(_is_direct, infos)), []
         for connection, commands, size in arrivals:
             queued = [*zip(infos, commands, strict=True)]

@@ -38,6 +38,8 @@ class ScriptRouter(Stage):
         """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
         connection, info, args = request.connection, request.info, request.commands[0]
         if self.runner.awaits_lease(args):
+            if connection.address and self.runner.takes_work(args):  # A stop may begin during the wait.
+                self.context.work_taken_ns = self.context.now_ns
             self.runner.lease.defer(connection, info, args, partial(self._start, request), is_required=True)
         elif self.runner.lacks_script(args) and self.runner.peers.up:
             # Another node may have acknowledged SCRIPT LOAD. A round trip lets its copy arrive.

@@ -114,8 +114,8 @@ COMMANDS = (
         summary="Insert values into JSON arrays", access=INSERT_ACCESS,
     ),
     json_command(
-        "JSON.ARRPOP key [FORMAT {STRINGS|EXPAND1|EXPAND}] [path [index]]", -2, REMOVES, arrpop,
-        summary="Remove and return an element of JSON arrays", access=("RW access delete",),
+        "JSON.ARRPOP key [FORMAT {STRINGS|EXPAND1|EXPAND}] [path [index]]", -2, f"{REMOVES} takes_work",
+        arrpop, summary="Remove and return an element of JSON arrays", access=("RW access delete",),
     ),
     json_command(
         "JSON.ARRTRIM key path start stop", 5, REMOVES, arrtrim,

@@ -28,25 +28,27 @@ _POP_ACCESS = ("RW access delete",)
 _MOVE_ACCESS = ("RW access delete", "RW insert")
 COMMANDS = (
     *(command(
-        f"B{name} key... timeout", -3, "write blocking removes", partial(_pop, left=name == "LPOP"), "list",
-        "2.0.0", f"Blocking variant of {name}", key=(1, -2, 1), access=_POP_ACCESS, timeout_at=-1,
-        complexity="O(N) in the number of keys", min_format=WITH_COLLECTIONS, event=name.lower(),
+        f"B{name} key... timeout", -3, "write blocking removes takes_work",
+        partial(_pop, left=name == "LPOP"), "list", "2.0.0", f"Blocking variant of {name}", key=(1, -2, 1),
+        access=_POP_ACCESS, timeout_at=-1, complexity="O(N) in the number of keys",
+        min_format=WITH_COLLECTIONS, event=name.lower(),
     ) for name in ("LPOP", "RPOP")),
     command(
-        "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking",
+        "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking takes_work",
         blocking(lists.lmove, -1), "list", "6.2.0", "Blocking variant of LMOVE", key=(1, 2, 1),
         access=_MOVE_ACCESS, timeout_at=-1, min_format=WITH_COLLECTIONS, event=lmove_events,
     ),
     command(
-        "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", blocking(lists.rpoplpush, -1),
-        "list", "2.2.0", "Blocking variant of RPOPLPUSH", key=(1, 2, 1), access=_MOVE_ACCESS, timeout_at=-1,
-        min_format=WITH_COLLECTIONS, event=move_events("rpop", "lpush"),
+        "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking takes_work",
+        blocking(lists.rpoplpush, -1), "list", "2.2.0", "Blocking variant of RPOPLPUSH", key=(1, 2, 1),
+        access=_MOVE_ACCESS, timeout_at=-1, min_format=WITH_COLLECTIONS, event=move_events("rpop", "lpush"),
     ),
     command(
-        "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys removes",
-        blocking(lists.lmpop, 1), "list", "7.0.0", "Blocking variant of LMPOP", numkeys_at=2,
-        access=_POP_ACCESS, complexity="O(N+M), N keys and M elements", timeout_at=1,
-        min_format=WITH_COLLECTIONS, event=mpop_events,
+        "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5,
+        "write blocking movablekeys removes takes_work", blocking(lists.lmpop, 1), "list", "7.0.0",
+        "Blocking variant of LMPOP", numkeys_at=2, access=_POP_ACCESS,
+        complexity="O(N+M), N keys and M elements", timeout_at=1, min_format=WITH_COLLECTIONS,
+        event=mpop_events,
     ),
 )
 # fmt: on

@@ -408,9 +408,10 @@ COMMANDS = (
         complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, event=name.lower(),
     ) for name, verb in (("LPUSH", "Prepend"), ("RPUSH", "Append"))),
     *(command(
-        f"{side}POP key [count]", -2, "write fast removes", partial(_pop_command, side == "L"), "list",
-        "1.0.0", f"Remove and return the {end} elements of a list", key=ONE_KEY, access=("RW access delete",),
-        complexity="O(N) in the count", min_format=WITH_COLLECTIONS, script=script,
+        f"{side}POP key [count]", -2, "write fast removes takes_work", partial(_pop_command, side == "L"),
+        "list", "1.0.0", f"Remove and return the {end} elements of a list", key=ONE_KEY,
+        access=("RW access delete",), complexity="O(N) in the count", min_format=WITH_COLLECTIONS,
+        script=script,
     ) for side, end, script in (("L", "first", drafts.LPOP), ("R", "last", drafts.RPOP))),
     command(
         "LLEN key", 2, "readonly fast", llen, "list", "1.0.0", "Count the elements of a list", key=ONE_KEY,
@@ -453,21 +454,22 @@ COMMANDS = (
         complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST, min_format=WITH_COLLECTIONS,
     ),
     command(
-        "LMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT}", 5, "write denyoom", lmove, "list", "6.2.0",
-        "Pop an element from one list and push it to another", key=TWO_KEYS,
+        "LMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT}", 5, "write denyoom takes_work", lmove, "list",
+        "6.2.0", "Pop an element from one list and push it to another", key=TWO_KEYS,
         access=("RW access delete", "RW insert"), min_format=WITH_COLLECTIONS, event=lmove_events,
         script=drafts.LMOVE,
     ),
     command(
-        "RPOPLPUSH source destination", 3, "write denyoom", rpoplpush, "list", "1.2.0",
+        "RPOPLPUSH source destination", 3, "write denyoom takes_work", rpoplpush, "list", "1.2.0",
         "Move the last element of a list to the beginning of another", key=TWO_KEYS,
         access=("RW access delete", "RW insert"), min_format=WITH_COLLECTIONS,
         event=move_events("rpop", "lpush"), script=drafts.RPOPLPUSH,
     ),
     command(
-        "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys removes", lmpop, "list",
-        "7.0.0", "Pop elements from the first non-empty list", numkeys_at=1, access=("RW access delete",),
-        complexity="O(N+M), N keys and M elements", min_format=WITH_COLLECTIONS, event=mpop_events,
+        "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys removes takes_work", lmpop,
+        "list", "7.0.0", "Pop elements from the first non-empty list", numkeys_at=1,
+        access=("RW access delete",), complexity="O(N+M), N keys and M elements", min_format=WITH_COLLECTIONS,
+        event=mpop_events,
     ),
 )
 # fmt: on

@@ -327,13 +327,13 @@ COMMANDS = (
         tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SPOP key [count]", -2, "write fast removes", spop, "set", "1.0.0",
+        "SPOP key [count]", -2, "write fast removes takes_work", spop, "set", "1.0.0",
         "Remove and return random members of a set", key=ONE_KEY, access=("RW access delete",),
         complexity="O(N) in the count", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
         script=drafts.SPOP,
     ),
     command(
-        "SMOVE source destination member", 4, "write fast", smove, "set", "1.0.0",
+        "SMOVE source destination member", 4, "write fast takes_work", smove, "set", "1.0.0",
         "Move a member from one set to another", key=TWO_KEYS, access=("RW access delete", "RW insert"),
         min_format=WITH_COLLECTIONS, event=move_events("srem", "sadd"),
     ),

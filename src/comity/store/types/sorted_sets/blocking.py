@@ -29,16 +29,17 @@ def _pop(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
 _POP_ACCESS = ("RW access delete",)
 COMMANDS = (
     *(command(
-        f"B{name} key... timeout", -3, "write fast blocking removes", partial(_pop, lowest=name == "ZPOPMIN"),
-        "sorted-set", "5.0.0", f"Blocking variant of {name}", key=(1, -2, 1), access=_POP_ACCESS,
-        complexity="O(log N) in the size of the set", timeout_at=-1, min_format=WITH_COLLECTIONS,
-        event=name.lower(),
+        f"B{name} key... timeout", -3, "write fast blocking removes takes_work",
+        partial(_pop, lowest=name == "ZPOPMIN"), "sorted-set", "5.0.0", f"Blocking variant of {name}",
+        key=(1, -2, 1), access=_POP_ACCESS, complexity="O(log N) in the size of the set", timeout_at=-1,
+        min_format=WITH_COLLECTIONS, event=name.lower(),
     ) for name in ("ZPOPMIN", "ZPOPMAX")),
     command(
-        "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys removes",
-        blocking(changes.zmpop, 1), "sorted-set", "7.0.0", "Blocking variant of ZMPOP", numkeys_at=2,
-        access=_POP_ACCESS, complexity="O(K + M log N), K keys and M members", timeout_at=1,
-        min_format=WITH_COLLECTIONS, event=mpop_events,
+        "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5,
+        "write blocking movablekeys removes takes_work", blocking(changes.zmpop, 1), "sorted-set", "7.0.0",
+        "Blocking variant of ZMPOP", numkeys_at=2, access=_POP_ACCESS,
+        complexity="O(K + M log N), K keys and M members", timeout_at=1, min_format=WITH_COLLECTIONS,
+        event=mpop_events,
     ),
 )
 # fmt: on

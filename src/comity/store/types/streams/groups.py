@@ -339,8 +339,8 @@ COMMANDS = (
     ),
     command(
         "XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] "
-        "STREAMS key... id...", -7, "write blocking movablekeys streams", xreadgroup, "stream", "5.0.0",
-        "Read entries as a consumer in a group", key=(1, -1, 1), access=READ_ACCESS,
+        "STREAMS key... id...", -7, "write blocking movablekeys streams takes_work", xreadgroup, "stream",
+        "5.0.0", "Read entries as a consumer in a group", key=(1, -1, 1), access=READ_ACCESS,
         complexity="O(M) in the entries delivered; with CLAIM, also in the pending entries",
         min_format=WITH_COLLECTIONS, event="",
     ),

@@ -1,0 +1,127 @@
+"""The first phase of a graceful stop: the node hands out no more work, and serves everything else.
+
+A worker records a job some time after it got it, often on another connection, or on a new one. The node
+cannot recognize that record, so it waits until its last job is `GRACE_NS` old. Only the client's own node
+withholds work: a proxied pop runs, because its worker records the job through the node that sent it.
+
+A request for work is neither run nor answered, and `ClientDrain` later closes its connection. An error would
+reach the application, a null reply would be false, and after an early close the client would only come back.
+Commands that arrive together are withheld together, because a client resends a partly answered pipeline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass, field
+
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.clients.drain import DRAIN_TIMEOUT_NS
+from comity.node.clients.manager import ClientManager
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.runtime.context import NodeContext
+from comity.replica import NEVER
+from comity.store.command_table import TABLE, nested_command
+from comity.store.work_commands import WORK_COMMANDS
+from comity.units import SECOND_NS
+
+GRACE_NS = 2 * SECOND_NS
+"""The time that a worker has to record a job."""
+MAX_GRACE_NS = 4 * SECOND_NS
+"""The limit on the whole phase, which pops in flight prolong."""
+NOTED_COMMANDS = WORK_COMMANDS | {b"CLIENT", b"COMITY.AT"}
+"""Until the node stops, only input with one of these has to pass `WorkerGrace.admit`."""
+_WORK_INFOS = {name: CommandInfo(TABLE[name]) for name in WORK_COMMANDS}
+
+
+@dataclass(eq=False)
+class WorkerGrace:
+    """Decides which input a stopping node still runs, and when it may begin to close connections."""
+
+    context: NodeContext
+    clients: ClientManager
+    blocking: BlockedClients
+    feed_readers: Container[int]
+    script_takes_work: Callable[[list[bytes]], bool]
+    deadline_ns: int = NEVER
+    """When the phase ends, as of the last `tick`."""
+    _limit_ns: int = NEVER
+    _input_limit_ns: int = NEVER
+    _withheld: set[Connection] = field(default_factory=set)
+    _mid_request: set[Connection] = field(default_factory=set)
+    """The clients that were sending when the stop began. They may finish until `_input_limit_ns`."""
+    _owed: dict[Connection, int] = field(default_factory=dict)
+    """The clients that may still get a job, each with the `answered_commands` at which that ends."""
+
+    def begin(self, limit_ns: int) -> None:
+        """Start the phase, which will last at most `limit_ns`."""
+        now_ns = self.context.now_ns
+        self._limit_ns, self._input_limit_ns = now_ns + limit_ns, now_ns + DRAIN_TIMEOUT_NS
+        has_workers = now_ns < self._grace_end_ns()
+        for connection in self.clients.connections.values():
+            if not connection.address:
+                continue
+            if connection.input.partial_bytes or connection.input.unparsed:
+                self._mid_request.add(connection)
+            waiting = [*connection.held_commands, *connection.queue]
+            last = [connection.last_command.encode()]
+            is_busy = connection.outstanding or waiting
+            if is_busy and (has_workers or self._takes_work(connection, [last, *waiting])):
+                self._owed[connection] = connection.position + len(waiting)
+
+    def admit(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        """Return the newly parsed commands of a client if they may run, or else none."""
+        context = self.context
+        if connection in self._withheld:
+            return []
+        may_finish = connection in self._mid_request and context.now_ns < self._input_limit_ns
+        if may_finish and not (connection.input.partial_bytes or connection.input.unparsed):
+            self._mid_request.remove(connection)
+        if not (connection.address and self._takes_work(connection, commands)):
+            return commands
+        if context.closes_clients or (context.stopping and not may_finish):
+            self._withheld.add(connection)
+            return []
+        if may_finish:
+            self._owed[connection] = connection.position + len(connection.queue) + len(commands)
+        elif not self._is_lone_wait(connection, commands):
+            context.work_taken_ns = context.now_ns
+        return commands
+
+    def tick(self) -> None:
+        """Update `deadline_ns`."""
+        owed = {each: count for each, count in self._owed.items() if self._may_get_work(each, count)}
+        if any(each.answered_commands >= count for each, count in self._owed.items()):
+            self.context.work_taken_ns = self.context.now_ns
+        self._owed = owed
+        self.deadline_ns = min(self._limit_ns, NEVER if owed else self._grace_end_ns())
+
+    def _grace_end_ns(self) -> int:
+        taken_ns = self.context.work_taken_ns
+        return 0 if taken_ns is None else taken_ns + GRACE_NS
+
+    def _may_get_work(self, connection: Connection, count: int) -> bool:
+        if connection.closed or connection.answered_commands >= count:
+            return False
+        if waiter := self.blocking.waiters.get(connection.number):
+            return waiter.in_flight or self._takes_work(connection, connection.queue)
+        return connection.number not in self.feed_readers
+
+    def _takes_work(self, connection: Connection, commands: Iterable[list[bytes]]) -> bool:
+        """Return whether any of a client's next commands may give it a job."""
+        for args in commands:
+            words = nested_command(args) or args
+            name = words[0].upper()
+            if name in WORK_COMMANDS or (len(words) > 2 and self.script_takes_work(words)):
+                return True
+            if name == b"EXEC" and self._takes_work(
+                connection, [queued for _, queued in connection.multi.commands or ()]
+            ):
+                return True
+        return False
+
+    def _is_lone_wait(self, connection: Connection, commands: list[list[bytes]]) -> bool:
+        """Return whether the input is one command for `BlockedClients`, which reports a job itself."""
+        info = _WORK_INFOS.get(commands[0][0].upper())
+        is_alone = len(commands) == 1 and connection.multi.commands is None and not connection.queue
+        return is_alone and info is not None and info.may_block and info.blocks_with(commands[0])

@@ -1,0 +1,109 @@
+"""A stopping node hands out no more work, and lets workers record what they hold."""
+
+from hashlib import sha1
+
+import pytest
+from tests.support.memory_client import Client, started
+from tests.support.memory_cluster import MILLISECOND_NS, encode
+
+from comity.node.dispatch.worker_grace import GRACE_NS, MAX_GRACE_NS
+from comity.store.command_table import TABLE
+
+GRACE_MS = GRACE_NS // MILLISECOND_NS
+SCRIPT = "return(redis.call('RPop',KEYS[1]))"
+LIBRARY = f"#!lua name=jobs\nredis.register_function('take', function(KEYS) {SCRIPT} end)"
+POPS = [
+    *("rpop l", "BRPOP l 0", "MULTI; RPOP l; EXEC", "MULTI; BRPOP l 0; EXEC", "INCR n; RPOP l"),
+    *(f"EVAL {SCRIPT} 1 l", f"EVALSHA {sha1(SCRIPT.encode()).hexdigest()} 1 l", "FCALL take 1 l"),
+    *("CLIENT ONCE worker 1 RPOP l", "COMITY.AT linearizable RPOP l"),
+]
+OTHER_TAKES = ["SPOP s", "SMOVE s t a", "ZMPOP 1 z MIN", "XCLAIM x g c 0 1-1", "XAUTOCLAIM x g c 0 0"]
+
+pytestmark = pytest.mark.slow
+
+
+class Node:
+    """A follower, and a list `l` of 20 jobs."""
+
+    def __init__(self):
+        self.cluster = cluster = started()
+        leader = cluster.elect()
+        self.number, self.elsewhere = leader % 3 + 1, Client(cluster, leader)
+        self.host = cluster.hosts[self.number]
+        self.elsewhere("LPUSH l" + " job" * 20)
+        cluster.call(self.number, ("SCRIPT", "LOAD", SCRIPT))
+        cluster.call(self.number, ("FUNCTION", "LOAD", LIBRARY))
+
+    def send(self, text, connection=None):
+        connection = connection or self.cluster.connect(self.number)
+        self.host.client_input.on_data(connection, b"".join(encode(each.split()) for each in text.split(";")))
+        return connection
+
+    def reply(self, connection, after_ms=20):
+        self.cluster.turn(self.number)
+        self.cluster.run(after_ms)
+        return self.cluster.received(self.number, connection)
+
+
+def test_every_pop_and_blocking_write_has_the_flag():
+    for name, command in TABLE.items():
+        if (b"POP" in name or "blocking" in command.flags) and "write" in command.flags:
+            assert "takes_work" in command.flags, name
+
+
+@pytest.mark.parametrize("is_in_flight", [False, True])
+@pytest.mark.parametrize("pop", POPS)
+def test_worker_records_its_last_job_on_a_new_connection(pop, is_in_flight):
+    node = Node()
+    worker = node.send(pop)
+    early = b"" if is_in_flight else node.reply(worker)
+    node.host.stop()
+    assert b"job" in early + node.reply(worker, GRACE_MS - 200)
+    assert node.reply(node.send("SADD held job")) == b":1\r\n"
+    node.cluster.run(400)
+    assert node.host.stopped
+
+
+def test_requests_for_work_neither_run_nor_prolong_the_stop():
+    node = Node()
+    blocked, in_multi = node.send("BRPOP empty 0"), node.send("MULTI; RPOP l")
+    assert node.reply(in_multi) == b"+OK\r\n+QUEUED\r\n"
+    node.reply(node.send("RPOP l"))
+    node.host.stop()
+    assert node.reply(blocked, GRACE_MS // 2) == b""
+    workers = [blocked, node.send("EXEC", in_multi), *map(node.send, POPS + OTHER_TAKES)]
+    node.elsewhere("LPUSH empty job")
+    assert [node.reply(node.send("PING", each), 5) for each in workers] == [b""] * len(workers)
+    assert node.reply(node.send("EVAL return(redis.call('SADD',KEYS[1],1)) 1 held")) == b":1\r\n"
+    node.cluster.run(GRACE_MS // 2)
+    assert node.host.context.closes_clients
+    assert [node.elsewhere(each) for each in ("LLEN l", "LLEN empty", "EXISTS n")] == [19, 1, 0]
+
+
+def test_pipeline_that_is_arriving_is_answered_whole():
+    node = Node()
+    worker, data = node.cluster.connect(node.number), encode(("RPOP", "l")) * 2
+    node.host.client_input.on_data(worker, data[:-3])
+    node.host.stop()
+    node.host.client_input.on_data(worker, data[-3:])
+    assert node.reply(node.send("RPOP l", worker)).count(b"job") == 2
+
+
+def test_old_jobs_and_waiting_workers_do_not_delay_the_stop():
+    node = Node()
+    node.reply(node.send("RPOP l"), GRACE_MS)
+    node.reply(node.send("BRPOP empty 0"))
+    node.host.stop()
+    assert node.host.context.closes_clients
+
+
+@pytest.mark.parametrize("limit_ns", [MAX_GRACE_NS, GRACE_NS // 4])
+def test_pop_that_gets_no_answer_delays_the_close_only_until_the_limit(limit_ns):
+    node = Node()
+    node.reply(node.send("CLIENT PAUSE 60000 WRITE"))
+    worker = node.send("RPOP l")
+    node.host.stop(limit_ns)
+    node.reply(worker, limit_ns // MILLISECOND_NS - 50)
+    assert not node.host.context.closes_clients
+    node.cluster.run(700)
+    assert node.host.stopped
