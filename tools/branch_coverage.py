@@ -64,6 +64,7 @@ def run_measured(
             bystanders="also",
             load="also",
             lookalikes="also",
+            queues="also",
         )
     )
     result, _ = run_seed(plan, seed)

@@ -1,12 +1,8 @@
 """Requests that differ in one respect do not affect each other, and default seeds notice if they do."""
 
-from contextlib import suppress
-
 import pytest
 from msgspec.structs import asdict
 
-from comity.cli.main import main
-from comity.cli.simulate_report import Simulations
 from comity.simulator.campaign import Plan
 from comity.simulator.coverage import catching_seeds
 from comity.simulator.generate import run_case
@@ -16,16 +12,6 @@ from comity.simulator.settings import Lookalike, decode_case, encode_case
 from comity.simulator.shrinking.shrinker import shrink
 
 DEFAULT_SEEDS = 30
-
-
-@pytest.fixture
-def default_plan(monkeypatch):
-    """The plan of `comity simulate` without options."""
-    plans = []
-    monkeypatch.setattr(Simulations, "campaign", lambda _, plan, __: plans.append(plan))
-    with suppress(SystemExit):
-        main(["simulate"])
-    return plans[0]
 
 
 def test_each_pair_differs_in_one_field_and_each_field_differs_in_some_pair():

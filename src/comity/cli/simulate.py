@@ -53,6 +53,9 @@ _LOOKALIKES = _workload_option(
     "workload in which requests that differ in one respect arrive together",
     "each seed of raft runs it",
 )
+_QUEUES = _workload_option(
+    "queues", "workload that restarts the nodes of job workers gracefully", "each seed of raft runs it"
+)
 
 
 def simulate(
@@ -151,6 +154,7 @@ def simulate(
     crowd: Annotated[bool | None, _CROWD] = None,
     bystanders: Annotated[bool | None, _BYSTANDERS] = None,
     lookalikes: Annotated[bool | None, _LOOKALIKES] = None,
+    queues: Annotated[bool | None, _QUEUES] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -170,13 +174,8 @@ def simulate(
     simulations.set_scheduler_address(address)
     if transactions and replication not in ("", "raft"):
         simulations.usage_error("--transactions uses several replication modes; omit --replication")
-    workloads = {
-        "generated": change_feed or search or generated,
-        "load": load,
-        "crowd": crowd,
-        "bystanders": bystanders,
-        "lookalikes": lookalikes,
-    }
+    workloads = {"generated": change_feed or search or generated, "load": load, "crowd": crowd}
+    workloads |= {"bystanders": bystanders, "lookalikes": lookalikes, "queues": queues}
     given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
     given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}
     given |= {"--replication": mode, TWO_PHASE: mode in TWO_PHASE_MODES, "byzantine": mode == "byzantine"}

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 TWO_PHASE = "two-phase"
 _NO_CAMPAIGN = ("--mutants", "--replay", TWO_PHASE)
-_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes")
+_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes", "--queues")
 """Those besides --generated, which --change-feed and --search imply."""
 
 CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
@@ -17,6 +17,15 @@ CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("--crowd",): ("--generated", "--load", "--mixed"),
     ("--bystanders",): ("--generated", "--load", "--crowd", "--mixed"),
     ("--lookalikes",): ("--generated", "--load", "--crowd", "--bystanders", "--mixed", "--history"),
+    ("--queues",): (
+        "--generated",
+        "--load",
+        "--crowd",
+        "--bystanders",
+        "--lookalikes",
+        "--mixed",
+        "--history",
+    ),
     (*_WORKLOADS, "--change-feed", "--search", "--generated"): ("--all", *_NO_CAMPAIGN),
     ("--mixed",): ("--mutants", "--mutant", "--replay", TWO_PHASE, "byzantine"),
     (TWO_PHASE,): ("--all", "--mutants", "--mutant", "--byzantine", "--replay", "--history"),

@@ -595,6 +595,8 @@ def _format_workload(case: Case) -> str:
     if case.load:
         clients = sum(each.clients for each in case.load.traffic)
         return f"the load {case.load.theme!r} from {pluralize(clients, 'client')}"
+    if case.queues:
+        return f"the jobs of {pluralize(len(case.queues), 'worker')}"
     if case.lookalikes:
         return f"{pluralize(len(case.lookalikes), 'pair')} of similar requests"
     return _format_rounds(case) if case.rounds else ""

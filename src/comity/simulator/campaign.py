@@ -80,6 +80,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The same for the bystander workload, which only Raft has; see `bystanders`."""
     lookalikes: Literal["no", "also", "only"] = "no"
     """The same for the lookalike workload, which only Raft has; see `lookalikes`."""
+    queues: Literal["no", "also", "only"] = "no"
+    """The same for the queue workload, which only Raft has; see `queues`."""
 
     @property
     def can_generate(self) -> bool:

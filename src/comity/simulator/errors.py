@@ -68,6 +68,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its bystander part found it."""
     is_lookalike: bool = False
     """Whether its lookalike part found it."""
+    is_queue: bool = False
+    """Whether its queue part found it."""
 
 
 class ViolationFound(Exception):

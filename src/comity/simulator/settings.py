@@ -309,6 +309,18 @@ class LookalikePair(msgspec.Struct, frozen=True, kw_only=True):
     sides: tuple[Lookalike, Lookalike]
 
 
+class QueueWorker(msgspec.Struct, frozen=True, kw_only=True):
+    """An application of the queue workload. In its commands, `@` stands for its queue and `#` for a job."""
+
+    node: int
+    push: str
+    take: str
+    """Commands, separated by semicolons."""
+    record_after_ms: int
+    connects_lazily: bool
+    """Whether each record opens a new connection."""
+
+
 class Case(msgspec.Struct, frozen=True, kw_only=True):
     """All inputs of a simulation. The same case always produces the same run."""
 
@@ -339,6 +351,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     crowd: Crowd | None = None
     bystanders: Bystanders | None = None
     lookalikes: tuple[LookalikePair, ...] = ()
+    queues: tuple[QueueWorker, ...] = ()
     format: int = FORMAT
 
     @property

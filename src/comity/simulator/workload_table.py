@@ -20,6 +20,8 @@ from comity.simulator.lookalikes.simulation import LookalikeSimulation
 from comity.simulator.modes.plan import MODES, mode_case
 from comity.simulator.modes.simulation import mode_simulation
 from comity.simulator.mutants import Mutant
+from comity.simulator.queues.plan import fewer_workers, queue_case
+from comity.simulator.queues.simulation import QueueSimulation
 from comity.simulator.rounds import reductions as rounds
 from comity.simulator.rounds.backend_plan import backend_case
 from comity.simulator.rounds.deployments import with_deployment
@@ -164,6 +166,17 @@ _TABLE = (
         reductions=(fewer_pairs, "faults"),
     ),
     Workload(
+        name="queues",
+        option="queues",
+        protocols=(RAFT,),
+        case=lambda seed, _: queue_case(seed),
+        mutant_case=lambda seed, _: queue_case(seed),
+        owns=lambda case: case.queues,
+        simulation=QueueSimulation,
+        violation_flags=("is_queue",),
+        reductions=(fewer_workers, "faults"),
+    ),
+    Workload(
         name="load",
         option="load",
         protocols=PROTOCOLS,
@@ -178,7 +191,7 @@ _TABLE = (
 )
 WORKLOADS = {workload.name: workload for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
-OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "generated")
+OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "queues", "generated")
 """Their options. If several ask for their workload alone, the first one wins."""
 
 

@@ -83,10 +83,10 @@ class Operator:
         client.close()
         return client.histories[0].exchanges[-1].reply or b"-"
 
-    def administer(self, requests: Sequence[Request]) -> None:
+    def administer(self, requests: Sequence[Request], node: int = 1) -> None:
         """Send a pipeline until all its commands succeed."""
         errors: list[str] = []
-        client = RequestClient(self._cluster, 1, lambda _, __, error: errors.append(error))
+        client = RequestClient(self._cluster, node, lambda _, __, error: errors.append(error))
         client.send(requests)
         while client.unanswered or errors:
             self.wait(errors[-1] if errors else "the operator has no reply")

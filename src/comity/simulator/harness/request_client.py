@@ -13,6 +13,8 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.connection import RespConnection
 
+CLOSED = "the connection was closed"
+
 
 class Request(NamedTuple):
     words: Sequence[object]
@@ -55,7 +57,7 @@ class RequestClient(RespConnection):
     def disconnected(self) -> None:
         self.connection = 0
         while self.unanswered:
-            self._complete("info", "the connection was closed")
+            self._complete("info", CLOSED)
 
     def _complete(self, outcome: str, reply: object) -> None:
         sent_ns, request = self.unanswered.popleft()

@@ -63,6 +63,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The same for their bystander part."""
     lookalikes: bool = False
     """The same for their lookalike part."""
+    queues: bool = False
+    """The same for their queue part."""
 
 
 def always(value: Any) -> Callable[..., Any]:

@@ -1,0 +1,1 @@
+"""The queue workload: workers with several connections, whose nodes are restarted gracefully."""
