@@ -529,8 +529,8 @@ class Dispatcher:
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
     """Return whether all queued commands have one name, which allows a batch, and a valid arity."""
     names = list(map(_name, queue))
-    is_special = info.node_subcommands or info.may_name_database or info.is_flush or info.may_skip_log
-    if is_special or names.count(names[0]) < len(names):
+    is_special = info.node_subcommands or info.may_name_database or info.is_flush
+    if is_special or (info.may_skip_log and not info.is_direct) or names.count(names[0]) < len(names):
         return False
     lengths = set(map(len, queue))
     return info.min_args <= min(lengths) and max(lengths) <= info.max_args
