@@ -363,7 +363,7 @@ class Dispatcher:
             return MOVED
         if error is not None:
             return error
-        if group.has_locks and level != EVENTUAL and group.is_blocked(args):
+        if group.has_locks and (level != EVENTUAL or info.kind != READ) and group.is_blocked(args):
             self.context.lock_contended = True
             self.context.timers.invalidate(TimerId.TRANSACTIONS)
             return MOVED if connection.session.is_shared else HELD
