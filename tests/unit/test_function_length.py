@@ -35,7 +35,6 @@ EXCEPTIONS = {
     "node/assemble.py:Components._build_control_and_status": 78,
     "node/assemble.py:Components._build_commands": 98,
     "node/assemble.py:Components._peer_handlers": 101,
-    "node/clients/delivery.py:Delivery.deliver": 120,
     "node/commands/keyspaces.py:KeyspaceCommands._alter": 77,
     "node/control/migration/worker.py:MigrationWorker.__init__": 75,
     "node/control/reconciler.py:CatalogueReconciler.adopt_catalogue": 101,

@@ -13,10 +13,10 @@ from operator import attrgetter, itemgetter
 
 import hiredis
 
-from comity.node.clients.command_info import CommandIndex, CommandInfo, without_once
+from comity.node.clients.command_info import LOCAL, CommandIndex, CommandInfo, without_once
 from comity.node.clients.connection import Connection
 from comity.node.clients.failures import FailureLog
-from comity.node.runtime.metrics import Metrics
+from comity.node.runtime.metrics import Histogram, Metrics
 from comity.store.command_table import keys_of
 
 NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
@@ -31,6 +31,9 @@ _VARIABLE_LENGTH_COMMANDS = frozenset(
     {"mget", "json.mget", "hmget", "smismember", "zmscore", "geopos", "geohash"}
 )
 """The commands whose reply for a missing key grows with their arguments."""
+_LOCAL_DATA_COMMANDS = frozenset(
+    {"exec", "watch", "swapdb", "publish", "spublish", "comity.siblings", "comity.signed", "comity.changes"}
+)
 _first, _looks_up_keys = itemgetter(0), attrgetter("looks_up_keys")
 
 
@@ -76,19 +79,17 @@ class CommandStats:
     def count_errors(
         self,
         connection: Connection,
-        first: CommandInfo | None,
+        first: CommandInfo,
         commands: Sequence[list[bytes]],
         replies: Sequence[bytes],
     ) -> None:
-        """Count the error replies by code and by command. `first`, if given, is the first command as the
+        """Count the error replies by code and by command. `first` is the first command as the
         client sent it, because `commands` may hold its internal form.
         """
         for position, reply in enumerate(replies):
             if reply[:1] == b"-":
                 self.metrics.error(reply)
-                info = (
-                    first if first and not position else self.index.find(without_once(commands[position])[0])
-                )
+                info = self.index.find(without_once(commands[position])[0]) if position else first
                 if info is not None:
                     info.failed += 1
                 args = commands[position] if position < len(commands) else ()
@@ -98,6 +99,19 @@ class CommandStats:
         """Record the latency of commands that were answered together, each under its own name."""
         for info, count in self._by_command(commands):
             self.metrics.observe(info.name, took_ns, count)
+
+    def data_latency(self) -> dict[str, Histogram]:
+        """Return the histograms of the commands that use data. PING, INFO and the like would make an idle
+        node look busy, and a slow one fast.
+        """
+        return {
+            name: histogram
+            for name, histogram in self.metrics.latency.items()
+            if (info := self.index.find(name.encode())) is None
+            or info.kind != LOCAL
+            or info.is_search
+            or name in _LOCAL_DATA_COMMANDS
+        }
 
     # -- hits and misses
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.command_stats import NULL_REPLIES, has_error
-from comity.node.clients.connection import Connection, answer_at_once
-from comity.node.clients.plain_replies import deliver_one, deliver_plain, single_commands
+from comity.node.clients.command_stats import has_error
+from comity.node.clients.connection import Connection, answer_at_once, answer_plain
+from comity.node.clients.plain_replies import deliver_plain
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.errors import (
@@ -19,12 +19,10 @@ from comity.node.runtime.errors import (
     NOT_EXECUTED_PREFIXES,
     TIMEOUT_PREFIXES,
 )
-from comity.node.runtime.metrics import Histogram
 
 if TYPE_CHECKING:
     from comity.node.clients.manager import ClientManager
 
-_NO_HISTOGRAM = Histogram()
 _is_plain = attrgetter("connection.is_plain")
 
 
@@ -35,10 +33,7 @@ class Delivery:
         self.clients = clients
         self.context = clients.context
         self.accounting = clients.accounting
-        self.monitor = clients.monitor
         self.output_room = clients.output_room
-        self._get = clients.command_index.by_name[b"GET"]
-        """The metadata of GET, whose hits and misses are counted on a fast path."""
 
     def answer(
         self,
@@ -46,10 +41,12 @@ class Delivery:
         reply: bytes,
         rejected: CommandInfo | None = None,
         args: Sequence[bytes] = (),
+        executed: ClientRequest | None = None,
     ) -> None:
         """Reply to a command immediately. The connection must have no earlier command outstanding.
 
-        Pass the command as `rejected` if it was rejected before execution. Its `args` describe a failure.
+        Pass the command as `rejected` if it was rejected before execution, or its request as `executed` if
+        it has run. Its `args` describe a failure.
         """
         if connection.recording is not None:
             is_uncertain = reply[:1] == b"-" and connection.may_have_executed(args)
@@ -57,30 +54,28 @@ class Delivery:
         if self.clients.outage.is_active and self.clients.outage.hides(connection, reply):
             self.clients.outage.on_rejected(connection, args, reply)
             return
-        if connection.executing_commands:
-            self.accounting.count_transaction(connection, reply)
-        if not connection.count_reply():
-            if connection.closing:
-                self.clients.close(connection)
-            return
-        if reply[:1] == b"-":
-            if reply in LOADING_REPLIES and connection.number > 0 and not isinstance(args, SkippedRequest):
+        is_wanted, failed = connection.count_reply(), reply[:1] == b"-"
+        if failed:
+            if (
+                is_wanted
+                and reply in LOADING_REPLIES
+                and connection.number > 0
+                and not isinstance(args, SkippedRequest)
+            ):
                 self._skip_queued_commands(connection, reply)
             if connection.may_have_executed(args):
                 reply = INDETERMINATE
-            rejected = rejected and self.clients.command_index.counted_as(rejected, args)
-            name = rejected.label if rejected else connection.last_command
-            self.clients.sampler.on_error(connection, name, self.context.now_ns, reply, args)
-            if not connection.is_uncounted:
-                self.clients.failures.add(connection, args, reply, name)
-                self.context.metrics.error(reply)
-                if rejected:
-                    rejected.rejected += 1
-                elif info := self.clients.command_index.find(connection.last_command.encode()):
-                    info.failed += 1
-            # Only real clients get reworded errors. Peers compare the original bytes.
-            if connection.number in self.clients.connections:
-                reply = reworded(reply)
+        if executed is not None:
+            self.accounting.on_answered(executed, [reply], failed)
+        elif failed:
+            self.accounting.on_untimed_error(connection, reply, rejected, args)
+        if not is_wanted:
+            if connection.closing:
+                self.clients.close(connection)
+            return
+        # Only real clients get reworded errors. Peers compare the original bytes.
+        if failed and connection.number in self.clients.connections:
+            reply = reworded(reply)
         tracking = connection.subscriber.tracking
         if (
             tracking is not None
@@ -94,123 +89,70 @@ class Delivery:
         """Deliver the replies to several requests. `replies` has one item for each command, in order."""
         if self.output_room.is_full:
             requests, replies = self._without_large_reads(requests, replies)
-        context, slow_ns = self.context, self.monitor.threshold_ns
-        if len(replies) == 1 and deliver_one(
-            requests[0], replies[0], self.clients.plain_replies, context, slow_ns
-        ):
-            return
-        now, metrics = context.now_ns, context.metrics
-        position = 0
-        failed = has_error(replies)
+        if len(replies) == 1:
+            request, reply = requests[0], replies[0]
+            is_simple = reply[:1] != b"-" and not request.info.has_inspected_reply
+            if is_simple and answer_plain(request, reply, self.clients.plain_replies):
+                self.accounting.on_lone_answered(request, reply)
+                return
         if not requests:
             return
-        # Observe the whole batch once, with the latency of its oldest request.
-        group_id, batch_ns = requests[0].connection.group_id, now - requests[0].arrived_ns
-        group_histogram = metrics.group_histogram(group_id)
-        group_histogram.observe(batch_ns, len(replies))
-        group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
-        if not failed and any(map(_is_plain, requests)):
-            if len(requests) != len(replies):
-                deliver_plain(
-                    *single_commands(requests, replies),
-                    self.clients.plain_replies,
-                    self.clients.stats,
-                    now,
-                    self.monitor,
-                    self.clients.sampler,
-                )
-            elif deliver_plain(
-                requests,
-                replies,
-                self.clients.plain_replies,
-                self.clients.stats,
-                now,
-                self.monitor,
-                self.clients.sampler,
-            ):
-                return
-        info, histogram = None, _NO_HISTOGRAM
-        plain_get = inspects = False
-        several = len(requests) > 1
+        failed = has_error(replies)
+        self.accounting.on_group_replied(requests[0].connection.group_id, requests, replies, failed)
+        if (
+            not failed
+            and any(map(_is_plain, requests))
+            and deliver_plain(requests, replies, self.clients.plain_replies, self.accounting)
+        ):
+            return
+        end, several = 0, len(requests) > 1
         for request in requests:
-            start, position = position, position + request.count
-            if request.connection.is_own:
-                metrics.observe_own(group_id, batch_ns, replies[start:position] if several else replies)
-            if request.done:
-                continue
-            request.done = True
-            own_replies = replies[start:position] if several else replies
-            if failed:
-                own_replies = naming_database(getattr(request.executor, "keyspace_name", ""), own_replies)
-            if request.finish is not None:
-                finished = request.finish(own_replies)
-                if finished is None:
-                    continue
-                own_replies = finished
-            connection = request.connection
-            connection.finish(request.count)
-            if connection.pace.commands:
-                self.clients.pacing.release(connection)
-            if failed and any(reply.startswith(TIMEOUT_PREFIXES) for reply in own_replies):
-                connection.on_waited()
-            if failed and connection.number > 0 and own_replies and own_replies[-1] in LOADING_REPLIES:
-                self._skip_queued_commands(connection, own_replies[-1])
-            if failed and connection.maybe_executed:
-                own_replies = _doubting_rejections(request, own_replies)
-            if connection.recording is not None:
-                connection.recording.on_reply(own_replies[0])
-            if connection.reply_filter is not None:
-                if (filtered := connection.reply_filter(request, own_replies[0])) is None:
-                    continue
-                own_replies = [filtered, *own_replies[1:]]
-            if (
-                self.clients.outage.is_active
-                and has_error(own_replies)
-                and self._hide_outage(request, own_replies)
-            ):
-                continue
-            if (
-                failed or request.finish is not None or request.info.has_nested_replies
-            ) and connection.number in self.clients.connections:
-                own_replies = list(
-                    map(reworded_within if request.info.has_nested_replies else reworded, own_replies)
+            start, end = end, end + request.count
+            if not request.done:
+                self._deliver_own(request, replies[start:end] if several else replies, failed)
+
+    def _deliver_own(self, request: ClientRequest, replies: list[bytes], failed: bool) -> None:
+        """Deliver the replies to one request. `failed` says that some may be errors."""
+        request.done = True
+        if failed:
+            replies = naming_database(getattr(request.executor, "keyspace_name", ""), replies)
+        if request.finish is not None:
+            finished = request.finish(replies)
+            if finished is None:
+                return
+            replies = finished
+        connection = request.connection
+        connection.finish(request.count)
+        if connection.pace.commands:
+            self.clients.pacing.release(connection)
+        if failed and any(reply.startswith(TIMEOUT_PREFIXES) for reply in replies):
+            connection.on_waited()
+        if failed and connection.number > 0 and replies and replies[-1] in LOADING_REPLIES:
+            self._skip_queued_commands(connection, replies[-1])
+        if failed and connection.maybe_executed:
+            replies = _doubting_rejections(request, replies)
+        if connection.recording is not None:
+            connection.recording.on_reply(replies[0])
+        if connection.reply_filter is not None:
+            if (filtered := connection.reply_filter(request, replies[0])) is None:
+                return
+            replies = [filtered, *replies[1:]]
+        if self.clients.outage.is_active and has_error(replies) and self._hide_outage(request, replies):
+            return
+        if (
+            failed or request.finish is not None or request.info.has_nested_replies
+        ) and connection.number in self.clients.connections:
+            replies = list(map(reworded_within if request.info.has_nested_replies else reworded, replies))
+        connection.add_replies(replies)
+        self.accounting.on_answered(
+            request, replies, failed or (request.finish is not None and has_error(replies))
+        )
+        if not connection.closed:
+            if connection.subscriber.tracking is not None:
+                self.clients.on_tracked_reply(
+                    connection, request.commands, request.count if request.mode == LOG else 0
                 )
-            connection.add_replies(own_replies)
-            # Commands that nodes send each other are not client traffic.
-            if not (connection.is_internal or connection.is_uncounted):
-                took_ns = now - request.arrived_ns
-                if request.info is not info:
-                    info = request.info
-                    histogram = metrics.histogram(info.label)
-                    plain_get = info is self._get and not failed
-                    inspects = failed or info.looks_up_keys or info.has_nested_replies
-                if connection.is_own:
-                    self.accounting.count_replies(request, own_replies, failed)
-                elif request.count > 1:
-                    if request.is_uniform:
-                        histogram.observe(took_ns, request.count)
-                    else:
-                        self.clients.stats.observe_pipeline(request.commands[: request.count], took_ns)
-                    if inspects or not request.is_uniform:
-                        self.accounting.count_replies(request, own_replies, failed)
-                else:
-                    histogram.observe(took_ns)
-                    if plain_get and connection.number > 0:
-                        if own_replies[0] in NULL_REPLIES:
-                            metrics.keyspace_misses += 1
-                        else:
-                            metrics.keyspace_hits += 1
-                    elif inspects:
-                        self.accounting.count_replies(request, own_replies, failed)
-                if took_ns >= slow_ns and not connection.is_subrequest:
-                    self.monitor.record_latency([request], took_ns)
-                    self.clients.sampler.on_slow(request)
-            if not connection.closed:
-                if connection.subscriber.tracking is not None:
-                    self.clients.on_tracked_reply(
-                        connection, request.commands, request.count if request.mode == LOG else 0
-                    )
-                self.clients.on_answered(connection)
+            self.clients.on_answered(connection)
 
     def answer_reads(self, request: ClientRequest, group_id: int, replies: list[bytes]) -> None:
         """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
@@ -221,23 +163,18 @@ class Delivery:
         self.context.metrics.local_reads += len(commands)
         self.clients.read_bytes += sum(map(len, replies))
         failed = has_error(replies)
-        if not connection.is_uncounted:
-            if failed:
-                self.clients.stats.count_errors(connection, None, commands, replies)
-            if connection.number > 0:
-                self.clients.stats.count_lookups(connection.database, commands, replies, failed)
         if failed and connection.number in self.clients.connections:
             replies = list(map(reworded, replies))
         connection.add_replies(replies)
+        self.accounting.on_group_replied(group_id, [request], replies, failed)
+        self.accounting.on_answered(request, replies, failed)
         if connection.subscriber.tracking is not None:
             self.clients.on_tracked_reply(connection, commands[: len(replies)], 0)
         connection.schedule_flush(self.clients.connections_to_flush)
         if len(replies) < len(commands):
             self.clients.defer_reads(connection, commands[len(replies) :])
 
-    def answer_direct_reads(
-        self, requests: list[ClientRequest], group_id: int, commands: list[list[bytes]], replies: list[bytes]
-    ) -> None:
+    def answer_direct_reads(self, requests: list[ClientRequest], group_id: int, replies: list[bytes]) -> None:
         """Deliver the replies to reads that `DirectDispatch` has submitted and that were served
         synchronously. Each request has one command. Those beyond the end of `replies` are requeued.
         """
@@ -247,8 +184,9 @@ class Delivery:
             return
         self.context.metrics.local_reads += len(replies)
         self.clients.read_bytes += sum(map(len, replies))
-        self.clients.stats.count_lookups(requests[0].connection.database, commands, replies, False)
         answer_at_once(requests, replies, self.clients.plain_replies, self.clients.connections_to_flush)
+        self.accounting.on_group_replied(group_id, requests, replies, False)
+        self.accounting.on_plain_answered(requests, replies)
 
     def _hide_outage(self, request: ClientRequest, replies: list[bytes]) -> bool:
         """If `Outage` hides one of the replies, deliver those before it, pass on the rest and return True."""
@@ -260,6 +198,7 @@ class Delivery:
             return False
         if start:
             connection.add_replies(list(map(reworded_within, replies[:start])))
+            self.accounting.on_answered(request, replies[:start], True)
             if connection.subscriber.tracking is not None:
                 self.clients.on_tracked_reply(connection, request.commands[:start], 0)
         held = len(connection.held_commands)

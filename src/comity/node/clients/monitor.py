@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -22,6 +22,8 @@ from comity.store.command_table import INTERNAL, names_with_flag
 MAX_ARGUMENTS = 32
 MAX_ARGUMENT_BYTES = 128
 """The limits on the arguments of a slow log entry, and on the size of each."""
+MAX_ALIKE_ENTRIES = 8
+"""If a request has more commands of one name, they share a slow log entry, so as not to evict the others."""
 MONITOR_ARGUMENT_BYTES = 4096
 """The size to which MONITOR truncates each argument."""
 SECRET_COMMANDS = names_with_flag("secret")
@@ -104,33 +106,41 @@ class Monitor:
                 )
             self.push(connection, lines[is_whole])
 
-    def record_latency(self, requests: list[ClientRequest], took_ns: int) -> None:
-        """Record the time from arrival to reply in the latency monitor and the slow log. Several requests
-        must be from plain connections, and have the same command.
-        """
-        if requests[0].info.may_block or requests[0].connection.is_uncounted:
-            return  # A blocking command is slow by design.
+    def record_latency(self, requests: list[ClientRequest], count: int, took_ns: int) -> None:
+        """Record the first `count` commands of each request in the latency monitor and the slow log."""
         self.context.latency.record(COMMAND_EVENT, took_ns, self.context.wall_ms)
-        if not (took_ns >= self._slow_ns and self.slow_log.maxlen and requests[0].commands):
-            return
-        wall_s, took_us = self.context.wall_ms // 1000, took_ns // 1000
-        for number, request in enumerate(requests, self._next_slowlog_id):
-            connection, words = request.connection, _redacted(_as_client_sent(request, request.commands[0]))
-            shown = words[: MAX_ARGUMENTS - 1]
-            if max(map(len, shown)) > MAX_ARGUMENT_BYTES:
-                shown = list(map(_shortened, shown))
-            if len(words) >= MAX_ARGUMENTS:
-                shown.append(b"... (%d more arguments)" % (len(words) - MAX_ARGUMENTS + 1))
-            if request.count > 1:
-                shown.append(b"... (%d more commands)" % (request.count - 1))
-            # Only the client's node knows who sent a proxied command, and it has its own entry for it.
-            sender = TOOL if connection.number < 0 else sender_of(connection, words)
-            self.slow_log.appendleft(
-                SlowLogEntry(
-                    number, wall_s, took_us, shown, connection.address, connection.options.name, sender
-                )
-            )
-        self._next_slowlog_id += len(requests)
+        if took_ns >= self._slow_ns and self.slow_log.maxlen:
+            for request in requests:
+                for words, more in _entries((request.as_sent or request.commands)[:count]):
+                    self._log(request.connection, _redacted(_as_client_sent(request, words)), more, took_ns)
+
+    def _log(self, connection: Connection, words: list[bytes], more: int, took_ns: int) -> None:
+        shown = words[: MAX_ARGUMENTS - 1]
+        if max(map(len, shown)) > MAX_ARGUMENT_BYTES:
+            shown = list(map(_shortened, shown))
+        if len(words) >= MAX_ARGUMENTS:
+            shown.append(b"... (%d more arguments)" % (len(words) - MAX_ARGUMENTS + 1))
+        if more:
+            shown.append(b"... (%d more commands)" % more)
+        # Only the client's node knows who sent a proxied command, and it has its own entry for it.
+        sender = TOOL if connection.number < 0 else sender_of(connection, words)
+        number, wall_s, took_us = self._next_slowlog_id, self.context.wall_ms // 1000, took_ns // 1000
+        self.slow_log.appendleft(
+            SlowLogEntry(number, wall_s, took_us, shown, connection.address, connection.options.name, sender)
+        )
+        self._next_slowlog_id += 1
+
+
+def _entries(commands: list[list[bytes]]) -> list[tuple[list[bytes], int]]:
+    """Return the commands that get a slow log entry, each with the number of others that share it."""
+    if len(commands) <= MAX_ALIKE_ENTRIES:
+        return [(words, 0) for words in commands]
+    names = [without_once(words)[0] for words in commands]
+    counts, entries = Counter(names), []
+    for name, words in zip(names, commands, strict=True):
+        if name in counts:
+            entries.append((words, counts.pop(name) - 1 if counts[name] > MAX_ALIKE_ENTRIES else 0))
+    return entries
 
 
 def _as_client_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:

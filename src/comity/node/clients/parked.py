@@ -72,6 +72,11 @@ class ParkedClients:
         _, since_ns, _, commands = self._waiting.get(connection.number, (connection, 0, 0, 0))
         return since_ns if commands == connection.answered_commands else 0
 
+    def add_wait(self, request: ClientRequest) -> None:
+        """Add to the latency of a new request the time for which its first command was parked."""
+        if self._waiting and (since_ns := self.parked_since_ns(request.connection)):
+            request.earlier_ns = request.arrived_ns - since_ns
+
     def retry_all(self) -> None:
         """Let all parked connections retry."""
         self.timer.set(NEVER)

@@ -97,7 +97,9 @@ class ClientRequest(msgspec.Struct, eq=False):
     pop_position: int = 0
     """The place of that reply among those of the ticket."""
     as_sent: list[list[bytes]] | None = None
-    """The client's form of `commands`, if they were rewritten for another node. A retry starts from it."""
+    """The client's form of `commands`, if they may be rewritten. Statistics and retries start from it."""
+    earlier_ns: int = 0
+    """The part of the latency before `arrived_ns`: a wait for keys, or the time before `restart_deadline`."""
 
     @property
     def trace(self) -> ActiveSpan | None:
@@ -251,6 +253,11 @@ class ClientRequest(msgspec.Struct, eq=False):
     def begin(self, mode: int, group_id: int) -> None:
         """Make the sender wait for the replies from a group's write path (`LOG`) or read path (`READ`)."""
         self.connection.add_outstanding(mode, group_id, self.count)
+
+    def restart_deadline(self, now_ns: int) -> None:
+        """Give the request a new deadline, without shortening its latency."""
+        self.earlier_ns += now_ns - self.arrived_ns
+        self.arrived_ns = now_ns
 
     def await_round(self, group_id: int) -> None:
         """Like `begin`, for reads that later ones may join until `seal_reads`."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
+from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import describe_command, describe_error, error_code
 from comity.node.clients.hot_keys import HotKeys
@@ -169,13 +170,13 @@ class TraceSampler:
         """Return whether `on_slow` may trace a request now."""
         return not self._rate_limiter.is_exhausted("slow", self.context.now_ns)
 
-    def on_slow(self, request: ClientRequest) -> None:
-        """Trace a slow request retroactively, just before its reply, subject to a rate limit."""
-        connection, info = request.connection, request.info
+    def on_slow(self, request: ClientRequest, info: CommandInfo | None = None) -> None:
+        """Trace a slow request retroactively, subject to a rate limit. `info` overrides the request's own."""
+        connection, commands = request.connection, request.as_sent or request.commands
         untraced = connection.tracing.span is None and connection.number >= 0 and not connection.closed
-        args = request.commands[0] if request.commands else ()
-        if untraced and not info.may_block and not sender_of(connection, args) and self._may_trace("slow"):
-            self._begin_span(connection, info.label, args, request.arrived_ns)
+        args, began_ns = commands[0] if commands else (), request.arrived_ns - request.earlier_ns
+        if untraced and not sender_of(connection, args) and self._may_trace("slow"):
+            self._begin_span(connection, (info or request.info).label, args, began_ns)
 
     def on_error(
         self, connection: Connection, name: str, began_ns: int, reply: bytes, args: Sequence[bytes]
@@ -210,5 +211,6 @@ class TraceSampler:
 
     def _end_span(self, connection: Connection, failed: str = "") -> None:
         if connection.tracing.span is not None and connection.number >= 0:
-            self.tracer.end(connection.tracing.span, failed)
+            turn_ns = self.context.timeout_extension.read_clock_ns() - self.context.now_ns
+            self.tracer.end(connection.tracing.span, failed, turn_ns)
             connection.tracing.span = None

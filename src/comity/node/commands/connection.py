@@ -103,9 +103,9 @@ class ConnectionCommands(Commands):
         self._last_time_us = self._last_time_us + 1 if is_behind else clock_us
         return resp.array([resp.bulk(b"%d" % part) for part in divmod(self._last_time_us, 1_000_000)])
 
-    def _quit(self, connection: Connection, args: list[bytes]) -> None:
-        self.clients.answer(connection, resp.OK)
+    def _quit(self, connection: Connection, args: list[bytes]) -> bytes:
         self.clients.close(connection)
+        return resp.OK
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
         connection.reset()

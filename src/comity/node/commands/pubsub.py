@@ -168,7 +168,9 @@ class PubSub(Commands):
             self.clients.answer(connection, NOT_ALLOWED_WHILE_SUBSCRIBED % name.encode())
         elif name == "ping":
             value = request.commands[0][1] if len(request.commands[0]) > 1 else b""
-            self.clients.answer(connection, resp.array([resp.bulk(b"pong"), resp.bulk(value)]))
+            self.clients.answer(
+                connection, resp.array([resp.bulk(b"pong"), resp.bulk(value)]), executed=request
+            )
         else:
             self.run_local(request)
 

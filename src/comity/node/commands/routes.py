@@ -42,7 +42,7 @@ class RouteCommands(Commands):
         by_name = self.admission.command_index.by_name
         histograms = [
             each
-            for name, each in self.context.metrics.latency.items()
+            for name, each in self.clients.stats.data_latency().items()
             if (info := by_name.get(name.upper().encode())) is not None and not info.command.timeout_at
         ]
         count, took_ns = sum(each.count for each in histograms), sum(each.sum_ns for each in histograms)

@@ -313,7 +313,16 @@ class BlockedClients(Commands):
         is_weak = isinstance(group, RemoteGroup) and LINEARIZABLE not in group.guarantees.levels
         level = group.level if is_weak else LINEARIZABLE
         request = ClientRequest(
-            connection, group, info, info.kind, level, [args], now_ns, size, finish=finish
+            connection,
+            group,
+            info,
+            info.kind,
+            level,
+            [args],
+            now_ns,
+            size,
+            finish=finish,
+            as_sent=[waiter.args],
         )
         error = self._rejection(waiter, group if args is waiter.args else self._route(waiter))
         access = self.admission.access

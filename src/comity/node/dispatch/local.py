@@ -124,10 +124,8 @@ class LocalCommands:
             # The command needs a group that is frozen for a migration. Retry it later, like a data command.
             self.clients.hold(request.connection, request.commands[0])
         elif reply is not None:
-            self.clients.answer(request.connection, reply, None, request.commands[0])
-            # The latency of a local command is not recorded, so only a threshold of 0 logs it.
-            if self.clients.monitor.threshold_ns <= 0:
-                self.clients.monitor.record_latency([request], 0)
+            executed = None if request.info.name == "multi" else request  # EXEC has the transaction's time.
+            self.clients.answer(request.connection, reply, None, request.commands[0], executed)
 
     def reply(
         self, connection: Connection, info: CommandInfo, args: list[bytes], may_pause: bool = False

@@ -619,7 +619,7 @@ class GroupProxy(RemoteGroup):
     def extend_script_deadlines(self, peer: int) -> None:
         for inflight in self.requests.values():
             if inflight.target == peer and inflight.client_request.info.runs_script:
-                inflight.client_request.arrived_ns = self.context.now_ns
+                inflight.client_request.restart_deadline(self.context.now_ns)
         self._sort_requests()
 
     def retire(self) -> None:

@@ -136,12 +136,13 @@ class Tracer:
             found.links = list(requests[1 : MAX_LINKS + 1])
         return found
 
-    def end(self, active: ActiveSpan, failed: str = "") -> None:
-        """End a span, with an error message if it failed. Do nothing if it has already ended."""
+    def end(self, active: ActiveSpan, failed: str = "", turn_ns: int = 0) -> None:
+        """End a span `turn_ns` into this turn, with an error message if it failed, unless it has ended."""
         span_context = active.context
         if self.open_spans.pop(span_context.span, None) is None:
             return
-        active.ended_ns, active.ended_ms = self._clocks.now_ns, self._clocks.wall_ms
+        active.ended_ns = self._clocks.now_ns + turn_ns
+        active.ended_ms = self._clocks.wall_ms + turn_ns // 1_000_000
         active.failed = failed or active.failed
         self._ended.append(active)
         if len(self._ended) >= CONVERT_BATCH_SPANS:

@@ -137,7 +137,11 @@ class ClusterStatus:
             errors=dict(metrics.errors),
             failures=self.clients.failures.report(),
             handshake_errors=dict(self.clients.failures.handshake_errors),
-            latency={name: _encode_histogram(each) for name, each in metrics.latency.items() if each.count},
+            latency={
+                name: _encode_histogram(each)
+                for name, each in self.clients.stats.data_latency().items()
+                if each.count
+            },
             sync=_encode_histogram(metrics.sync),
             groups=self.group_statuses(),
             slow=tuple(self._slow_commands()),

@@ -291,9 +291,12 @@ class Retries:
     def after_long_run(self, txn: Transaction) -> None:
         """Restart the deadline of a long script, which its run alone may have passed."""
         if txn.conflicts < MAX_LONG_RETRIES:
-            txn.request.arrived_ns = self.context.now_ns
+            txn.request.restart_deadline(self.context.now_ns)
 
     def start_over(self, txn: Transaction) -> None:
         """Give a script that moves from its replica to fetched keys a new deadline and new attempts."""
-        txn.request = self.order.open(txn.request.connection, txn.request.info, txn.command).request
+        before = txn.request
+        before.restart_deadline(self.context.now_ns)
+        txn.request = self.order.open(before.connection, before.info, txn.command).request
+        txn.request.earlier_ns = before.earlier_ns
         txn.conflicts, txn.is_long, txn.is_caught_up = 0, False, False

@@ -161,14 +161,13 @@ class ReadPipeline:
                 self._deliver_partly(requests, replies, stop)
                 return
             if stop is not None:
-                del commands[len(replies)]
                 long = requests[len(replies)]
                 requests = [request for request in requests if request is not long]
                 long.begin(READ, group_id)
                 start_long_read(self.replica, clients, long, [])
                 if not requests:
                     return
-            clients.answer_direct_reads(requests, group_id, commands, replies)
+            clients.answer_direct_reads(requests, group_id, replies)
             return
         begin_reads(requests, group_id)
         self.awaiting_round += requests

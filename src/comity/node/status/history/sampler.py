@@ -79,7 +79,8 @@ class Sampler:
         since_ns = context.started_ns if self._sampled_ns is None else self._sampled_ns
         seconds = max(context.now_ns - since_ns, MILLISECOND_NS) / SECOND_NS
         resources, groups = self.cluster_status.resources(), self.cluster_status.group_statuses(recount=True)
-        buckets = _total([Counts(each.buckets) for each in metrics.latency.values()]).buckets
+        latency = self.cluster_status.clients.stats.data_latency()
+        buckets = _total([Counts(each.buckets) for each in latency.values()]).buckets
         ignored = self.cluster_status.clients.failures.handshake_errors.total()
         errors = max(0, sum(metrics.errors.values()) - ignored)
         commands, fsyncs = Counts(buckets, errors), Counts(tuple(metrics.sync.buckets))

@@ -35,6 +35,8 @@ class ReplyOrder(Commands):
     def open(self, connection: Connection, info: CommandInfo, command: list[bytes]) -> Transaction:
         """Return a new transaction for a command that has left its connection's queue."""
         request = ClientRequest(connection, NO_EXECUTOR, info, LOG, LINEARIZABLE, [], self.context.now_ns)
+        request.as_sent = [command]
+        self.clients.parked.add_wait(request)
         return Transaction(request, command)
 
     def adopt(self, connection: Connection) -> Transaction:
@@ -69,7 +71,7 @@ class ReplyOrder(Commands):
         request = txn.request
         if not txn.is_outstanding:
             if request.connection.reply_filter is None:
-                self.clients.answer(request.connection, reply)
+                self.clients.answer(request.connection, reply, executed=request)
                 return
             self.accept(txn)  # Its node commands run first, and may reply later.
             request.commands = [[b"EXEC"]]

@@ -75,7 +75,7 @@ class MultiQueue(Commands):
                     self.clients.answer(connection, self._queue(connection, info, args))
             return
         if reply is not None:
-            self.clients.answer(connection, reply)
+            self.clients.answer(connection, reply, executed=None if reply[:1] == b"-" else request)
 
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         queued, limits = connection.multi.commands, self.context.request_limits
