@@ -26,20 +26,12 @@ class Input(msgspec.Struct, eq=False):
     paused: bool = False
     unpaused_ns: int = 0
     """When reading from the socket was last resumed."""
-    rate_limited: bool = False
-    """Whether the connection is paused because its user exceeded a rate limit."""
-    writable: bool = True
-    """False while the I/O driver reports that the client's output buffer is full."""
     final_error: bytes | None = None
     """The error to send before closing, once all earlier commands are answered. No more input is read. It
     is empty if the client has ended its input, and there is nothing to send.
     """
     half_closed: bool = False
     """Whether the client has closed its direction of the connection, and so may be gone."""
-
-    def end_rate_limit(self) -> None:
-        """Allow reading again, because the delay for exceeding a rate limit has passed."""
-        self.rate_limited = False
 
 
 class Login(msgspec.Struct, eq=False):
@@ -117,10 +109,8 @@ class Tracking(msgspec.Struct, eq=False):
 
 
 class Pace(msgspec.Struct, eq=False):
-    """The client's place among those that take turns. `Pacing` owns it."""
+    """The client's share of the admission windows. `Pacing` owns it."""
 
-    is_in_line: bool = False
-    """Whether the connection waits in one of the lines of `Pacing`."""
     commands: int = 0
     """The number of outstanding commands that take room in an `AdmissionWindow`."""
 

@@ -6,12 +6,12 @@ request and a few medium ones. A sender that falls silent loses that turn.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.waits import INPUT_ROOM, Waits
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.request_memory import MEDIUM_BYTES, Use
+from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, Use
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
@@ -39,8 +39,8 @@ class _Turn:
 class InputRoom:
     """The connections with much undispatched input, and those that wait to send more."""
 
-    def __init__(self, context: NodeContext, wake: Callable[[Connection], None]) -> None:
-        self._context, self._wake = context, wake
+    def __init__(self, context: NodeContext, waits: Waits) -> None:
+        self._context, self._waits = context, waits
         self._holders: dict[Connection, None] = {}
         self.waiting: dict[Connection, None] = {}
         """The paused senders, oldest first."""
@@ -88,16 +88,17 @@ class InputRoom:
                 return False
             del self._turns[connection]
         if not self._is_full or (connection.multi.size_bytes and size <= PAUSED_BYTES):
-            self.waiting.pop(connection, None)
+            self._end_wait(connection)
             return False
         self.waiting[connection] = None
+        self._waits.begin(connection, INPUT_ROOM)
         self._call_next()
         self._timer.advance(self._context.now_ns + POLL_NS)
         return connection in self.waiting
 
     def leave(self, connection: Connection) -> None:
         """Take a sender out of line, or end its turn."""
-        self.waiting.pop(connection, None)
+        self._end_wait(connection)
         self._turns.pop(connection, None)
 
     def remove(self, connection: Connection) -> None:
@@ -110,6 +111,8 @@ class InputRoom:
             turn.polls += 1
             if turn.polls > MAX_POLLS or _unfinished_bytes(connection) < max(1, turn.size_bytes):
                 del self._turns[connection]
+        for connection in [each for each in self.waiting if _unfinished_bytes(each) <= SMALL_BYTES]:
+            self._end_wait(connection)  # Its queue held the rest of its transaction.
         self._measure()
         self._call_next()
         self._timer.set(self._context.now_ns + POLL_NS if self.waiting or self._turns else NEVER)
@@ -127,8 +130,11 @@ class InputRoom:
                 called.append(max(large, key=lambda each: _unfinished_bytes(each) // MEDIUM_BYTES))
             self._turns |= {each: _Turn(_is_medium(each), _unfinished_bytes(each)) for each in called}
         for connection in called:
-            del self.waiting[connection]
-            self._wake(connection)
+            self._end_wait(connection)
+
+    def _end_wait(self, connection: Connection) -> None:
+        self.waiting.pop(connection, None)
+        self._waits.end(connection, INPUT_ROOM)
 
 
 def _unfinished_bytes(connection: Connection) -> int:

@@ -32,7 +32,7 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.session import APPLIED, RetiredReplica
 from comity.node.clients.trace_sampler import TraceSampler
-from comity.node.clients.waits import NEXT_TURN, OUTPUT_ROOM, Waits
+from comity.node.clients.waits import IN_LINE, NEXT_TURN, OUTPUT_ROOM, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
     HELD,
@@ -79,12 +79,12 @@ class ClientManager:
         """The node's configured resource limits."""
         self.failures = FailureLog(context)
         self.stats = CommandStats(context.metrics, command_index, has_key, self.failures)
+        self.connections: dict[int, Connection] = {}
         self.waits = Waits(context, self._mark_resumable)
         self.monitor = Monitor(context, self.push)
         self.pause = Pause(context, self.waits)
         """The state of CLIENT PAUSE."""
-        self.rate_limiter = RateLimiter(context, self._end_rate_limit)
-        self.connections: dict[int, Connection] = {}
+        self.rate_limiter = RateLimiter(context, self.waits, self.connections)
         self.idle_reaper = IdleReaper(context, self.connections, self.close, self._busy)
         self.resumable: dict[int, Connection] = {}
         """The connections that may be able to dispatch more commands, or to resume reading."""
@@ -105,8 +105,8 @@ class ClientManager:
         self.parked = ParkedClients(context, self.waits, self._refuse)
         """The clients whose next command waits for migrating or locked keys."""
         self.outage = Outage(context, command_index, self.waits, self.close, has_recovered)
-        self.pacing = Pacing(context, self._mark_resumable)
-        self.input_room = InputRoom(context, self._mark_resumable)
+        self.pacing = Pacing(context, self.waits)
+        self.input_room = InputRoom(context, self.waits)
         self.output_room = OutputRoom(context, self.waits)
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
@@ -177,7 +177,7 @@ class ClientManager:
             self.input_room.remove(connection)
             self.output_room.remove(number)
             self.pacing.with_unparsed_input.discard(number)
-            if connection.pace.is_in_line:
+            if connection.waits & IN_LINE:
                 self.pacing.wake_heads()
 
     def indirect_writers(self) -> list[Connection]:
@@ -295,19 +295,12 @@ class ClientManager:
         return bool(
             connection.outstanding
             or connection.held_commands
-            or connection.pace.is_in_line
+            or connection.waits & IN_LINE
             or connection in self.input_room.waiting
             or connection.number in self.output_room.waiting
             or connection.subscriber.subscriptions
             or connection.number in self.monitor.monitors
         )
-
-    def _end_rate_limit(self, number: int) -> None:
-        """Resume a connection whose rate limit delay has passed."""
-        connection = self.connections.get(number)
-        if connection is not None:
-            connection.input.end_rate_limit()
-            self.resumable[number] = connection
 
     def may_wait_for_room(self, request: ClientRequest) -> bool:
         """Return whether a request has a client's only unanswered commands, and these can run again."""

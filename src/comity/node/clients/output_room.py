@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from comity.node.clients.connection import Connection
-from comity.node.clients.waits import OUTPUT_ROOM, STOPS_DISPATCH, Waits
+from comity.node.clients.waits import IN_LINE, OUTPUT_ROOM, STOPS_DISPATCH, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, Use
 from comity.node.runtime.timers import TimerId
@@ -154,6 +154,6 @@ class OutputRoom:
 
 def _expects_replies(connection: Connection) -> bool:
     """Return whether the commands for which a connection has reserved room are running, or about to."""
-    is_stopped = connection.waits & STOPS_DISPATCH
+    is_stopped = connection.waits & STOPS_DISPATCH & ~IN_LINE
     is_ready = connection.queue and connection.position < connection.forecast.end and not is_stopped
     return bool(connection.outstanding or is_ready)

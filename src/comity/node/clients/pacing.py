@@ -17,6 +17,7 @@ from itertools import islice
 from comity.node.clients.admission_window import AdmissionWindow
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.waits import FULL_LINE, IN_LINE, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.request_memory import Use
 from comity.node.runtime.timers import TimerId
@@ -42,11 +43,11 @@ _Grant = tuple[AdmissionWindow, int, int, int, int]
 
 
 class Pacing:
-    """The lines of one node. `wake` asks for a turn in which `ClientInput.resume` runs."""
+    """The lines of one node. Waking the head of a line asks for a turn in which `call_next` runs."""
 
-    def __init__(self, context: NodeContext, wake: Callable[[Connection], None]) -> None:
+    def __init__(self, context: NodeContext, waits: Waits) -> None:
         self._context = context
-        self._wake = wake
+        self._waits = waits
         self.windows: dict[int, AdmissionWindow] = {}
         """The window of each group, by scheduling key."""
         self._window_lines: dict[AdmissionWindow, deque[tuple[Connection, int, int]]] = {}
@@ -90,13 +91,13 @@ class Pacing:
         if self._has_room(window) and (not others or connection is self._called):
             self._called, count = None, len(connection.queue)
             return window.share(others) * count // max(count, connection.queue_bytes // self._unit_bytes) or 1
-        if not connection.pace.is_in_line:
+        if not connection.waits & IN_LINE:
             line = self._window_lines.setdefault(window, deque())
             line.append((connection, connection.queue_bytes, self._context.now_ns))
             window.queued_bytes += connection.queue_bytes
             self._queued_bytes += connection.queue_bytes
             self.waiting += 1
-            connection.pace.is_in_line = True
+            self._waits.begin(connection, IN_LINE)
             connection.on_waited()
             self._timer.advance(self._context.now_ns + SWEEP_INTERVAL_NS)
         return 0
@@ -139,7 +140,7 @@ class Pacing:
             self._admitted_bytes -= size
             connection.pace.commands -= count
             if line := self._window_lines.get(window):
-                self._wake(line[0][0])
+                self._waits.wake(line[0][0])
         if not grants:
             del self._grants[connection]
 
@@ -147,7 +148,7 @@ class Pacing:
         for connection in list(self._grants):
             self.release(connection)
         for line in self._window_lines.values():
-            self._wake(line[0][0])
+            self._waits.wake(line[0][0])
         self._read_more(READERS_PER_SWEEP)
         self._timer.set(self._context.now_ns + SWEEP_INTERVAL_NS if self._window_lines else NEVER)
 
@@ -165,6 +166,7 @@ class Pacing:
         if not (self._are_moving_lines_full() or self._is_behind_line(group_key)):
             return False
         self._unread[connection] = group_key
+        self._waits.begin(connection, FULL_LINE)
         return True
 
     def _are_moving_lines_full(self) -> bool:
@@ -185,12 +187,14 @@ class Pacing:
         return bool(self.loop_line) or self.spent_ns >= SLICE_NS
 
     def wait_for_loop(self, connection: Connection) -> None:
-        """Put a client in line for time on the event loop."""
+        """Put a client in line for time on the event loop, unless it is in a line already."""
+        if connection.waits & IN_LINE:
+            return
         if not self.loop_line:
-            self._wake(connection)
+            self._waits.wake(connection)
         self.loop_line.append(connection)
         self.waiting += 1
-        connection.pace.is_in_line = True
+        self._waits.begin(connection, IN_LINE)
 
     def call_next(self) -> Iterator[Connection]:
         """Take from the lines, one by one, the clients that may continue now."""
@@ -212,7 +216,7 @@ class Pacing:
 
     def _leave(self, connection: Connection) -> Connection:
         self.waiting -= 1
-        connection.pace.is_in_line = False
+        self._waits.end(connection, IN_LINE, wakes=False)
         return connection
 
     def _read_more(self, count: int) -> None:
@@ -222,12 +226,12 @@ class Pacing:
         free = (each for each, group_key in self._unread.items() if not self._is_behind_line(group_key))
         for connection in list(islice(free, count)):
             del self._unread[connection]
-            self._wake(connection)
+            self._waits.end(connection, FULL_LINE)
 
     def wake_heads(self) -> None:
         """Ask for another turn if a client in line could continue in it."""
         if self.loop_line:
-            self._wake(self.loop_line[0])
+            self._waits.wake(self.loop_line[0])
         for window, line in self._window_lines.items():
             if self._has_room(window):
-                self._wake(line[0][0])
+                self._waits.wake(line[0][0])

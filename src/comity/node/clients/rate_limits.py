@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import ipaddress
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Mapping
 from heapq import heappop, heappush
 
 import msgspec
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.waits import RATE_LIMIT, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import parse_networks
 from comity.node.runtime.timers import TimerId
@@ -41,13 +42,11 @@ class TokenBucket(msgspec.Struct, eq=False):
 
 
 class RateLimiter:
-    """The connection and rate limits of one node. It calls `resume` with the number of a throttled connection
-    once its delay has passed.
-    """
+    """The connection and rate limits of one node."""
 
-    def __init__(self, context: NodeContext, resume: Callable[[int], None]) -> None:
+    def __init__(self, context: NodeContext, waits: Waits, connections: Mapping[int, Connection]) -> None:
         self.context = context
-        self.resume = resume
+        self._waits, self._connections = waits, connections
         self.has_rate_limits = False
         """Whether any per-user rate limit is set."""
         self._allowed_networks: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
@@ -125,6 +124,7 @@ class RateLimiter:
         )
         if wait_s <= 0:
             return False
+        self._waits.begin(connection, RATE_LIMIT)
         heappush(self._resume_heap, (now + int(wait_s * SECOND_NS), connection.number))
         self.timer.set(self._resume_heap[0][0])
         return True
@@ -132,7 +132,8 @@ class RateLimiter:
     def on_timer(self) -> None:
         """Resume the connections whose delay has passed."""
         while self._resume_heap and self._resume_heap[0][0] <= self.context.now_ns:
-            self.resume(heappop(self._resume_heap)[1])
+            if connection := self._connections.get(heappop(self._resume_heap)[1]):
+                self._waits.end(connection, RATE_LIMIT)
         self.timer.set(self._resume_heap[0][0] if self._resume_heap else NEVER)
 
 

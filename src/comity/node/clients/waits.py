@@ -29,6 +29,16 @@ PAUSED = 1 << 5
 """CLIENT PAUSE covers the next command. See `Pause`."""
 OUTAGE = 1 << 6
 """Commands have failed without effect, and run again when their group is back. See `Outage`."""
+IN_LINE = 1 << 7
+"""The client has much work, and takes turns with others. See `Pacing`."""
+FULL_LINE = 1 << 8
+"""A large request is arriving, and many bytes are in line already. See `Pacing`."""
+INPUT_ROOM = 1 << 9
+"""The node has no room for the rest of a large request. See `InputRoom`."""
+RATE_LIMIT = 1 << 10
+"""The client's user has sent too much. See `RateLimiter`."""
+SLOW_READER = 1 << 11
+"""The client's own output buffer is full. See `ClientInput.on_writable`."""
 
 
 class Effect(Flag):
@@ -37,6 +47,10 @@ class Effect(Flag):
     NONE = 0
     NO_DISPATCH = auto()
     """No queued command starts."""
+    NO_READING = auto()
+    """The socket stays paused. A long queue pauses it too, whatever the reason."""
+    IDLE = auto()
+    """It is the node that waits for the client, so `timeout` applies."""
     NO_DEADLINE = auto()
     """The wait may outlast any request, so a client that has closed its sending side counts as gone."""
 
@@ -49,6 +63,11 @@ EFFECTS = {
     OUTPUT_ROOM: Effect.NO_DISPATCH,
     PAUSED: Effect.NO_DISPATCH | Effect.NO_DEADLINE,
     OUTAGE: Effect.NO_DISPATCH | Effect.NO_DEADLINE,
+    IN_LINE: Effect.NO_DISPATCH,
+    FULL_LINE: Effect.NO_READING,
+    INPUT_ROOM: Effect.NO_READING,
+    RATE_LIMIT: Effect.NO_READING,
+    SLOW_READER: Effect.NO_DISPATCH | Effect.NO_READING | Effect.IDLE,
 }
 
 
@@ -57,12 +76,14 @@ def _reasons_with(effect: Effect) -> int:
 
 
 STOPS_DISPATCH = _reasons_with(Effect.NO_DISPATCH)
+STOPS_READING = _reasons_with(Effect.NO_READING)
+_COUNTS_AS_IDLE = _reasons_with(Effect.IDLE)
 HAS_NO_DEADLINE = _reasons_with(Effect.NO_DEADLINE)
 
 
 def is_waiting(connection: Connection) -> bool:
     """Return whether a client waits for the node: for a reply, or for its input to be read or dispatched."""
-    return bool(connection.outstanding or connection.waits)
+    return bool(connection.outstanding or connection.waits & ~_COUNTS_AS_IDLE)
 
 
 class Waits:

@@ -12,6 +12,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
+from comity.node.clients.waits import SLOW_READER
 from comity.node.commands.exports import Exports
 from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand, printable
 from comity.node.runtime.export_messages import Outcome, Output, Size
@@ -159,8 +160,8 @@ class SyncCommands(Commands):
             transfer.header += b"$%d\r\n" % message.size
         elif isinstance(message, Output):
             self._write(transfer, message.data if transfer.has_begun else transfer.header + message.data)
-            transfer.has_begun, transfer.is_blocked = True, not connection.input.writable
-            if connection.input.writable:
+            transfer.has_begun, transfer.is_blocked = True, bool(connection.waits & SLOW_READER)
+            if not connection.waits & SLOW_READER:
                 self.exports.request_output(transfer.export)
         else:
             del self._transfers[connection.number]
@@ -185,7 +186,7 @@ class SyncCommands(Commands):
                 self.exports.cancel(transfer.export, "the connection was closed")
             elif self.context.stopping:
                 self.exports.cancel(transfer.export, "the node is shutting down")
-            elif transfer.is_blocked and connection.input.writable:
+            elif transfer.is_blocked and not connection.waits & SLOW_READER:
                 transfer.is_blocked = False
                 self.exports.request_output(transfer.export)
             elif transfer.is_blocked and silent_ns >= STALL_TIMEOUT_NS:

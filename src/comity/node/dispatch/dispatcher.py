@@ -298,8 +298,7 @@ class Dispatcher:
         pacing = self.clients.pacing
         if pacing.spent_ns < SLICE_NS or connection.number not in self.clients.connections:
             return False
-        if not connection.pace.is_in_line:
-            pacing.wait_for_loop(connection)
+        pacing.wait_for_loop(connection)
         return True
 
     def _dequeue_alone(

@@ -17,7 +17,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
-from comity.node.clients.waits import STOPS_DISPATCH
+from comity.node.clients.waits import SLOW_READER, STOPS_DISPATCH
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import MOVED
@@ -133,7 +133,7 @@ class ReplyOrder(Commands):
         clients = self.clients
         return bool(
             connection.queue
-            and connection.input.writable
+            and not connection.waits & SLOW_READER
             and connection.subscriber.tracking is None
             and connection.tracing.span is None
             and not (clients.pause.until_ns or clients.monitor.monitors or clients.audit.audited_commands)
