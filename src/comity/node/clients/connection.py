@@ -274,6 +274,8 @@ class Connection(msgspec.Struct, eq=False):
     """The name of the last dispatched command."""
     last_subcommand: bytes = b""
     """The first argument of the last command that the node ran itself, if that command has subcommands."""
+    last_served_ns: int = 0
+    """When `output` was last sent, or a wait last ended."""
     received_bytes: int = 0
     sent_bytes: int = 0
     answered_commands: int = 0
@@ -731,9 +733,9 @@ class Connection(msgspec.Struct, eq=False):
             self.flush_scheduled = True
             due.append(self)
 
-    def flush(self, sent: list[tuple[int, bytes]]) -> bool:
+    def flush(self, sent: list[tuple[int, bytes]], now_ns: int) -> bool:
         """Add the output to `sent`, unless it is diverted. Return whether the socket must now be closed."""
-        self.flush_scheduled = False
+        self.flush_scheduled, self.last_served_ns = False, now_ns
         if self.closed:
             return False
         if self.on_output is not None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.waits import idle_since_ns, is_waiting
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -14,7 +15,7 @@ from comity.units import SECOND_NS
 class IdleReaper:
     """The idle and authentication timeouts of one node's clients.
 
-    Connections for which `busy` is true, such as subscribers and blocked clients, are never idle.
+    Subscribers, monitors and clients that wait for the node are never idle.
     """
 
     def __init__(
@@ -22,12 +23,14 @@ class IdleReaper:
         context: NodeContext,
         connections: Mapping[int, Connection],
         close: Callable[[Connection], None],
-        busy: Callable[[Connection], object],
+        monitors: Container[int],
     ) -> None:
         self.context = context
         self.connections = connections
         self.close = close
-        self.busy = busy
+        self._monitors = monitors
+        self._found_idle_ns: dict[tuple[int, int], int] = {}
+        """When a check first found each client idle, by connection number and `idle_since_ns`."""
         self.unauthenticated: dict[int, int] = {}
         """The authentication deadline by connection number, oldest first. Clients that log in are removed
         lazily.
@@ -94,7 +97,16 @@ class IdleReaper:
         ] <= now_ns:
             self._evict(oldest)
         if self._idle_timeout_ns:
-            for connection in self.connections.values():
-                if connection.last_input_ns <= now_ns - self._idle_timeout_ns and not self.busy(connection):
-                    self.close(connection)
+            self._close_idle(now_ns)
         self._schedule()
+
+    def _close_idle(self, now_ns: int) -> None:
+        """Count the timeout from the first check that finds a client idle, and so from after any reply."""
+        earlier, self._found_idle_ns = self._found_idle_ns, {}
+        for number, connection in self.connections.items():
+            if is_waiting(connection) or connection.subscriber.subscriptions or number in self._monitors:
+                continue
+            key = number, idle_since_ns(connection)
+            found_ns = self._found_idle_ns[key] = earlier.get(key, now_ns)
+            if now_ns - found_ns >= self._idle_timeout_ns:
+                self.close(connection)

@@ -85,7 +85,7 @@ class ClientManager:
         self.pause = Pause(context, self.waits)
         """The state of CLIENT PAUSE."""
         self.rate_limiter = RateLimiter(context, self.waits, self.connections)
-        self.idle_reaper = IdleReaper(context, self.connections, self.close, self._busy)
+        self.idle_reaper = IdleReaper(context, self.connections, self.close, self.monitor.monitors)
         self.resumable: dict[int, Connection] = {}
         """The connections that may be able to dispatch more commands, or to resume reading."""
         self._deferred: dict[int, Connection] = {}
@@ -289,18 +289,6 @@ class ClientManager:
 
     def _mark_resumable(self, connection: Connection) -> None:
         self.resumable[connection.number] = connection
-
-    def _busy(self, connection: Connection) -> bool:
-        """Return whether a client is waiting for a reply, subscribed or monitoring."""
-        return bool(
-            connection.outstanding
-            or connection.held_commands
-            or connection.waits & IN_LINE
-            or connection in self.input_room.waiting
-            or connection.number in self.output_room.waiting
-            or connection.subscriber.subscriptions
-            or connection.number in self.monitor.monitors
-        )
 
     def may_wait_for_room(self, request: ClientRequest) -> bool:
         """Return whether a request has a client's only unanswered commands, and these can run again."""
@@ -524,7 +512,7 @@ class ClientManager:
         for connection in self.connections_to_flush:
             if connection.tracing.span is not None:
                 self.sampler.on_reply(connection)
-            if connection.flush(turn.replies):
+            if connection.flush(turn.replies, self.context.now_ns):
                 turn.close.append(connection.number)
         self.connections_to_flush.clear()
         self.read_bytes = self.pacing.spent_ns = 0

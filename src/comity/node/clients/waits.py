@@ -86,6 +86,14 @@ def is_waiting(connection: Connection) -> bool:
     return bool(connection.outstanding or connection.waits & ~_COUNTS_AS_IDLE)
 
 
+def idle_since_ns(connection: Connection) -> int:
+    """Return the time of a client's last input, output or end of a wait.
+
+    A reply that bypasses `Connection.output` is not timed, because that would slow down every SET and GET.
+    """
+    return max(connection.last_input_ns, connection.last_served_ns)
+
+
 class Waits:
     """Begins and ends the waits of one node's connections."""
 
@@ -103,5 +111,6 @@ class Waits:
         """End a wait, if it has begun. Without `wakes`, the caller continues with the connection itself."""
         if connection.waits & reason:
             connection.waits &= ~reason
+            connection.last_served_ns = self._context.now_ns
             if wakes and not connection.closed:
                 self.wake(connection)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.formats.versions import WITH_PEER_CLIENT_LISTS
 from comity.node.clients.connection import Connection
+from comity.node.clients.waits import idle_since_ns
 from comity.node.commands.client_filters import ClientFields, ClientFilter, parse_filter
 from comity.node.commands.client_queries import ClientQueries, Result
 from comity.node.commands.wait import WaitCommands
@@ -80,7 +81,7 @@ class ClientCommands(Commands):
             "laddr": address,
             "name": options.name.decode("latin-1"),
             "age": (now - connection.connected_ns) // SECOND_NS,
-            "idle": (now - connection.last_input_ns) // SECOND_NS,
+            "idle": (now - idle_since_ns(connection)) // SECOND_NS,
             "flags": self._flags(connection),
             "db": connection.database,
             "user": rights.name.decode("latin-1") if rights else "(none)",
