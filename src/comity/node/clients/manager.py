@@ -32,7 +32,7 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.session import APPLIED, RetiredReplica
 from comity.node.clients.trace_sampler import TraceSampler
-from comity.node.clients.waits import IN_LINE, NEXT_TURN, OUTPUT_ROOM, Waits
+from comity.node.clients.waits import IN_LINE, NEXT_TURN, OUTPUT_ROOM, STOPS_DISPATCH, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
     HELD,
@@ -533,6 +533,10 @@ class ClientManager:
             assert not connection.is_plain or (
                 connection.uses_no_features() and connection.outstanding < 2
             ), f"connection {connection.number} is wrongly marked as plain"
+            if connection.queue and not (connection.outstanding or connection.waits & STOPS_DISPATCH):
+                assert connection.number in self.resumable, (
+                    f"connection {connection.number} has queued commands, but nothing will resume it"
+                )
             assert connection.outstanding or connection.mode == IDLE, (
                 f"connection {connection.number} has no pending request, but is in mode {connection.mode}"
             )
