@@ -259,6 +259,7 @@ class Components:
             router.has_key,
             upcalls.on_tracked_reply,
             upcalls.has_recovered,
+            upcalls.declares_no_writes,
         )
         self.traffic = TrafficMeter(clients, router.used_memory)
         acl_log = AclLog(context, upcalls.describe_client)
@@ -757,6 +758,9 @@ class _Upcalls:
 
     def has_recovered(self, connection: Connection, since_ns: int) -> bool:
         return self._node.recovery.has_recovered(connection, since_ns)
+
+    def declares_no_writes(self, args: list[bytes]) -> bool:
+        return self._node.scripts.declares_no_writes(args)
 
     def kill_client(self, connection: Connection) -> None:
         self._node.client_commands.kill(connection)

@@ -26,6 +26,7 @@ REMOVES = 4
 `comity.node.dispatch.removals`.
 """
 INDEX_CHANGES = ("ft.create", "ft.alter", "ft.dropindex", "ft.aliasadd", "ft.aliasupdate", "ft.aliasdel")
+_WRITING_SUBCOMMANDS = {"function": (b"LOAD", b"DELETE", b"FLUSH", b"RESTORE"), "keyspace": (b"DROP",)}
 
 
 def without_once(args: Words) -> Words:
@@ -55,6 +56,7 @@ class CommandInfo:
         "looks_up_keys",
         "max_args",
         "may_block",
+        "may_change_data",
         "may_name_database",
         "may_skip_log",
         "may_store",
@@ -92,6 +94,12 @@ class CommandInfo:
         self.may_name_database = command.name in (b"MOVE", b"COPY", b"CLIENT")
         """Whether the command, or the one that it wraps, may name another database. See `names_database`."""
         self.runs_script = "script" in command.flags
+        self.may_change_data = (
+            "write" in command.flags
+            or (self.runs_script and "readonly" not in command.flags)
+            or self.name in ("exec", "comity.signed", *_WRITING_SUBCOMMANDS)
+        )
+        """Whether some form of the command changes keys, indexes or functions. See `changes_data_with`."""
         self.has_nested_replies = command.name == b"EXEC"
         """Whether its reply contains the replies of other commands."""
         self.was_slow = False
@@ -141,6 +149,11 @@ class CommandInfo:
         example, blocks only with BLOCK.
         """
         return self.command.timeout_at != 0 or option_value(args, b"BLOCK") is not None
+
+    def changes_data_with(self, args: list[bytes]) -> bool:
+        """Return `may_change_data` for a call with a valid number of arguments."""
+        subcommands = _WRITING_SUBCOMMANDS.get(self.name)
+        return self.may_change_data if subcommands is None else args[1].upper() in subcommands
 
     def accesses_data(self, args: list[bytes]) -> bool:
         """Return whether a command reads or changes keys, or publishes a message."""

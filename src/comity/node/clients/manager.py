@@ -13,7 +13,7 @@ from operator import attrgetter
 from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.accounting import Accounting
 from comity.node.clients.audit import AuditTrail
-from comity.node.clients.command_info import INDEX_CHANGES, LOCAL, LOG, READ, CommandIndex
+from comity.node.clients.command_info import LOCAL, LOG, READ, CommandIndex
 from comity.node.clients.command_stats import CommandStats
 from comity.node.clients.connection import IDLE, NO_GROUP, Connection
 from comity.node.clients.delivery import Delivery
@@ -51,9 +51,6 @@ turn, which bounds the output buffered for a client that does not read it.
 UNCOUNTED_INPUT_BYTES = SMALL_BYTES
 """Undispatched input up to this size per client is not counted, and never waits for room."""
 
-_LOCAL_WRITES = frozenset({"exec", "swapdb", "function", "keyspace", *INDEX_CHANGES})
-"""The node commands that may change data."""
-
 
 class ClientManager:
     """All connections of one node."""
@@ -67,6 +64,7 @@ class ClientManager:
         has_key: Callable[[int, bytes], bool],
         on_tracked_reply: Callable[[Connection, list[list[bytes]], int], None],
         has_recovered: Callable[[Connection, int], bool],
+        declares_no_writes: Callable[[list[bytes]], bool],
     ) -> None:
         self.command_index = command_index
         self.on_tracked_reply = on_tracked_reply
@@ -82,7 +80,7 @@ class ClientManager:
         self.connections: dict[int, Connection] = {}
         self.waits = Waits(context, self._mark_resumable)
         self.monitor = Monitor(context, self.push)
-        self.pause = Pause(context, self.waits)
+        self.pause = Pause(context, self.waits, command_index, declares_no_writes)
         """The state of CLIENT PAUSE."""
         self.rate_limiter = RateLimiter(context, self.waits, self.connections)
         self.idle_reaper = IdleReaper(context, self.connections, self.close, self.monitor.monitors)
@@ -192,7 +190,7 @@ class ClientManager:
     def _writes_indirectly(self, connection: Connection) -> bool:
         info = self.command_index.find(connection.last_command.encode())
         # Even a read counts, because it may be the first command of a pipeline that runs in parallel.
-        return info is not None and not info.may_block and (info.kind != LOCAL or info.name in _LOCAL_WRITES)
+        return info is not None and not info.may_block and (info.kind != LOCAL or info.may_change_data)
 
     def close(self, connection: Connection) -> None:
         """Close a connection once its outstanding commands are answered. Queued commands are discarded."""

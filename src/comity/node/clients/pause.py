@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from comity.node.clients.command_info import LOCAL, READ, CommandInfo
+from comity.node.clients.command_info import LOCAL, CommandIndex, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.waits import PAUSED, Waits
 from comity.node.runtime.context import NodeContext
@@ -20,6 +20,9 @@ class Pause:
 
     context: NodeContext
     waits: Waits
+    command_index: CommandIndex
+    declares_no_writes: Callable[[list[bytes]], bool]
+    """Returns whether a command calls a script or function with the flag `no-writes`."""
     until_ns: int = 0
     """The end of the pause, or 0 if there is none."""
     writes_only: bool = False
@@ -35,20 +38,27 @@ class Pause:
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
         self.timer.set(self.until_ns or NEVER)
 
-    def hold_if_paused(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
-        """Return whether the connection's next command must wait for the end of the pause, and if so remember
-        to resume the connection. Commands that the node answers itself never wait, except for FT.*, and
-        neither do reads if only writes are paused. Call this only during a pause.
-        """
-        args = connection.queue[0]
-        info = find((nested_command(args) or args)[0])
-        if info is None or (info.kind == LOCAL and not info.is_search):
-            return False
-        if self.writes_only and (info.kind == READ or (info.is_search and "readonly" in info.command.flags)):
+    def hold_if_paused(self, connection: Connection) -> bool:
+        """During a pause, return whether it covers a connection's next command, which then waits."""
+        if not self._covers(connection.queue[0], connection.multi.commands or ()):
             return False
         self.paused_connections[connection.number] = connection
         self.waits.begin(connection, PAUSED)
         return True
+
+    def _covers(self, args: list[bytes], queued: Sequence[tuple[CommandInfo, list[bytes]]] = ()) -> bool:
+        """Return whether a command must wait. Those about the connection or the node never do."""
+        args = nested_command(args) or args
+        info = self.command_index.find(args[0])
+        if info is None or not info.min_args <= len(args) <= info.max_args:
+            return False
+        if info.name == "exec":
+            return any(self._covers(each) for _, each in queued)
+        if not self.writes_only and (info.kind != LOCAL or info.is_search):
+            return True
+        if info.runs_script and self.declares_no_writes(args):
+            return False
+        return info.changes_data_with(args) or "publishes" in info.command.flags
 
     def end(self) -> None:
         """End the pause and resume the connections that it held."""

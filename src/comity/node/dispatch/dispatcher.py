@@ -325,6 +325,7 @@ class Dispatcher:
             if (
                 len(connection.queue) > 1
                 and not connection.outstanding
+                and not self.clients.pause.until_ns
                 and (request := self.executors.scatter_gather.parallel_request(connection)) is not None
             ):
                 return request
@@ -380,6 +381,8 @@ class Dispatcher:
         if group.validates_commands and (error := group.check_command(request, info, args)) is not None:
             return error
         if len(connection.queue) > 1:
+            if self.clients.pause.until_ns:
+                limit = 1  # The pause may cover the next command.
             self._extend_request(request, group, connection.startable(limit))
         else:
             connection.take()

@@ -52,7 +52,14 @@ from comity.store.compat.arguments import recurring_integer
 from comity.store.errors import CommandError
 from comity.store.script_forms import Reply
 from comity.store.scripts.fast_calls import with_fast_path
-from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Call, Program, ScriptError
+from comity.store.scripts.lua import (
+    LONG_SCRIPT_LIMITS,
+    SHORT_SCRIPT_LIMITS,
+    Call,
+    Program,
+    ScriptError,
+    flags_of,
+)
 from comity.store.scripts.overlay import LACKS_DATA, OUTGROWN, Overlay
 from comity.store.work_commands import names_work_command
 
@@ -157,6 +164,20 @@ class ScriptRunner(Commands):
             self.functions.find(args[1]) if name == b"FCALL" else self.cache.programs.get(args[1].lower())
         )
         return program is not None and program.takes_work
+
+    def declares_no_writes(self, args: list[bytes]) -> bool:
+        """Return whether a command's script or function has the flag `no-writes`. No script is compiled."""
+        name = args[0].upper()
+        if name in _FUNCTION_COMMANDS:
+            program = self.functions.find(args[1])
+        elif name in _SHA_COMMANDS:
+            program = self.cache.programs.get(args[1].lower())
+        else:
+            try:
+                return "no-writes" in (flags_of(args[1]) or ())
+            except ScriptError:
+                return False
+        return program is not None and "no-writes" in program.flags
 
     def parse_call(self, args: list[bytes]) -> ScriptCall:
         """Parse a script command and look up its script or function. Raises `ScriptError`."""

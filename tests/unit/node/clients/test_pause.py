@@ -1,0 +1,97 @@
+"""CLIENT PAUSE WRITE holds up every way to write and no way to read, at a replica and at a gateway."""
+
+from __future__ import annotations
+
+from hashlib import sha1
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+pytestmark = pytest.mark.slow
+
+WRITER = "return redis.call('SET', KEYS[1], 'new')"
+READER = "#!lua flags=no-writes\nreturn redis.call('GET', KEYS[1])"
+LIBRARY = """#!lua name=library
+redis.register_function('write', function(keys) return redis.call('SET', keys[1], 'new') end)
+redis.register_function{function_name='read', callback=function() return 1 end, flags={'no-writes'}}"""
+
+WRITES = [
+    ([], ["SET k:a new"]),
+    ([], ["GET k:a", "SET k:a new"]),
+    ([], ["TTL k:a", "SET k:a new"]),
+    ([], ["GET k:b", "GET k:c", "GET k:d", "SET k:a new", "GET k:b"]),
+    ([], ["COMITY.AT eventual SET k:a new"]),
+    ([], ["PUBLISH news 1"]),
+    ([], ["SPUBLISH news 1"]),
+    ([], ["SWAPDB 1 2"]),
+    ([], ["FUNCTION FLUSH"]),
+    ([], [["FUNCTION", "LOAD", LIBRARY]]),
+    (["KEYSPACE CREATE dropped"], ["KEYSPACE DROP dropped DELETE"]),
+    ([], ["FLUSHDB"]),
+]
+"""What a client sends before the pause, and during it."""
+LOGGED_WRITES = [
+    ([], ["MSET k:a new k:b new k:c new"]),
+    ([], ["CLIENT ONCE one 1 SET k:a new"]),
+    ([], ["MULTI", "SET k:a new", "EXEC"]),
+    (["MULTI", "SET k:a new"], ["EXEC"]),
+    (["MULTI", "SET k:a new"], ["CLIENT ONCE two 1 EXEC"]),
+    (["WATCH k:b", "MULTI", "SET k:a new", "SET k:c new"], ["GET k:a", "EXEC"]),
+    (["MULTI", "PUBLISH news 1"], ["EXEC"]),
+    (["MULTI", ["EVAL", WRITER, 1, "k:a"]], ["EXEC"]),
+    ([], [["EVAL_RO", READER, 1, "k:a"], *[["EVAL", WRITER, 1, "k:a"]] * 3]),
+    ([], ["FCALL write 1 k:a"]),
+    (["RPUSH k:list job"], ["BLPOP k:list 0"]),
+]
+READS = ["GET k:a", "TTL k:a", "DBSIZE", "FUNCTION LIST", "KEYSPACE LIST", "PING"]
+LOGGED_READS = [
+    "MGET k:a k:b k:c",
+    *("WATCH k:a", "MULTI", "GET k:a", "TTL k:b", "GET k:c", "EXEC"),
+    *("FCALL read 1 k:a", "FCALL_RO read 1 k:a"),
+    ["EVAL_RO", "return 1", 1, "k:a"],
+    ["EVAL", READER, 1, "k:a"],
+    ["EVALSHA", sha1(READER.encode()).hexdigest(), 1, "k:a"],
+]
+
+
+def succeed(replies, commands):
+    return len(replies) == len(commands) and not any(isinstance(reply, str) for reply in replies)
+
+
+@pytest.mark.parametrize(
+    "options", ["NODES 1", "NODES 2", "NODES 1,2 SHARDS 4", "NODES 1 REPLICATION quorum"]
+)
+def test_pause_holds_up_all_writes_and_no_reads(options):
+    cluster, has_log = started(2), "quorum" not in options
+    cluster.run(1500)
+    admin = Client(cluster)
+    setup = [f"KEYSPACE CREATE k REPLICAS 1 {options}", ["FUNCTION", "LOAD", LIBRARY]]
+    assert succeed(admin.pipeline(*setup), setup)
+    cluster.run(1500)
+    for before, during in [*LOGGED_WRITES, *WRITES] if has_log else WRITES:
+        client = Client(cluster)
+        assert succeed(client.pipeline("SET k:a old", *before)[1:], before)
+        assert admin("CLIENT PAUSE 60000 WRITE") == OK
+        early = client.pipeline(*during, within_ms=20)
+        assert (admin("GET k:a"), len(early) < len(during)) == (b"old", True), during
+        assert not cluster.hosts[1].clients.connections[client.connection].outstanding, during
+        assert admin("CLIENT UNPAUSE") == OK
+        assert succeed(early + client.receive(len(during) - len(early)), during), during
+    reads = ["CLIENT PAUSE 60000 WRITE", *READS, *(LOGGED_READS if has_log else ())]
+    assert succeed(admin.pipeline(*reads), reads)
+
+
+def test_pause_of_all_commands_holds_up_a_transaction_that_reads():
+    cluster = started(1)
+    admin, client = Client(cluster), Client(cluster)
+    client.pipeline("MULTI", "GET k")
+    assert admin("CLIENT PAUSE 100") == OK
+    assert client.pipeline("EXEC", within_ms=50) == []
+    assert client.receive() == [[None]]
+
+
+def test_malformed_commands_fail_during_a_pause():
+    client = Client(started(1))
+    assert client("CLIENT PAUSE 60000 WRITE") == OK
+    for command in ("SET k", "EVAL", "FUNCTION", "EXEC", "COMITY.AT eventual FCALL", "UNKNOWN"):
+        assert client(command).startswith("ERR")
