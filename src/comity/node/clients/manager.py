@@ -79,9 +79,12 @@ class ClientManager:
         self.stats = CommandStats(context.metrics, command_index, has_key, self.failures)
         self.connections: dict[int, Connection] = {}
         self.waits = Waits(context, self._mark_resumable)
-        self.monitor = Monitor(context, self.push)
-        self.pause = Pause(context, self.waits, command_index, declares_no_writes)
+        self.monitor = Monitor(context, self.push, self._update_watching)
+        self.pause = Pause(context, self.waits, command_index, declares_no_writes, self._update_watching)
         """The state of CLIENT PAUSE."""
+        self.watches_commands = False
+        """Whether a pause, MONITOR or the audit log has to see each command, so no shortcut may hide one."""
+        context.settings.watch(self._update_watching)
         self.rate_limiter = RateLimiter(context, self.waits, self.connections)
         self.idle_reaper = IdleReaper(context, self.connections, self.close, self.monitor.monitors)
         self.resumable: dict[int, Connection] = {}
@@ -119,6 +122,20 @@ class ClientManager:
         delivery = Delivery(self)
         self.answer, self.deliver = delivery.answer, delivery.deliver
         self.answer_reads, self.answer_direct_reads = delivery.answer_reads, delivery.answer_direct_reads
+
+    def _update_watching(self) -> None:
+        self.watches_commands = bool(
+            self.pause.until_ns or self.monitor.monitors or self.audit.audited_commands
+        )
+
+    def show(self, request: ClientRequest) -> None:
+        """Show a request to MONITOR and the audit log, unless it is a part of one that they have seen."""
+        if request.connection.is_subrequest:
+            return
+        if self.monitor.monitors and not request.connection.is_uncounted:
+            self.monitor.broadcast(request)
+        if self.audit.audited_commands:
+            self.audit.record_commands(request)
 
     # -- connections
 

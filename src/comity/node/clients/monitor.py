@@ -48,7 +48,10 @@ class SlowLogEntry(NamedTuple):
 class Monitor:
     """The MONITOR clients and the slow log of one node."""
 
-    def __init__(self, context: NodeContext, push: Callable[[Connection, bytes], None]) -> None:
+    def __init__(
+        self, context: NodeContext, push: Callable[[Connection, bytes], None], on_change: Callable[[], None]
+    ) -> None:
+        self._on_change = on_change
         self.context = context
         self.push = push
         """Sends an out-of-band message to a connection."""
@@ -71,10 +74,17 @@ class Monitor:
         spikes_ns = settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
         self.threshold_ns = min(self._slow_ns, spikes_ns)
 
+    def add(self, connection: Connection) -> None:
+        """Stream commands to a connection until it closes or is reset."""
+        connection.call_on_close(self.remove)
+        self.monitors[connection.number] = connection
+        self._on_change()
+
     def remove(self, connection: Connection) -> None:
         """Stop streaming commands to a connection."""
         if self.monitors.pop(connection.number, None) is not None and not self.monitors:
             self._repeated.clear()
+            self._on_change()
 
     def broadcast(self, request: ClientRequest) -> None:
         """Send a request's commands to all monitors, unless they are administrative or the consistency

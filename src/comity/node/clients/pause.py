@@ -23,6 +23,7 @@ class Pause:
     command_index: CommandIndex
     declares_no_writes: Callable[[list[bytes]], bool]
     """Returns whether a command calls a script or function with the flag `no-writes`."""
+    on_change: Callable[[], None]
     until_ns: int = 0
     """The end of the pause, or 0 if there is none."""
     writes_only: bool = False
@@ -37,6 +38,7 @@ class Pause:
         self.writes_only = writes_only and (self.writes_only or not in_progress)
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
         self.timer.set(self.until_ns or NEVER)
+        self.on_change()
 
     def hold_if_paused(self, connection: Connection) -> bool:
         """During a pause, return whether it covers a connection's next command, which then waits."""
@@ -64,6 +66,7 @@ class Pause:
         """End the pause and resume the connections that it held."""
         self.until_ns = 0
         self.timer.set(NEVER)
+        self.on_change()
         held, self.paused_connections = self.paused_connections, {}
         for connection in held.values():
             self.waits.end(connection, PAUSED)

@@ -58,8 +58,7 @@ class DiagnosticCommands(Commands):
         )  # fmt: skip
 
     def _monitor(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.call_on_close(self.monitor.remove)
-        self.monitor.monitors[connection.number] = connection
+        self.monitor.add(connection)
         return resp.OK
 
     # -- SLOWLOG

@@ -137,8 +137,7 @@ class DirectDispatch:
         clients = self.clients
         index, level = clients.command_index, connection.session.level
         if (
-            clients.pause.until_ns
-            or clients.monitor.monitors
+            clients.watches_commands
             or index.format != self.context.format
             or not group.takes_direct_commands
             or group.validates_commands
@@ -254,10 +253,7 @@ class DirectDispatch:
             sampler.countdown -= count
         else:
             sampler.count_down(requests)
-        if clients.monitor.monitors:
+        if clients.watches_commands:
             for request in requests:
-                clients.monitor.broadcast(request)
-        if clients.audit.audited_commands:
-            for request in requests:
-                clients.audit.record_commands(request)
+                clients.show(request)
         group.submit_all(requests)

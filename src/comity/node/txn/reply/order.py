@@ -136,7 +136,7 @@ class ReplyOrder(Commands):
             and not connection.waits & SLOW_READER
             and connection.subscriber.tracking is None
             and connection.tracing.span is None
-            and not (clients.pause.until_ns or clients.monitor.monitors or clients.audit.audited_commands)
+            and not clients.watches_commands
         )
 
     def take_data_commands(self, connection: Connection) -> Iterator[tuple[CommandInfo, list[bytes]]]:

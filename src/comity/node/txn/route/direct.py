@@ -57,7 +57,7 @@ class DirectTransactions(Stage):
     def submit(self, chunks: Mapping[int, bytes], others: Declined) -> Declined:
         """Submit the transactions among the `others` that `DirectDispatch` has left, and return the rest."""
         clients, connections = self.clients, self.clients.connections
-        if clients.monitor.monitors or clients.audit.audited_commands:
+        if clients.watches_commands:
             return others
         declined: Declined = []
         sorts: dict[_Alike, list[_Arrival]] = defaultdict(list)

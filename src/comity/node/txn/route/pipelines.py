@@ -127,7 +127,7 @@ class PipelineCombiner(Commands):
             and context.format >= WITH_WHOLE_REQUESTS
             and self._running_commands < context.bounds.batch_commands
             and self.router.tables[connection.database].exists
-            and not (clients.pause.until_ns or clients.monitor.monitors or clients.audit.audited_commands)
+            and not clients.watches_commands
             and self._check(connection, [b"EXEC"]) is not None
         )
 
