@@ -383,6 +383,8 @@ class Backlogs:
         largest = 0
         for backlog in list(self.by_number.values()):
             size, has_stopped = backlog.held_bytes, self._has_lost_patience(backlog)
+            if size:  # Otherwise the client may be waiting for the room that these take.
+                size += host.scatter_gather.early_replies.held_bytes(backlog.number)
             if has_stopped and backlog.reply_bytes > self.bounds.connection_output_bytes:
                 self._drop(backlog, "its replies exceed bounds.connection_output_bytes, and it reads none")
             elif size:

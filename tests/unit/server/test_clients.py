@@ -68,11 +68,13 @@ class Port:
         self.resumed: list[Any] = []
         self.subscribers: set[int] = set()
         context = node_context(NodeLimits(**bounds))
+        self.early_replies = SimpleNamespace(held_bytes=lambda _: 0)
         self.room = OutputRoom(context, Waits(context, self.resumed.append))
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
             clients=SimpleNamespace(connections={n: Mock() for n in range(10)}, output_room=self.room),
             context=context,
+            scatter_gather=SimpleNamespace(early_replies=self.early_replies),
             client_drain=SimpleNamespace(may_be_sending=lambda _: False),
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
@@ -141,6 +143,15 @@ def test_stalled_client_over_buffer_limit_is_closed_after_timeout(
     assert stalled.is_closing()
     port.advance(1000)
     assert not patient.is_closing()
+
+
+def test_early_replies_count_towards_the_total_output_limit(monkeypatch):
+    port = Port(monkeypatch, output_bytes=100 * MEGABYTE)
+    client, transport = port.client()
+    port.early_replies.held_bytes = lambda _: 100 * MEGABYTE
+    port.answer(client, 10 * MEGABYTE)
+    port.advance(11)
+    assert transport.is_closing()
 
 
 def test_total_output_limit_closes_the_largest_clients_that_do_not_read(

@@ -17,7 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 
 import msgspec
 
@@ -143,7 +143,7 @@ class ScatterGather(GroupHandle):
         else:
             parts = self._split_by_key(request) if info.first_key else self._split_by_shard(request)
         if not parts and info.is_flush:  # Its earlier attempts have left nothing to do.
-            self.clients.answer(connection, resp.OK)
+            self.clients.answer(connection, resp.OK, executed=request)
             return
         removes = only_removes([info.command.name])
         refusals = [self._part_rejection(connection, part.group, info, removes) for part in parts]
@@ -237,6 +237,8 @@ class ScatterGather(GroupHandle):
             return None
         estimate = ReplyEstimate(self.context.bounds, self.buffered_bytes + self._expected_bytes)
         routes = self._parallel_routes(connection, estimate)
+        if self.early_replies.held_bytes(connection.number) >= self.context.bounds.connection_output_bytes:
+            routes = takewhile(lambda route: route[1] is self, routes)  # No shard may get further ahead.
         leading = list(islice(routes, LOOKAHEAD_COMMANDS))
         groups = {group for _, group in leading}
         if self not in groups and (

@@ -49,11 +49,10 @@ class RequestLimits:
         return limit - buffered_bytes
 
     def pipeline_reply_room(self, buffered_bytes: int) -> int:
-        """Like `reply_room`, for several commands that have been executed. Their replies may fill the node's
-        buffer, or the largest message.
+        """Like `reply_room`, for several commands that have been executed. Their replies may fill the largest
+        message.
         """
-        room = min(self._bounds.waiting_bytes, MAX_STORED_BYTES) - buffered_bytes
-        return max(room, self.reply_room(buffered_bytes))
+        return max(MAX_STORED_BYTES - buffered_bytes, self.reply_room(buffered_bytes))
 
     def allows_transaction(self, commands: int, size_bytes: int) -> bool:
         """Return whether a transaction may queue this much."""

@@ -29,7 +29,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, KEY_MOVED, MOVED, OVERLOADED
 from comity.node.runtime.messages import BackendTrouble
 from comity.protocols.engine.batches import Command as QueuedCommand
-from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Space
+from comity.protocols.engine.contract import ANSWER_BYTES, PLACE_BYTES, VALUES, Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, EngineCore
 from comity.replica import KeyedProtocol, Outcome, Refused, Unknown
 from comity.store.command import Command
@@ -167,6 +167,33 @@ class ExternalGroup(KeyedReplica):
                 needs_transaction=is_whole,
             )
         )
+
+    def _buffer_large_reply(self, part: KeyedSubRequest, answer: bytes) -> bytes:
+        """Also end a pipeline early whose values turn out to be large. Only the backend knew their sizes."""
+        owner, request = part.batch, part.batch.client_request
+        is_pipeline = request.count > 1 and request.finish is None and not request.is_internal
+        if is_pipeline and owner.large_reply_bytes + len(answer) > ANSWER_BYTES:
+            self._requeue_unexecuted(owner)
+        return super()._buffer_large_reply(part, answer)
+
+    def _requeue_unexecuted(self, owner: KeyedRequest) -> None:
+        """Requeue the last commands of a request, as far back as they have certainly had no effect."""
+        request, count = owner.client_request, owner.client_request.count
+        while owner.in_flight:
+            operation, part = next(reversed(owner.in_flight.items()))
+            if part.command_position != count - 1 or part.merger or self.core.is_in_doubt(operation):
+                break
+            if isinstance(self.core.abandon(self.context.now_ns, operation), Unknown):
+                break  # Its reply is on its way.
+            del owner.in_flight[operation], self.core_callbacks[operation]
+            if part.trace is not None:
+                self.context.tracer.end(part.trace)
+            count -= 1
+        if rest := request.commands[count:]:
+            request.commands, request.count = request.commands[:count], count
+            del request.validated[count:], owner.replies[count:]
+            owner.missing_replies -= len(rest)
+            self.clients.requeue_rest(request, rest)
 
     def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
