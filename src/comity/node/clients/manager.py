@@ -1,4 +1,4 @@
-"""The table of a node's client connections, their output, and the requeueing of their commands.
+"""The table of a node's client connections, and their output in each turn.
 
 Groups and command handlers reply through it. The other direction is `comity.node.dispatch.client_input`.
 """
@@ -13,7 +13,7 @@ from operator import attrgetter
 from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.accounting import Accounting
 from comity.node.clients.audit import AuditTrail
-from comity.node.clients.command_info import LOCAL, LOG, READ, CommandIndex
+from comity.node.clients.command_info import LOCAL, LOG, CommandIndex
 from comity.node.clients.command_stats import CommandStats
 from comity.node.clients.connection import IDLE, NO_GROUP, Connection
 from comity.node.clients.delivery import Delivery
@@ -30,14 +30,12 @@ from comity.node.clients.pause import Pause
 from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
+from comity.node.clients.requeueing import Requeueing
 from comity.node.clients.session import APPLIED, RetiredReplica
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.waits import IN_LINE, NEXT_TURN, OUTPUT_ROOM, STOPS_DISPATCH, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
-    HELD,
-    INDETERMINATE,
-    MOVED,
     NO_QUORUM,
 )
 from comity.node.runtime.request_memory import SMALL_BYTES
@@ -119,9 +117,26 @@ class ClientManager:
         self._departed: deque[tuple[int, Connection]] = deque()
         """The `indirect_writers` that have disconnected, each with the time at which it did."""
         self.accounting = Accounting(context, self.stats, self.monitor, self.sampler)
-        delivery = Delivery(self)
+        self._offer(Delivery(self), Requeueing(self))
+
+    def _offer(self, delivery: Delivery, requeueing: Requeueing) -> None:
+        """Give executors both ways to end a request, without the cost of a further call."""
         self.answer, self.deliver = delivery.answer, delivery.deliver
         self.answer_reads, self.answer_direct_reads = delivery.answer_reads, delivery.answer_direct_reads
+        self.requeue = requeueing.requeue
+        self.take_back = requeueing.take_back
+        self.requeue_commands = requeueing.requeue_commands
+        self.requeue_rest = requeueing.requeue_rest
+        self.requeue_parts = requeueing.requeue_parts
+        self.requeue_maybe_executed = requeueing.requeue_maybe_executed
+        self.park = requeueing.park
+        self.shorten = requeueing.shorten
+        self.fail_uncertain_commands = requeueing.fail_uncertain_commands
+        self.requeue_reads = requeueing.requeue_reads
+        self.defer_reads = requeueing.defer_reads
+        self.may_wait_for_room = requeueing.may_wait_for_room
+        self.wait_for_room = requeueing.wait_for_room
+        self.repeat_with_room = requeueing.repeat_with_room
 
     def _update_watching(self) -> None:
         self.watches_commands = bool(
@@ -305,35 +320,6 @@ class ClientManager:
     def _mark_resumable(self, connection: Connection) -> None:
         self.resumable[connection.number] = connection
 
-    def may_wait_for_room(self, request: ClientRequest) -> bool:
-        """Return whether a request has a client's only unanswered commands, and these can run again."""
-        connection = request.connection
-        return (
-            request.mode == request.info.kind == READ
-            and request.finish is None
-            and not request.done
-            and request.is_alone
-            and connection.number in self.connections
-            and not connection.closing
-        )
-
-    def wait_for_room(
-        self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]
-    ) -> bool:
-        """Requeue a client's only unanswered reads and return True, if their replies have no room."""
-        size, number = sum(map(len, replies)), connection.number
-        if number not in self.connections or connection.closing or self.output_room.admits(number, size):
-            return False
-        self.read_bytes += size
-        self.repeat_with_room(connection, commands, size)
-        return True
-
-    def repeat_with_room(self, connection: Connection, commands: list[list[bytes]], reply_bytes: int) -> None:
-        """Requeue a client's only unanswered reads, until there is room for replies of this size."""
-        connection.finish(connection.outstanding)
-        self._requeue(connection, commands)
-        self.output_room.wait(connection, reply_bytes)
-
     def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
         """Reply with the same error to every command of these requests."""
         for request in requests:
@@ -343,137 +329,6 @@ class ClientManager:
             for args in request.connection.give_up_retries():
                 self._refuse(request.connection, args, NO_QUORUM)
             self.deliver([request], [error] * request.count)
-
-    def requeue_reads(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
-        """Requeue outstanding reads that were not executed, for a later turn."""
-        if commands:
-            request.connection.finish(len(commands))
-            self.defer_reads(request.connection, commands)
-
-    def defer_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
-        """Return unexecuted reads to the head of the queue, and suspend the connection until the
-        next turn.
-        """
-        if connection.closed or connection.closing:
-            if not connection.outstanding:
-                connection.schedule_flush(self.connections_to_flush)
-            return
-        connection.requeue_reads(commands, self.cover_epoch)
-        self.defer(connection)
-
-    def requeue(self, requests: Sequence[ClientRequest], first: bool = False) -> None:
-        """Requeue unexecuted requests whose keys may have moved to another group, so that they are routed
-        again.
-
-        Requests with a `finish` callback and those proxied from another node get an error instead, so that
-        their sender retries. For `first`, see `requeue_commands`.
-        """
-        commands: dict[int, list[list[bytes]]] = {}
-        connections: dict[int, Connection] = {}
-        for request in requests:
-            if request.done:
-                continue
-            if request.finish is not None:
-                self.deliver([request], [HELD] * request.count)
-                continue
-            connection = request.connection
-            if connection.proxied_group != NO_GROUP:
-                connection.return_to_sender()
-                # Otherwise the dispatcher answers, after the replies to the earlier commands.
-                if connection.outstanding == request.count:
-                    self.deliver([request], [MOVED] * request.count)
-                    continue
-            request.done = True
-            connections[id(connection)] = connection
-            commands.setdefault(id(connection), []).extend(request.commands)
-        for key, connection in connections.items():
-            self.requeue_commands(connection, commands[key], first=first)
-
-    def take_back(self, requests: Sequence[ClientRequest]) -> None:
-        """Take back unsent requests that `Outage` covers, which must be the last ones of their senders. They
-        are held, or wait in the queue for the outcome of the earlier ones.
-        """
-        by_sender: dict[Connection, list[ClientRequest]] = {}
-        for request in requests:
-            by_sender.setdefault(request.connection, []).append(request)
-        for connection, own in by_sender.items():
-            follows_others = connection.outstanding > sum(request.count for request in own)
-            if follows_others and not self.outage.has_lost_client(own[0]):
-                connection.bar_pipelining()
-                self.requeue(own)
-            else:
-                self.deliver_error(own, NO_QUORUM)
-
-    def requeue_commands(
-        self, connection: Connection, commands: list[list[bytes]], first: bool = False, hold: bool = False
-    ) -> None:
-        """Return outstanding commands to the head of their connection's queue.
-
-        With `first`, they stay ahead of commands that are requeued later. With `hold`, the connection waits
-        in `ParkedClients` instead of retrying immediately.
-        """
-        connection.finish(len(commands))
-        self._requeue(connection, commands, first, hold)
-
-    def requeue_rest(self, request: ClientRequest, commands: list[list[bytes]], hold: bool = False) -> None:
-        """Call `requeue_commands` for the last commands of a request that has begun."""
-        self.requeue_commands(request.connection, commands, hold=hold)
-
-    def shorten(self, request: ClientRequest, count: int) -> None:
-        """Cut a request that has not begun to `count` commands. The rest waits for all earlier replies."""
-        if rest := request.commands[count:]:
-            size = sum([len(word) for args in rest for word in args])
-            request.commands, request.count = request.commands[:count], count
-            request.size = max(0, request.size - size)
-            request.connection.enqueue((), size)
-            request.bar_pipelining()
-            self._requeue(request.connection, rest)
-
-    def _requeue(
-        self, connection: Connection, commands: list[list[bytes]], first: bool = False, hold: bool = False
-    ) -> None:
-        if connection.pace.commands:
-            self.pacing.release(connection)
-        commands = connection.requeue(commands, first)
-        if not (connection.is_uncounted or connection.is_subrequest):
-            self.stats.add_calls(commands, -1)
-            self.monitor.on_requeued(commands)
-        self.on_answered(connection)
-        if hold and connection.queue:
-            self.resumable.pop(connection.number, None)
-            self.parked.park(connection)
-
-    def hold(self, connection: Connection, args: list[bytes]) -> None:
-        """Requeue a command that was dispatched but is not yet outstanding, and park its connection."""
-        self._requeue(connection, [args], hold=True)
-
-    def requeue_parts(self, connection: Connection, parts: list[list[bytes]]) -> None:
-        """Replace a command that was dispatched but is not yet outstanding. The parts count as that call."""
-        self._requeue(connection, parts)
-
-    def requeue_maybe_executed(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
-        """Requeue and hold commands of a request that may have taken effect, and are safe to repeat. If they
-        are then rejected, the client is told that their outcome is unknown.
-        """
-        connection = request.connection
-        if connection.original_command is not None:  # Its retry would not be recognized.
-            self.deliver_error([request], INDETERMINATE)
-            return
-        connection.mark_maybe_executed(commands)
-        self.requeue_commands(connection, commands, hold=True)
-
-    def fail_uncertain_commands(self, databases: Collection[int]) -> None:
-        """Answer as indeterminate the requeued commands in these databases that another node may have
-        executed. After a swap they would go to a group that cannot recognize them as duplicates.
-        """
-        for connection in self.connections.values():
-            if connection.maybe_executed and connection.database in databases and not connection.outstanding:
-                while connection.queue and connection.may_have_executed(connection.queue[0]):
-                    args, flush = connection.queue[0], connection.partial_flush
-                    if flush is not None and flush[0] is args and args[0].upper() == b"FLUSHALL":
-                        break  # It covers the same groups as before, and knows which it has emptied.
-                    connection.take()
-                    self.answer(connection, INDETERMINATE)
 
     def on_replica_retired(self, group_id: int, replica: RetiredReplica) -> None:
         """Advance every connection's session token to the applied state of a local replica that stops serving

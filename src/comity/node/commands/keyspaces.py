@@ -173,7 +173,7 @@ class KeyspaceCommands(Commands):
 
         def on_caught_up(replies: list[bytes]) -> list[bytes] | None:
             if replies[0] == HELD:
-                self.clients.requeue_commands(connection, [args], hold=True)
+                self.clients.requeue_commands(connection, [args], park=True)
                 return None
             if replies[0][:1] == b"-":
                 return replies

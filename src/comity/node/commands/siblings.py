@@ -50,6 +50,6 @@ class SiblingCommands(Commands):
 
     def _on_read(self, request: ClientRequest, replies: list[bytes]) -> None:
         if replies[0] in (MOVED, HELD):
-            self.clients.requeue_rest(request, request.commands, hold=True)
+            self.clients.requeue_rest(request, request.commands, park=True)
         else:
             self.clients.deliver([request], replies)

@@ -452,7 +452,7 @@ class BlockedClients(Commands):
     def _requeue(self, waiter: Waiter) -> None:
         """Let a command that has not blocked wait for its keys like any other command."""
         self._finish(waiter)
-        self.clients.requeue_commands(waiter.request.connection, [waiter.args], hold=True)
+        self.clients.requeue_commands(waiter.request.connection, [waiter.args], park=True)
 
     # -- busy queues
 

@@ -174,7 +174,7 @@ class CatalogueLease(Commands):
                     return
                 request.begin(request.mode, NO_GROUP)
             if reply is HELD and connection.reply_filter is None:
-                self.clients.requeue_commands(connection, [args], hold=True)
+                self.clients.requeue_commands(connection, [args], park=True)
             else:  # A command of a committed transaction cannot be requeued.
                 self.clients.deliver([request], [PARK_TIMEOUT if reply is HELD else cast(bytes, reply)])
 

@@ -178,7 +178,7 @@ class Databases(Commands):
             if error is None:
                 then()
             elif error is HELD:
-                self.clients.requeue_commands(connection, request.commands, hold=True)
+                self.clients.requeue_commands(connection, request.commands, park=True)
             else:
                 if connection.multi.commands is not None:
                     connection.multi.discard()  # The command is its EXEC.

@@ -122,7 +122,7 @@ class LocalCommands:
             self.clients.pacing.spent_ns += took_ns
         if reply is HELD:
             # The command needs a group that is frozen for a migration. Retry it later, like a data command.
-            self.clients.hold(request.connection, request.commands[0])
+            self.clients.park(request.connection, request.commands[0])
         elif reply is not None:
             executed = None if request.info.name == "multi" else request  # EXEC has the transaction's time.
             self.clients.answer(request.connection, reply, None, request.commands[0], executed)

@@ -148,7 +148,7 @@ class ScatterGather(GroupHandle):
         removes = only_removes([info.command.name])
         refusals = [self._part_rejection(connection, part.group, info, removes) for part in parts]
         if HELD in refusals:
-            self.clients.hold(connection, args)
+            self.clients.park(connection, args)
             return
         if rejection := next(filter(None, refusals), None):
             self.clients.answer(connection, rejection, info, args)
@@ -550,7 +550,7 @@ class ScatterGather(GroupHandle):
             if set(replies) == {MOVED} or (
                 not writes and (MOVED in replies or queried != remaining_groups(self.router, request))
             ):
-                self.clients.requeue_commands(request.connection, request.commands, hold=True)
+                self.clients.requeue_commands(request.connection, request.commands, park=True)
                 return
             if set(replies) == {MOVED, resp.OK}:
                 emptied = [part.group for part in fan_out.parts if part.replies == [resp.OK]]

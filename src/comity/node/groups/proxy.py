@@ -540,7 +540,7 @@ class GroupProxy(RemoteGroup):
         if done:  # Before the others are held, which may time them out.
             self.clients.deliver([run], replies[:done])
         if is_held:
-            self.clients.requeue_rest(run, rest, hold=True)
+            self.clients.requeue_rest(run, rest, park=True)
 
     def _assume_write(self, session: Session, token: bytes) -> None:
         """Record a write that a node of an earlier release has executed without reporting its position."""

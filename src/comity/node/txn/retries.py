@@ -147,7 +147,7 @@ class Retries:
             self.order.send(txn, HELD)  # Only releases it.
         else:
             connection.multi.on_view_failed()
-            self.order.requeue(txn, hold=False)
+            self.order.requeue(txn, park=False)
 
     def fail_all(self, txns: Sequence[Transaction], reason: bytes) -> None:
         """End the attempts of a batch, which is in the order of execution."""

@@ -240,7 +240,7 @@ class ExternalGroup(KeyedReplica):
             if done:  # First, because holding the others may time them out.
                 run.count = done
                 self.clients.deliver([run], answers[:done])
-            self.clients.requeue_rest(run, run.commands[done:], hold=True)
+            self.clients.requeue_rest(run, run.commands[done:], park=True)
             return
         if answers:
             self.clients.deliver([run], answers)

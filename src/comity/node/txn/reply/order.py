@@ -102,9 +102,9 @@ class ReplyOrder(Commands):
         request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], whole.arrived_ns)
         self.clients.deliver([request], [reply])
 
-    def requeue(self, txn: Transaction, hold: bool = True) -> None:
+    def requeue(self, txn: Transaction, park: bool = True) -> None:
         """Put a transaction back at the head of its connection's queue. Of several on one connection, the
-        last must go first. Without `hold`, an outstanding one is dispatched again at once.
+        last must go first. Without `park`, an outstanding one is dispatched again at once.
         """
         request, connection = txn.request, txn.request.connection
         txn.release()
@@ -117,9 +117,9 @@ class ReplyOrder(Commands):
             request.info.calls -= 1
             connection.put_back([txn.command], request.size)
         elif txn.is_outstanding:
-            self.clients.requeue_commands(connection, [txn.command], hold=hold)
+            self.clients.requeue_commands(connection, [txn.command], park=park)
         else:
-            self.clients.hold(connection, txn.command)
+            self.clients.park(connection, txn.command)
 
     def return_to_sender(self, txn: Transaction) -> None:
         """Reject a proxied script as misrouted, and those behind it too, for the sender to retry in order."""
