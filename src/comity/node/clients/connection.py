@@ -6,6 +6,11 @@
 
 Replies are sent in request order. To make that cheap, all outstanding commands of a connection belong to one
 executor, which answers them in order. Any other command waits in the queue; `can_pipeline` decides.
+
+Only this module changes the fields and the queue of a connection, together with these:
+
+- `waits` records why it waits.
+- `plain` has the shortcuts for a client with a single command.
 """
 
 from __future__ import annotations
@@ -14,7 +19,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
-from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -52,7 +56,6 @@ UNUSED_PARSER = RequestParser()
 """The parser that internal connections share. They receive no bytes, and a parser is expensive to create."""
 
 _ALL_REPLIES = 1 << 62
-_connection = attrgetter("connection")
 
 
 class Recording(Protocol):
@@ -107,9 +110,7 @@ class Request(Protocol):
 
 
 class Connection(msgspec.Struct, eq=False):
-    """One client, or one internal sender of commands. Only this module assigns its fields or changes its
-    queue.
-    """
+    """One client, or one internal sender of commands. See the module for who may change it."""
 
     # Identifies the connection on this node. It is negative for internal connections, which have no socket.
     number: int
@@ -308,40 +309,6 @@ class Connection(msgspec.Struct, eq=False):
             or self.closing
             or self.input.final_error is not None
         )
-
-    def become_plain(self) -> bool:
-        """Recompute and return `is_plain`. No command may be outstanding."""
-        self.is_plain, self.runs_alone = self.uses_no_features(), False
-        return self.is_plain
-
-    def expect_plain_reply(self) -> None:
-        """Become plain for the delivery of a reply, if nothing else is outstanding or depends on it."""
-        if (
-            self.outstanding == 1
-            and self.uses_no_features()
-            and not (self.closed or self.original_command or self.requeued_count)
-        ):
-            self.is_plain, self.runs_alone = True, False
-
-    def may_skip_queueing(self) -> bool:
-        """Return whether a transaction would be this idle client's only state. If so, it becomes plain."""
-        multi = self.multi
-        # On the cluster port, the keys of queued commands must share a slot.
-        if self.outstanding or self.on_cluster_port or multi.watches or multi.unconfirmed_watch:
-            return False
-        return self.is_plain or self.become_plain()
-
-    def skip_queueing(
-        self, commands: Sequence[tuple[CommandInfo, list[bytes]]], replies: bytes, now_ns: int, size: int
-    ) -> None:
-        """Record a whole transaction of `size` bytes, just before its EXEC is submitted. The `replies` to
-        MULTI and to the `commands` are sent with the next output.
-        """
-        self.last_input_ns, self.last_command, self.has_waited = now_ns, "exec", False
-        self.received_bytes += size
-        self.answered_commands += 1 + len(commands)
-        self.output.append(replies)
-        self.executing_commands, self.runs_alone = commands, True
 
     def end_plain(self) -> None:
         """Send the next command and reply along the general path, because a feature may now apply to them."""
@@ -903,72 +870,3 @@ class Connection(msgspec.Struct, eq=False):
     def buffered_bytes(self) -> int:
         """The size of undispatched input: a partial request, an open transaction and queued commands."""
         return self.input.partial_bytes + self.multi.size_bytes + (self.queue_bytes if self.queue else 0)
-
-
-# -- the same transitions for many plain connections, without a call for each
-
-
-def begin_writes(requests: Iterable[Request], group_id: int) -> None:
-    """Make each sender wait for its only command on a group's write path."""
-    for connection in map(_connection, requests):
-        connection.mode = LOG
-        connection.group_id = group_id
-        connection.outstanding = 1
-
-
-def begin_reads(requests: Iterable[Request], group_id: int) -> None:
-    """Make each sender wait for its only command in a group's next ReadIndex round."""
-    for request in requests:
-        connection = request.connection
-        connection.mode = READ
-        connection.group_id = group_id
-        connection.outstanding = 1
-        connection.pending_reads = request
-
-
-def seal_reads(requests: Iterable[Request]) -> None:
-    """Let no more reads join these, whose round starts. Reads that arrive from now on need a later one."""
-    for connection in map(_connection, requests):
-        connection.pending_reads = None
-
-
-def answer_at_once(
-    requests: Iterable[Request],
-    replies: list[bytes],
-    output: list[tuple[int, bytes]],
-    due: list[Connection],
-) -> None:
-    """Answer single reads that were never outstanding. For `due`, see `Connection.schedule_flush`."""
-    for connection, reply in zip(map(_connection, requests), replies, strict=True):
-        if connection.is_plain and not connection.flush_scheduled:
-            connection.answered_commands += 1
-            connection.sent_bytes += len(reply)
-            output.append((connection.number, reply))
-        else:
-            connection.add_replies([reply])
-            connection.schedule_flush(due)
-
-
-def answer_plain(request: Request, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
-    """Answer a request unless its connection is not plain or has other output pending."""
-    connection = request.connection
-    if not connection.is_plain or request.done or connection.flush_scheduled:
-        return False
-    request.done = True
-    connection.outstanding = 0
-    connection.mode = IDLE
-    connection.answered_commands += 1
-    connection.sent_bytes += len(reply)
-    output.append((connection.number, reply))
-    return True
-
-
-def answer_plain_exec(request: Request, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
-    """Like `answer_plain`, after `Connection.skip_queueing`. An error in the reply may need rewording."""
-    connection = request.connection
-    if len(reply) > MAX_JOINED_BYTES or b"\r\n-" in reply:
-        return False
-    if not answer_plain(request, b"".join((*connection.output, reply)), output):
-        return False
-    connection.output, connection.runs_alone = [], False
-    return True

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.command_stats import has_error
-from comity.node.clients.connection import Connection, answer_at_once, answer_plain
+from comity.node.clients.connection import Connection
+from comity.node.clients.plain import answer_at_once, answer_plain
 from comity.node.clients.plain_replies import deliver_plain
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.wording import naming_database, reworded, reworded_within

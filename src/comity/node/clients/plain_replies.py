@@ -11,7 +11,7 @@ from itertools import accumulate, compress, groupby, repeat
 from operator import attrgetter, eq
 
 from comity.node.clients.accounting import Accounting
-from comity.node.clients.connection import answer_plain, answer_plain_exec
+from comity.node.clients.plain import answer_plain, answer_plain_exec
 from comity.node.clients.request import ClientRequest
 
 _count, _is_exec = attrgetter("count"), attrgetter("info.has_nested_replies")

@@ -16,16 +16,10 @@ import msgspec
 
 from comity.node.clients.client_state import Input
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import (
-    NO_GROUP,
-    UNUSED_PARSER,
-    Connection,
-    begin_reads,
-    begin_writes,
-    seal_reads,
-)
+from comity.node.clients.connection import NO_GROUP, UNUSED_PARSER, Connection
 from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.pipeline_order import is_unordered
+from comity.node.clients.plain import begin_reads, begin_writes, seal_reads
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan

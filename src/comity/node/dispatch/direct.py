@@ -20,6 +20,7 @@ from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.clients.own_traffic import note_request_id
+from comity.node.clients.plain import become_plain
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import Admission, is_client_once, request_id_error
 from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
@@ -86,7 +87,7 @@ class DirectDispatch:
                 connection is None
                 or connection.outstanding
                 or (args := parse_single(data)) is None
-                or not (connection.is_plain or connection.become_plain())
+                or not (connection.is_plain or become_plain(connection))
             ):
                 declined.append((number, None))
                 continue

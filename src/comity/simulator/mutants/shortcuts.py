@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.plain import may_skip_queueing
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.dispatch.admission import Admission
@@ -20,6 +21,7 @@ from comity.node.txn.commit.one_group import ConflictSet
 from comity.node.txn.execute import replica
 from comity.node.txn.execute.queue import merge_overlapping
 from comity.node.txn.retries import MISROUTED, Retries
+from comity.node.txn.route import direct as direct_route
 from comity.node.txn.route.direct import DirectTransactions
 from comity.replica import NodeId
 from comity.simulator.mutants.mutation import Mutant, always, patched_attributes
@@ -32,7 +34,6 @@ mutant = partial(Mutant, crowd=True)
 _submit_admitted, _on_report = DirectDispatch.submit_admitted, Confirmations.on_report
 _deliver = RelayPool.deliver
 _submit_transactions, _after_direct_exec = DirectTransactions.submit, Retries.after_direct_exec
-_may_skip_queueing = Connection.may_skip_queueing
 _on_settled, _count_new = GroupProxy._on_settled, loading._count_new  # noqa: SLF001 - the mutants wrap them
 
 
@@ -83,10 +84,10 @@ def submit_without_permissions(
         return _submit_transactions(self, chunks, others)
 
 
-def skip_queueing_without_watches(self: Connection) -> bool:
+def skip_queueing_without_watches(connection: Connection) -> bool:
     """Drop the watched keys that keep a transaction from skipping the queue."""
-    self.multi.unwatch()
-    return _may_skip_queueing(self)
+    connection.multi.unwatch()
+    return may_skip_queueing(connection)
 
 
 def reroute_first_command(self: Retries, connection: Connection, replies: list[bytes]) -> list[bytes] | None:
@@ -149,7 +150,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="direct-exec-ignores-watch",
         wrong="a transaction that arrives whole is submitted without its client's watched keys",
         rule="EXEC fails if a watched key has changed",
-        replacements=((Connection, "may_skip_queueing", skip_queueing_without_watches),),
+        replacements=((direct_route, "may_skip_queueing", skip_queueing_without_watches),),
     ),
     mutant(
         name="direct-exec-rerouted-in-part",

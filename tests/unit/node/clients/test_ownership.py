@@ -15,6 +15,7 @@ from comity.node.groups.internal_requests import anonymous_session
 
 NODE = Path(comity.node.__file__).parent
 SAMPLE = anonymous_session()
+CONNECTION_MODULES = {"clients/connection.py", "clients/plain.py"}
 OWNERS = {
     "forecast": ("dispatch/reply_forecast.py",),
     "input": ("dispatch/client_input.py",),
@@ -111,7 +112,7 @@ def test_only_owners_assign_the_state_of_a_connection() -> None:
     assert not [
         f"{module}: {target}"
         for module, source in sources().items()
-        if module != "clients/connection.py"
+        if module not in CONNECTION_MODULES
         for target in forbidden_assignments(module, source)
     ]
 
@@ -134,7 +135,7 @@ def test_only_a_connection_changes_its_queue() -> None:
     assert not [
         f"{module}: {change}"
         for module, source in sources().items()
-        if module != "clients/connection.py"
+        if module not in CONNECTION_MODULES
         for change in queue_changes(source)
     ]
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.plain import expect_plain_reply
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.waits import SLOW_READER, STOPS_DISPATCH
 from comity.node.dispatch.local import Commands
@@ -40,7 +41,7 @@ class ReplyOrder(Commands):
         return Transaction(request, command)
 
     def adopt(self, connection: Connection) -> Transaction:
-        """Return the state of an outstanding EXEC that began with `Connection.skip_queueing`."""
+        """Return the state of an outstanding EXEC that began with `skip_queueing`."""
         txn = self.open(connection, self.admission.command_index.by_name[b"EXEC"], [b"EXEC"])
         txn.multi, txn.is_outstanding = ([*connection.executing_commands], {}), True
         connection.set_exec_checkpoint(txn.command)
@@ -88,7 +89,7 @@ class ReplyOrder(Commands):
         for txn in txns:
             txn.release()
             if txn.request.info.runs_script and not txn.request.done:
-                txn.request.connection.expect_plain_reply()
+                expect_plain_reply(txn.request.connection)
         self.clients.deliver([txn.request for txn in txns], replies)
 
     def send_combined(self, whole: ClientRequest, step: QueuedCommands, reply: bytes) -> None:

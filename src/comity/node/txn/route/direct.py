@@ -19,6 +19,7 @@ from operator import attrgetter, itemgetter
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.clients.plain import may_skip_queueing, skip_queueing
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.direct import Declined
 from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
@@ -66,7 +67,7 @@ class DirectTransactions(Stage):
             if (
                 connection is None
                 or not (commands := connection.input.parser.parse_transaction(data := chunks[number]))
-                or not connection.may_skip_queueing()
+                or not may_skip_queueing(connection)
             ):
                 declined.append((number, args))
                 continue
@@ -148,7 +149,7 @@ class DirectTransactions(Stage):
             ) or (may_need_room and not self._forecast.transaction_may_bypass(connection, queued)):
                 declined.append((connection.number, None))
                 continue
-            connection.skip_queueing(queued, replies, now_ns, size)
+            skip_queueing(connection, queued, replies, now_ns, size)
             resolved: Sequence[list[bytes] | bytes] = commands
             if publishes:
                 self.node_commands.run_after_commit(connection, queued)
