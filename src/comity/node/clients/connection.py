@@ -10,6 +10,7 @@ executor, which answers them in order. Any other command waits in the queue; `ca
 Only this module changes the fields and the queue of a connection, together with these:
 
 - `waits` records why it waits.
+- `held_commands` keeps its commands through an outage.
 - `plain` has the shortcuts for a client with a single command.
 """
 
@@ -18,7 +19,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from copy import copy
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -563,11 +563,6 @@ class Connection(msgspec.Struct, eq=False):
 
     # -- outages, see `comity.node.clients.outage`
 
-    @property
-    def needs_outage_errors(self) -> bool:
-        """Whether the sender is a node, the probe, or comity's own client or tool."""
-        return not self.is_held_for_client and (self.number < 0 or self.is_uncounted or self.asks_for_errors)
-
     def origins(self) -> list[Connection]:
         """Return the connections on whose behalf this one sends commands, or else itself."""
         if self.dependents is None:
@@ -577,13 +572,6 @@ class Connection(msgspec.Struct, eq=False):
     def hold_for(self, client: Connection) -> None:
         """Set `is_held_for_client`, and follow the changes of the client's permissions."""
         self.is_held_for_client, self.login = True, client.login
-
-    def can_outlast_outage(self) -> bool:
-        """Return whether a client still waits for the replies, and none needs a prompt error."""
-        if self.dependents is None:
-            return not (self.needs_outage_errors or self.closed or self.closing or self.input.half_closed)
-        present = [each for each in self.dependents() if not (each.closed or each.closing)]
-        return bool(present) and all(each.can_outlast_outage() for each in present)
 
     def act_for(self, dependents: Callable[[], Iterable[Connection]]) -> None:
         """Set `dependents`."""
@@ -596,37 +584,6 @@ class Connection(msgspec.Struct, eq=False):
     def ask_for_errors(self) -> None:
         """Exempt the connection from `comity-outage wait`."""
         self.asks_for_errors = True
-
-    def set_checkpoint(self) -> None:
-        """Remember the command at the head of the queue, if all earlier ones are answered."""
-        if not self.outstanding:
-            multi = None if self.multi.commands is None else copy(self.multi)
-            self.checkpoint = Checkpoint(self.answered_commands, self.queue[0], multi)
-
-    def set_exec_checkpoint(self, command: list[bytes]) -> None:
-        """Like `set_checkpoint`, for the EXEC that is outstanding after `skip_queueing`."""
-        self.checkpoint = Checkpoint(self.answered_commands, command, Multi([*self.executing_commands]))
-        self.is_plain = False
-
-    def first_unanswered(self) -> list[bytes] | None:
-        """Return the command whose reply is due, as the client sent it, or None if it has no checkpoint."""
-        if self.checkpoint is None or self.checkpoint.answered_commands != self.answered_commands:
-            return None
-        return self.original_command or self.checkpoint.command
-
-    def hold(self, commands: list[list[bytes]]) -> None:
-        """Keep finished commands that had no effect for `release_held`, and undo what their failure did."""
-        if self.checkpoint and self.checkpoint.multi and self.first_unanswered():
-            self.multi = self.checkpoint.multi
-        self.held_commands += commands
-        self.checkpoint = self.reply_filter = None
-        self.executing_commands, self.covered_reads, self.is_plain = (), 0, False
-
-    def release_held(self) -> None:
-        """Return the held commands to the head of the queue."""
-        assert not self.outstanding, f"connection {self.number} would retry out of order"
-        commands, self.held_commands, self.has_waited = self.held_commands, [], False
-        self.put_back(commands, sum([len(word) for args in commands for word in args]))
 
     def hang_up(self) -> None:
         """Close without another reply, because the client would take it for that of an earlier command."""

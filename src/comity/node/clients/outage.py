@@ -13,6 +13,13 @@ from dataclasses import dataclass, field
 
 from comity.node.clients.command_info import LOCAL, READ, CommandIndex
 from comity.node.clients.connection import Connection
+from comity.node.clients.held_commands import (
+    can_outlast_outage,
+    first_unanswered,
+    hold_commands,
+    needs_outage_errors,
+    release_held,
+)
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.waits import OUTAGE, Waits
 from comity.node.runtime import errors
@@ -87,11 +94,13 @@ class Outage:
     def hides(self, connection: Connection, reply: bytes) -> bool:
         """Return whether a client must not get this reply."""
         is_on = self._is_enabled or self.context.closes_clients
-        return is_on and is_outage_error(reply) and not connection.needs_outage_errors
+        return is_on and is_outage_error(reply) and not needs_outage_errors(connection)
 
     def covers(self, request: ClientRequest) -> bool:
         """Return whether `comity-outage wait` applies to all clients of a request."""
-        return self._is_enabled and not any(each.needs_outage_errors for each in request.connection.origins())
+        return self._is_enabled and not any(
+            needs_outage_errors(each) for each in request.connection.origins()
+        )
 
     def has_lost_client(self, request: ClientRequest) -> bool:
         """Return whether a request that has waited for its group must not run, because a client has left."""
@@ -120,7 +129,7 @@ class Outage:
 
     def on_rejected(self, connection: Connection, args: Sequence[bytes], error: bytes) -> None:
         """Take over a command that was not outstanding, and whose error the node `hides`."""
-        command = connection.first_unanswered() or ([*args] if self._is_plain_command(args) else None)
+        command = first_unanswered(connection) or ([*args] if self._is_plain_command(args) else None)
         if command is None or _is_ending(error) or connection.may_have_executed(args or command):
             self._hang_up(connection)
         else:
@@ -144,7 +153,7 @@ class Outage:
     def _as_sent(self, request: ClientRequest, count: int) -> list[list[bytes]]:
         """Return the client's form of a request's commands, which an executor may have rewritten, or []."""
         connection, commands = request.connection, (request.as_sent or request.commands)[:count]
-        if count == 1 and (command := connection.first_unanswered()):
+        if count == 1 and (command := first_unanswered(connection)):
             # An XREAD continues from the IDs that its `$` stood for.
             is_resolved = request.info.name == "xread" and commands and commands[0][0] == command[0]
             return commands if is_resolved and len(commands[0]) == len(command) else [command]
@@ -165,14 +174,14 @@ class Outage:
 
     def _hold(self, connection: Connection, commands: list[list[bytes]], arrived_ns: int) -> None:
         context, hold = self.context, self._holds.get(connection)
-        if context.closes_clients or connection.closing or not connection.can_outlast_outage():
+        if context.closes_clients or connection.closing or not can_outlast_outage(connection):
             self._hang_up(connection)
             return
         if hold is None or hold.answered_commands != connection.answered_commands:
             limit_ns = arrived_ns + context.outage_limit_ns
             hold = self._holds[connection] = _Hold(connection.answered_commands, limit_ns)
         hold.changed_ns = context.now_ns
-        connection.hold(commands)
+        hold_commands(connection, commands)
         self.waits.begin(connection, OUTAGE)
         self._timer.advance(context.now_ns + RETRY_NS)
 
@@ -187,13 +196,13 @@ class Outage:
             if not connection.held_commands:
                 if hold.changed_ns < forgotten_ns or hold.answered_commands != connection.answered_commands:
                     del self._holds[connection]
-            elif now_ns >= hold.limit_ns or not connection.can_outlast_outage():
+            elif now_ns >= hold.limit_ns or not can_outlast_outage(connection):
                 self._hang_up(connection)
             elif not connection.outstanding and (
                 not self._is_enabled or self.has_recovered(connection, hold.changed_ns)
             ):
                 hold.changed_ns = now_ns
-                connection.release_held()
+                release_held(connection)
                 self.waits.end(connection, OUTAGE)
         self._timer.set(now_ns + RETRY_NS if self._holds else NEVER)
         self.configure()

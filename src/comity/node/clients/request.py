@@ -17,6 +17,7 @@ import msgspec
 from comity.node.clients.client_state import Input
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, UNUSED_PARSER, Connection
+from comity.node.clients.held_commands import can_outlast_outage
 from comity.node.clients.own_traffic import acts_for_tool
 from comity.node.clients.pipeline_order import is_unordered
 from comity.node.clients.plain import begin_reads, begin_writes, seal_reads
@@ -213,7 +214,7 @@ class ClientRequest(msgspec.Struct, eq=False):
         `comity-outage wait`, so does any request. The caller must let no error of a later one overtake it.
         """
         connection = self.connection
-        if context.settings.text("comity-outage") == "wait" and connection.can_outlast_outage():
+        if context.settings.text("comity-outage") == "wait" and can_outlast_outage(connection):
             return context.now_ns - self.arrived_ns < context.outage_limit_ns
         return (
             self.info.may_block

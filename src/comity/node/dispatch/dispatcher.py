@@ -27,6 +27,7 @@ from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo, without_once
 from comity.node.clients.connection import NO_GROUP, REROUTED, Connection
+from comity.node.clients.held_commands import set_checkpoint
 from comity.node.clients.own_traffic import note_own_client, note_request_id
 from comity.node.clients.pacing import SLICE_NS
 from comity.node.clients.pipeline_order import batch_limit, is_serial
@@ -124,7 +125,7 @@ class Dispatcher:
             if self.clients.outage.is_active:
                 if connection.held_commands:
                     return None
-                connection.set_checkpoint()
+                set_checkpoint(connection)
                 note_request_id(connection, queue[0])
             # The gate may itself reject commands, and so empty the queue.
             if self.command_index.format != self.context.format and (

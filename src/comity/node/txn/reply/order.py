@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.held_commands import set_exec_checkpoint
 from comity.node.clients.plain import expect_plain_reply
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.waits import SLOW_READER, STOPS_DISPATCH
@@ -44,7 +45,7 @@ class ReplyOrder(Commands):
         """Return the state of an outstanding EXEC that began with `skip_queueing`."""
         txn = self.open(connection, self.admission.command_index.by_name[b"EXEC"], [b"EXEC"])
         txn.multi, txn.is_outstanding = ([*connection.executing_commands], {}), True
-        connection.set_exec_checkpoint(txn.command)
+        set_exec_checkpoint(connection, txn.command)
         return txn
 
     def accept(self, txn: Transaction, group_id: int = NO_GROUP) -> None:
