@@ -10,6 +10,7 @@ executor, which answers them in order. Any other command waits in the queue; `ca
 Only this module changes the fields and the queue of a connection, together with these:
 
 - `waits` records why it waits.
+- `forks` makes the internal connections that run parts of its requests.
 - `held_commands` keeps its commands through an outage.
 - `plain` has the shortcuts for a client with a single command.
 """
@@ -569,10 +570,6 @@ class Connection(msgspec.Struct, eq=False):
             return [self]
         return [origin for each in self.dependents() for origin in each.origins()]
 
-    def hold_for(self, client: Connection) -> None:
-        """Set `is_held_for_client`, and follow the changes of the client's permissions."""
-        self.is_held_for_client, self.login = True, client.login
-
     def act_for(self, dependents: Callable[[], Iterable[Connection]]) -> None:
         """Set `dependents`."""
         self.dependents = dependents
@@ -747,51 +744,6 @@ class Connection(msgspec.Struct, eq=False):
         protocol, last_command, self.protocol = self.protocol, self.last_command, 2
         yield
         self.protocol, self.last_command = protocol, last_command
-
-    def fork(self, number: int, now_ns: int) -> Connection:
-        """Return an internal connection that runs a part of this client's request, with the same settings."""
-        return Connection(
-            number,
-            self.address,
-            Input(UNUSED_PARSER),
-            now_ns,
-            is_subrequest=True,
-            protocol=self.protocol,
-            database=self.database,
-            login=msgspec.structs.replace(self.login, follower=""),
-            session=self.session.fork(),
-            multi=Multi(watches=self.multi.watches.copy()),
-            tracing=Tracing(self.tracing.span),
-            has_waited=self.has_waited,
-            dependents=lambda: [self],
-            is_uncounted=True,
-            is_own=self.is_own,
-        )
-
-    def fork_pipeline(
-        self,
-        number: int,
-        now_ns: int,
-        commands: list[tuple[CommandInfo, list[bytes]]],
-        lockable_groups: frozenset[int],
-    ) -> Connection:
-        """Return a tentative fork whose next command is the EXEC of a transaction with `commands`."""
-        fork = self.fork(number, now_ns)
-        fork.is_tentative, fork.lockable_groups = True, lockable_groups
-        fork.login, fork.options = self.login, self.options
-        fork.multi.reopen(commands, {})
-        fork.enqueue([[b"EXEC"]], 0)
-        return fork
-
-    def pin(self, group_key: int) -> None:
-        """Keep a fork's commands from being rerouted to another group."""
-        self.proxied_group = group_key
-
-    def act_for_node(self, levels: Collection[str]) -> None:
-        """Let a fork run the steps of a command that is already permitted, in a group that has `levels`."""
-        self.login.needs_acl_check = False
-        if self.session.level not in levels:
-            self.session.level = ""
 
     def note_command(self, name: str) -> None:
         """Record the command that CLIENT LIST shows, and that an error is counted for."""

@@ -15,6 +15,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_LEADERLESS_FLUSHES, WITH_SIBLING_CONTEXTS
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.forks import act_for_node, pin
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import MAX_CONTEXTS, context_id
 from comity.node.dispatch.databases import Databases
@@ -180,13 +181,13 @@ class BatchedFlush:
         group = self._remaining[0]
         connection = self.scatter_gather.sub_request(self.request, group, commands, []).connection
         # The permission to flush includes listing and deleting.
-        connection.act_for_node(group.guarantees.levels)
+        act_for_node(connection, group.guarantees.levels)
         if not pinned and _may_have_siblings(group):
             names = [context_id(group.keyspace_name, key) for _, key in commands]
             connection.session.cover_every_sibling(group.number, names)
         connection.select(self.router.database_of(group.number))
         if pinned:
-            connection.pin(group.key)
+            pin(connection, group.key)
         replies: list[bytes] = []
 
         def on_output() -> None:

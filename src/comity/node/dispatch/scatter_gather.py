@@ -25,6 +25,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_SHORT_CURSORS
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.forks import fork_of, hold_for, pin
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.clients.pipeline_order import MAX_SERIAL_STEPS, is_unordered
 from comity.node.clients.request import ClientRequest
@@ -165,7 +166,7 @@ class ScatterGather(GroupHandle):
         holds_parts = request.mode != READ and request.info.first_key and self.clients.outage.covers(request)
         for part in parts:
             if holds_parts:
-                part.connection.hold_for(request.connection)
+                hold_for(part.connection, request.connection)
             if part.local_read is None:
                 part.connection.divert_output(partial(self._on_output, fan_out, part))
                 fan_out.unstarted_parts.append(part)
@@ -383,7 +384,7 @@ class ScatterGather(GroupHandle):
         for group in remaining_groups(self.router, request):
             part = self.sub_request(request, group, [args], [])
             part.connection.select(self.router.database_of(group.number))
-            part.connection.pin(group.key)  # This part must not be rerouted to another group.
+            pin(part.connection, group.key)  # This part must not be rerouted to another group.
             parts.append(part)
         return parts
 
@@ -391,7 +392,7 @@ class ScatterGather(GroupHandle):
         self, request: ClientRequest, group: GroupHandle, commands: list[list[bytes]], positions: list[int]
     ) -> SubRequest:
         """Return a part of a request, queued on a new connection that has the client's settings."""
-        connection = request.connection.fork(-self.context.next_request_id(), self.context.now_ns)
+        connection = fork_of(request.connection, -self.context.next_request_id(), self.context.now_ns)
         connection.enqueue(commands, size_of(commands))
         return SubRequest(group, connection, len(commands), positions)
 

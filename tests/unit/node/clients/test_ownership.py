@@ -15,7 +15,12 @@ from comity.node.groups.internal_requests import anonymous_session
 
 NODE = Path(comity.node.__file__).parent
 SAMPLE = anonymous_session()
-CONNECTION_MODULES = {"clients/connection.py", "clients/held_commands.py", "clients/plain.py"}
+CONNECTION_MODULES = {
+    "clients/connection.py",
+    "clients/forks.py",
+    "clients/held_commands.py",
+    "clients/plain.py",
+}
 OWNERS = {
     "forecast": ("dispatch/reply_forecast.py",),
     "input": ("dispatch/client_input.py",),

@@ -26,6 +26,7 @@ from comity.formats.reply_arrays import split_array
 from comity.formats.versions import WITH_WHOLE_REQUESTS
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.forks import fork_pipeline
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.reply_estimate import ReplyEstimate
@@ -261,7 +262,7 @@ class PipelineCombiner(Commands):
         commands = [each for step in pipeline.steps for each in step if _needs_group(each[0])]
         lockable = frozenset([group.number for group in pipeline.groups if pipeline.takes_locks])
         number, now_ns = -self.context.next_request_id(), self.context.now_ns
-        fork = request.connection.fork_pipeline(number, now_ns, commands, lockable)
+        fork = fork_pipeline(request.connection, number, now_ns, commands, lockable)
         fork.divert_output(partial(self._on_output, request, fork))
         self.dispatch(fork)
 
