@@ -18,6 +18,7 @@ format what is new in it
 11     catch-up from a backlog on disk; failover of proxied commands; ranking, stemming and aggregation
 12     temporary search indexes; proxied reads end with their client; deferred indexing; stamps of key sets;
        transactions and divided collections in external backends; notices of their changes and errors
+13     sentinels probe their peers
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -136,6 +137,8 @@ WITH_KEY_SET_STAMPS = 12
 WITH_BACKEND_TRANSACTIONS = 12
 WITH_BACKEND_NOTICES = 12
 
+WITH_SENTINEL_PROBES = 13
+
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""
 
@@ -162,7 +165,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 12)
+SUPPORTED = Formats(FIRST, 13)
 """The formats that this version of comity can read."""
 
 UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)
