@@ -56,7 +56,6 @@ class CommandInfo:
         "looks_up_keys",
         "max_args",
         "may_block",
-        "may_change_data",
         "may_name_database",
         "may_skip_log",
         "may_store",
@@ -94,12 +93,6 @@ class CommandInfo:
         self.may_name_database = command.name in (b"MOVE", b"COPY", b"CLIENT")
         """Whether the command, or the one that it wraps, may name another database. See `names_database`."""
         self.runs_script = "script" in command.flags
-        self.may_change_data = (
-            "write" in command.flags
-            or (self.runs_script and "readonly" not in command.flags)
-            or self.name in ("exec", "comity.signed", *_WRITING_SUBCOMMANDS)
-        )
-        """Whether some form of the command changes keys, indexes or functions. See `changes_data_with`."""
         self.has_nested_replies = command.name == b"EXEC"
         """Whether its reply contains the replies of other commands."""
         self.was_slow = False
@@ -149,6 +142,13 @@ class CommandInfo:
         example, blocks only with BLOCK.
         """
         return self.command.timeout_at != 0 or option_value(args, b"BLOCK") is not None
+
+    @property
+    def may_change_data(self) -> bool:
+        """Whether some form of the command changes keys, indexes or functions."""
+        if self.runs_script:
+            return "readonly" not in self.command.flags
+        return "write" in self.command.flags or self.name in ("exec", "comity.signed", *_WRITING_SUBCOMMANDS)
 
     def changes_data_with(self, args: list[bytes]) -> bool:
         """Return `may_change_data` for a call with a valid number of arguments."""

@@ -8,10 +8,7 @@ import msgspec
 
 from comity.node.clients.client_state import Input, Tracing
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import (
-    UNUSED_PARSER,
-    Connection,
-)
+from comity.node.clients.connection import UNUSED_PARSER, Connection
 from comity.node.clients.multi import Multi
 
 

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from copy import copy
 
-from comity.node.clients.connection import (
-    Checkpoint,
-    Connection,
-)
+from comity.node.clients.connection import Checkpoint, Connection
 from comity.node.clients.multi import Multi
 
 

@@ -9,12 +9,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import (
-    IDLE,
-    MAX_JOINED_BYTES,
-    Connection,
-    Request,
-)
+from comity.node.clients.connection import IDLE, MAX_JOINED_BYTES, Connection, Request
 
 _connection = attrgetter("connection")
 

@@ -8,12 +8,7 @@ from typing import TYPE_CHECKING
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
-from comity.node.runtime.errors import (
-    HELD,
-    INDETERMINATE,
-    MOVED,
-    NO_QUORUM,
-)
+from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NO_QUORUM
 
 if TYPE_CHECKING:
     from comity.node.clients.manager import ClientManager
