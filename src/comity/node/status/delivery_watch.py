@@ -58,6 +58,8 @@ class DeliveryWatch:
     def _check(self) -> None:
         context, before = self.context, self._progress
         self._next_check_ns, self._progress = context.now_ns + self._interval_ns, {}
+        if context.stopping:  # It is not ready, but keeps up until it closes the connections.
+            return
         vouched_for: dict[LogReplicaBase, list[_Progress]] = defaultdict(list)
         for number in sorted(context.interruptions.awaited_groups()):
             replica = self.router.serving_handle(number)

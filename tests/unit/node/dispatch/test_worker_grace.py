@@ -97,6 +97,14 @@ def test_old_jobs_and_waiting_workers_do_not_delay_the_stop():
     assert node.host.context.closes_clients
 
 
+def test_waiting_client_gets_no_error_if_the_grace_outlasts_the_request_deadline():
+    node = Node()
+    blocked, long_ns = node.send("BRPOP empty 0"), 2 * node.host.context.request_timeout_ns
+    node.reply(node.send("CLIENT PAUSE 60000 WRITE; RPOP l"))
+    node.host.stop(long_ns)
+    assert node.reply(blocked, long_ns // MILLISECOND_NS) == b""
+
+
 @pytest.mark.parametrize("limit_ns", [MAX_GRACE_NS, GRACE_NS // 4])
 def test_pop_that_gets_no_answer_delays_the_close_only_until_the_limit(limit_ns):
     node = Node()
