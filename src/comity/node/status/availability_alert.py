@@ -42,11 +42,7 @@ class AvailabilityAlert:
     def evaluate(self, send: Send, is_silenced: bool) -> None:
         """Raise, update or resolve the alert. A failed notification is sent again."""
         context = self.context
-        if (
-            is_silenced
-            or self.context.stopping
-            or not (text := "; ".join(describe_faults(self.readiness.availability())))
-        ):
+        if is_silenced or not (text := "; ".join(describe_faults(self.readiness.availability()))):
             if self._alert is not None:
                 send(self._name, "resolved", context.wall_ms, False, lambda _: None)
             self._faulty_since_ns, self._alert, self._is_notified = NEVER, None, False
