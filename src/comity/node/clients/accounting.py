@@ -120,7 +120,7 @@ class Accounting:
             if took_ns >= self.monitor.threshold_ns:
                 self._on_plain_slow(alike, took_ns)
 
-    def on_lone_answered(self, request: ClientRequest, reply: bytes) -> None:
+    def on_lone_answered(self, request: ClientRequest, reply: bytes, group_id: int) -> None:
         """Do `on_group_replied` and `on_answered` for a batch of one, without `has_inspected_reply`."""
         info, metrics = request.info, self.metrics
         took_ns = self._clock.read_clock_ns() - request.arrived_ns + request.earlier_ns
@@ -129,7 +129,7 @@ class Accounting:
                 metrics.keyspace_misses += 1
             else:
                 metrics.keyspace_hits += 1
-        metrics.observe_one(info.label, request.connection.group_id, took_ns)
+        metrics.observe_one(info.label, group_id, took_ns)
         if took_ns >= self.monitor.threshold_ns:
             self._on_plain_slow([request], took_ns)
 

@@ -94,7 +94,7 @@ class Delivery:
             request, reply = requests[0], replies[0]
             is_simple = reply[:1] != b"-" and not request.info.has_inspected_reply
             if is_simple and answer_plain(request, reply, self.clients.plain_replies):
-                self.accounting.on_lone_answered(request, reply)
+                self.accounting.on_lone_answered(request, reply, request.connection.group_id)
                 return
         if not requests:
             return
@@ -186,8 +186,11 @@ class Delivery:
         self.context.metrics.local_reads += len(replies)
         self.clients.read_bytes += sum(map(len, replies))
         answer_at_once(requests, replies, self.clients.plain_replies, self.clients.connections_to_flush)
-        self.accounting.on_group_replied(group_id, requests, replies, False)
-        self.accounting.on_plain_answered(requests, replies)
+        if len(replies) == 1 and not requests[0].info.has_inspected_reply:
+            self.accounting.on_lone_answered(requests[0], replies[0], group_id)
+        else:
+            self.accounting.on_group_replied(group_id, requests, replies, False)
+            self.accounting.on_plain_answered(requests, replies)
 
     def _hide_outage(self, request: ClientRequest, replies: list[bytes]) -> bool:
         """If `Outage` hides one of the replies, deliver those before it, pass on the rest and return True."""

@@ -57,6 +57,7 @@ class Wait:
 
     connection: Connection
     name: bytes
+    args: list[bytes]
     wanted_copies: int
     """The number of replicas that must have the writes, including the first."""
     blocks: bool
@@ -99,7 +100,7 @@ class WaitCommands(Commands):
 
     def _wait(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle WAIT numreplicas timeout."""
-        return self._begin(connection, b"WAIT", 0, integer(args[1]), args[2])
+        return self._begin(connection, args, 0, integer(args[1]))
 
     def _waitaof(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle WAITAOF numlocal numreplicas timeout."""
@@ -107,12 +108,11 @@ class WaitCommands(Commands):
             raise CommandError(b"ERR value is out of range, value must between 0 and 1")
         if (replicas := integer(args[2])) < 0:
             raise CommandError(b"ERR value is out of range, must be positive")
-        return self._begin(connection, b"WAITAOF", local, replicas, args[3])
+        return self._begin(connection, args, local, replicas)
 
-    def _begin(
-        self, connection: Connection, name: bytes, local: int, replicas: int, timeout: bytes
-    ) -> bytes | None:
-        timeout_ns, now_ns = self._timeout_ms(timeout) * MILLISECOND_NS, self.context.now_ns
+    def _begin(self, connection: Connection, args: list[bytes], local: int, replicas: int) -> bytes | None:
+        name = args[0].upper()
+        timeout_ns, now_ns = self._timeout_ms(args[-1]) * MILLISECOND_NS, self.context.now_ns
         if self._written_at_loss.get(connection.number) == connection.session.written:
             return _reply(name, 0)
         self._written_at_loss.pop(connection.number, None)
@@ -121,7 +121,9 @@ class WaitCommands(Commands):
         if not blocks:
             timeout_ns = min(timeout_ns or NEVER, REPORT_TIMEOUT_NS)
         deadline_ns = min(now_ns + timeout_ns, NEVER) if timeout_ns else NEVER
-        wait = Wait(connection, name, wanted, blocks, now_ns, deadline_ns, self._counts(connection, wanted))
+        wait = Wait(
+            connection, name, args, wanted, blocks, now_ns, deadline_ns, self._counts(connection, wanted)
+        )
         request = self.context.next_request_id()
         self._ask_own_replicas(request, wait)
         if connection.closed or self._is_over(wait):
@@ -346,7 +348,7 @@ class WaitCommands(Commands):
         info = self.admission.command_index.by_name[wait.name]
         # The time that a command is blocked does not count as its latency.
         answered = ClientRequest(
-            wait.connection, NO_EXECUTOR, info, LOG, "", [[wait.name]], self.context.now_ns
+            wait.connection, NO_EXECUTOR, info, LOG, "", [wait.args], self.context.now_ns
         )
         self.clients.deliver([answered], [reply or self._conclude(wait)])
 

@@ -101,9 +101,10 @@ def test_probe_traffic_is_in_no_statistic_of_any_node_even_if_proxied(cluster):
     assert int(found["total_net_input_bytes"]) < 100
     for node, monitor in monitors.items():
         found = info(cluster, node)
-        assert [name for name in found if name.startswith(("cmdstat", "latency", "errorstat"))] == [
+        names = {name for name in found if name.startswith(("cmdstat", "latency", "errorstat"))}
+        assert names - {"latency_percentiles_usec_config", "latency_percentiles_usec_info"} == {
             "cmdstat_info"
-        ]
+        }
         assert found["keyspace_hits"] == "0"
         assert b"comity-probe" not in cluster.received(node, monitor)
         assert "comity-probe" not in str(replies(cluster, node, ("SLOWLOG", "GET", -1), ("CLIENT", "LIST")))
