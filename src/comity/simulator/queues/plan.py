@@ -12,6 +12,7 @@ from comity.simulator.simulation import Result
 
 NODES, GATEWAY = (1, 2, 3, 4), 4
 RESTART_MS = 1000
+STOP_DELAYS_MS = (0, 1, 4, 9, 16, 25, 36, 49)
 STREAM_PUSH = "XADD @ * job #"
 TAKES = {
     "LPUSH @ #": (
@@ -43,7 +44,7 @@ def queue_case(seed: int) -> Case:
         for node, (push, take) in zip((*NODES, stream.pick(NODES)), styles, strict=False)
     ]
     restarts = [
-        Fault(at_ms=at * RESTART_MS + stream.pick(range(8)) ** 2, kind="restart", nodes=(node,))
+        Fault(at_ms=at * RESTART_MS + stream.pick(STOP_DELAYS_MS), kind="restart", nodes=(node,))
         for at, node in enumerate(stream.shuffled(list(NODES)))
     ]
     return Case(

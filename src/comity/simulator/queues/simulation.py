@@ -46,7 +46,7 @@ class QueueSimulation(Simulation):
         operator, process = self._operator, self.cluster.processes[fault.nodes[0]]
         host, began_ns = process.host, self.world.now_ns
         operator.extend_deadline()
-        self.world.after(fault.at_ms % RESTART_MS * MILLISECOND_NS, self.nemesis.inject, fault)
+        self.world.after(int(fault.at_ms % RESTART_MS * MILLISECOND_NS), self.nemesis.inject, fault)
         while process.host in (host, None):
             if self.world.now_ns - began_ns > MAX_RESTART_NS:
                 raise ViolationFound("liveness", "the graceful stop does not end", process.number)
