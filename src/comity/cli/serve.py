@@ -25,6 +25,12 @@ if TYPE_CHECKING:
 
 Text = Annotated[str | None, typer.Option()]
 
+_SENTINEL_PORT = typer.Option(help="Port on which the node reports that it is a sentinel; 0 disables it.")
+_SENTINEL_MASTER = typer.Option(help="Master name under which Sentinel clients also find `default`.")
+_SENTINEL_WITHOUT_PASSWORD = typer.Option(
+    "--sentinel-without-password", help="Let clients of --sentinel-port find the master without logging in."
+)
+
 
 def serve(
     config: Config = None,
@@ -118,10 +124,7 @@ def serve(
             help="Port on which Sentinel clients see a replica; 0 disables it, -1 picks a free port."
         ),
     ] = None,
-    sentinel_port: Annotated[
-        int | None,
-        typer.Option(help="Port on which the node reports that it is a sentinel; 0 disables it."),
-    ] = None,
+    sentinel_port: Annotated[int | None, _SENTINEL_PORT] = None,
     joining: Annotated[
         bool | None,
         typer.Option(
@@ -176,6 +179,8 @@ def serve(
             help="Stop when standard input is closed, for example when the parent process dies.",
         ),
     ] = False,
+    sentinel_master: Annotated[str | None, _SENTINEL_MASTER] = None,
+    sentinel_without_password: Annotated[bool | None, _SENTINEL_WITHOUT_PASSWORD] = None,
 ) -> None:
     """Run one node until SIGINT or SIGTERM.
 

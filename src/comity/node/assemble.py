@@ -47,6 +47,7 @@ from comity.node.commands.routes import RouteCommands
 from comity.node.commands.saves import SaveCommands
 from comity.node.commands.scrub import ScrubCommands
 from comity.node.commands.sentinel import SentinelCommands
+from comity.node.commands.sentinel_masters import SentinelMasters
 from comity.node.commands.server import ServerCommands
 from comity.node.commands.sessions import SessionCommands
 from comity.node.commands.siblings import SiblingCommands
@@ -67,6 +68,7 @@ from comity.node.control.join_tokens import JoinTokens
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.sentinel_ports import SentinelPortDirectory
+from comity.node.control.sentinel_probes import SentinelProbes
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.batched_read_server import BatchedReadServer
@@ -263,7 +265,15 @@ class Components:
         )
         self.traffic = TrafficMeter(clients, router.used_memory)
         acl_log = AclLog(context, upcalls.describe_client)
-        self.access = AccessControl(context, clients, router, config.users, self.slots.denial, acl_log)
+        self.access = AccessControl(
+            context,
+            clients,
+            router,
+            config.users,
+            self.slots.denial,
+            acl_log,
+            config.sentinel_without_password,
+        )
         self.admission = Admission(context, clients, self.disk, self.access, command_index)
 
     def _build_groups(self, engine: Engine, limits: StoreLimits, seed: int, hooks: DriverHooks) -> None:
@@ -453,13 +463,22 @@ class Components:
             self.history.tick,
         )
 
+    def _build_sentinel(self, locator: NodeLocator) -> PortRoles:
+        self.sentinel_probes = probes = SentinelProbes(
+            self.context, self.peers, self.readiness.can_serve_shard
+        )
+        masters = SentinelMasters(self.context, locator, probes, self.pubsub, self.config.sentinel_master)
+        self.sentinel = SentinelCommands(
+            *self._common_arguments, locator, self.slots, masters, self.sentinel_ports
+        )
+        return PortRoles(locator, self.sentinel)
+
     def _build_commands(self, upcalls: _Upcalls, process: ProcessInfo | None) -> None:
         """Build the table of the commands that the node answers itself."""
         common, config, control, peers = self._common_arguments, self.config, self.metadata_group, self.peers
         locator = NodeLocator(self.context, self.router, peers, control)
         updates = CatalogueUpdates(*common, control, self.catalogue_lease)
-        self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub, self.sentinel_ports)
-        roles = PortRoles(locator, self.sentinel)
+        roles = self._build_sentinel(locator)
         self.authenticator = Authenticator(
             self.context, self.clients, self.admission, self.access, control, not self.config.is_dormant
         )
@@ -658,9 +677,7 @@ class Components:
             messages.KIND_CLIENT_QUERY_RESULT: decoding_handler(
                 messages.ClientQueryResult, queries.on_result
             ),
-            messages.KIND_SENTINEL_PORTS: decoding_handler(
-                messages.SentinelPorts, self.sentinel_ports.on_ports
-            ),
+            **self.sentinel.peer_handlers(),
             messages.KIND_BARRIER: decoding_handler(messages.BarrierNotice, self.backup.barrier.on_notice),
             messages.KIND_EXPORT_REQUEST: decoding_handler(messages.ExportRequest, self.exports.on_request),
             messages.KIND_EXPORT_RESPONSE: decoding_handler(

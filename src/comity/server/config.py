@@ -107,6 +107,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     replica_port: int = 0
     # The port on which this node reports that it is a sentinel; 0 for none.
     sentinel_port: int = 0
+    # Another name for `default` in Sentinel's replies, or empty.
+    sentinel_master: str = ""
+    # Whether clients of the sentinel port may discover the master without logging in.
+    sentinel_without_password: bool = False
     # The directory with the charters of Byzantine keyspaces and this node's signing key.
     charters: str = ""
     # Serve only the Byzantine keyspaces.
@@ -171,6 +175,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 charters=charters,
                 signing_key=signing_key,
                 charters_only=self.charters_only,
+                sentinel_master=self.sentinel_master,
+                sentinel_without_password=self.sentinel_without_password,
                 machine=Machine(_parse_labels(self.labels), self.cluster_address),
             )
         except (ConfigError, msgspec.ValidationError) as error:
@@ -472,6 +478,10 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
     for name, lowest in (("cluster_port", 0), ("replica_port", ANY_PORT), ("sentinel_port", 0)):
         if not lowest <= getattr(settings, name) < 1 << 16:
             raise SettingsError(f"{name} is {getattr(settings, name)}; it must be {lowest} to 65535")
+    if " " in settings.sentinel_master or not settings.sentinel_master.isprintable():
+        raise SettingsError(f"sentinel_master is {settings.sentinel_master!r}; use one printable word")
+    if settings.sentinel_without_password and not settings.sentinel_port:
+        raise SettingsError("sentinel_without_password requires sentinel_port", "pass --sentinel-port")
     _parse_labels(settings.labels)
     if settings.charters_only and not settings.charters:
         raise SettingsError("charters_only requires charters", "pass their directory with --charters")

@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping
 
 from comity.keyspaces.catalogue import WriteState
 from comity.node.auth.acl_log import AUTH, READY_REPLY, SLOT, AclLog
+from comity.node.auth.discovery import is_discovery
 from comity.node.auth.write_gate import WriteGate
 from comity.node.clients.audit import DENIED
 from comity.node.clients.command_info import LOCAL, CommandInfo
-from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.connection import NO_GROUP, SENTINEL, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
@@ -75,7 +76,9 @@ class AccessControl:
         initial_users: Mapping[bytes, bytes],
         redirect: Callable[[Connection, CommandInfo, list[bytes]], Denial | None],
         acl_log: AclLog,
+        has_open_discovery: bool = False,
     ) -> None:
+        self._has_open_discovery = has_open_discovery
         self.slot_redirection = redirect
         """Returns the Redis Cluster redirection for a command whose hash slot another node owns, otherwise
         None.
@@ -224,6 +227,10 @@ class AccessControl:
 
     # -- commands
 
+    def allows_discovery(self, connection: Connection) -> bool:
+        """Return whether a client may use this node as a sentinel without logging in."""
+        return self._has_open_discovery and connection.role == SENTINEL
+
     def denial(
         self,
         connection: Connection,
@@ -237,7 +244,8 @@ class AccessControl:
         """
         rights = connection.login.permissions
         if rights is None:
-            return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
+            is_open = self.allows_discovery(connection) and is_discovery(info.name, args)
+            return None if is_open or "no_auth" in info.command.flags else NOT_LOGGED_IN
         denied = rights.denial(info.command, args, connection.next_database if database is None else database)
         if (
             denied is None

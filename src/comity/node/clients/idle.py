@@ -95,7 +95,11 @@ class IdleReaper:
         while (oldest := self._oldest_unauthenticated()) is not None and self.unauthenticated[
             oldest.number
         ] <= now_ns:
-            self._evict(oldest)
+            if oldest.subscriber.subscriptions:  # It waits for a sentinel's events, and stays evictable.
+                del self.unauthenticated[oldest.number]
+                self.unauthenticated[oldest.number] = now_ns + max(self._login_timeout_ns, 1)
+            else:
+                self._evict(oldest)
         if self._idle_timeout_ns:
             self._close_idle(now_ns)
         self._schedule()

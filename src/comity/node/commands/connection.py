@@ -146,7 +146,7 @@ class ConnectionCommands(Commands):
             )
         return (
             HELLO_NEEDS_AUTH
-            if connection.login.permissions is None
+            if connection.login.permissions is None and not self.admission.access.allows_discovery(connection)
             else self._finish_hello(connection, args, protocol, name)
         )
 

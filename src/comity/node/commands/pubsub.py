@@ -15,6 +15,7 @@ from itertools import islice
 
 from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS
+from comity.node.auth.discovery import SWITCH_MASTER_CHANNEL
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.commands.event_relay import EventRelay
@@ -54,7 +55,6 @@ NOT_ALLOWED_WHILE_SUBSCRIBED = (
     b"-ERR Can't execute '%b': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in "
     b"this context\r\n"
 )
-SWITCH_MASTER_CHANNEL = b"+switch-master"
 MAX_CHANNEL_BYTES = 4096
 CHANNEL_NAME_TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % MAX_CHANNEL_BYTES
 MAX_SUBSCRIPTIONS = 100_000
@@ -89,6 +89,8 @@ class PubSub(Commands):
     """The incarnation and sequence number of the last message from each peer, for deduplication."""
     switch_master_names: int = 0
     """The number of subscribed channels and patterns that may match `SWITCH_MASTER_CHANNEL`."""
+    switch_subscription_listeners: list[Callable[[], None]] = field(default_factory=list)
+    """Called before a command adds such subscriptions."""
     _pattern_index: PatternIndex = field(default_factory=PatternIndex)
     _closed: deque[Connection] = field(default_factory=deque)
     """The closed connections that still have subscriptions."""
@@ -200,6 +202,9 @@ class PubSub(Commands):
             if error := _subscription_error(connection, args[1:]):
                 return error
             connection.call_on_close(self.unsubscribe_all)
+            if any(_may_match_switches(kind, name) for name in args[1:]):
+                for listener in self.switch_subscription_listeners:
+                    listener()
             confirmations = []
             for channel in args[1:]:
                 self._subscribe(connection, kind, subscribers, channel)
@@ -264,11 +269,7 @@ class PubSub(Commands):
     def _count_name(self, kind: str, name: bytes, change: int) -> None:
         """Report that a channel or pattern gets its first subscriber (1), or loses its last (-1)."""
         self.events.count_subscription(kind, name, change)
-        if kind == PATTERN:
-            may_match = SWITCH_MASTER_CHANNEL.startswith(literal_prefix(name))
-        else:
-            may_match = (kind, name) == (CHANNEL, SWITCH_MASTER_CHANNEL)
-        if may_match:
+        if _may_match_switches(kind, name):
             self.switch_master_names += change
             self.context.timers.invalidate(TimerId.SENTINEL)
 
@@ -352,6 +353,14 @@ class PubSub(Commands):
                 count += self._push(self.patterns[pattern].values(), with_pattern, key, publisher)
         return count
 
+    def announce_switch(self, message: bytes, is_public: bool) -> None:
+        """Deliver a sentinel's event. Public ones are all that a client receives before it logs in."""
+        self.deliver(SWITCH_MASTER_CHANNEL, message)
+        parts = [resp.bulk(part) for part in (b"message", SWITCH_MASTER_CHANNEL, message)]
+        for connection in self.channels.get(SWITCH_MASTER_CHANNEL, {}).values():
+            if is_public and connection.login.permissions is None:
+                self.clients.push(connection, (resp.push if connection.protocol == 3 else resp.array)(parts))
+
     def _push(
         self,
         connections: Collection[Connection],
@@ -366,12 +375,14 @@ class PubSub(Commands):
         for connection in connections:
             if connection is publisher:
                 connection.pushes_after_reply.append(encoded[connection.protocol])
-            elif key is None or not connection.login.needs_acl_check or self._is_notified(connection, key):
+            elif not connection.login.needs_acl_check or self._is_notified(connection, key):
                 self.clients.push(connection, encoded[connection.protocol])
         return len(connections)
 
-    def _is_notified(self, connection: Connection, key: bytes) -> bool:
-        """Return whether a restricted client, or one on the cluster port, gets a key's notification."""
+    def _is_notified(self, connection: Connection, key: bytes | None) -> bool:
+        """Return whether a restricted client, or one on the cluster port, gets a message or notification."""
+        if key is None:
+            return connection.login.permissions is not None
         group, database, is_relayed = self.events.origin
         return may_see_key(connection.login.permissions, key, database) and (
             not connection.on_cluster_port or (not is_relayed and self.slots.notifies(group, key))
@@ -421,6 +432,12 @@ class PubSub(Commands):
             pairs = zip(map(len, channels), channels, counts, strict=True)
             parts.append(b"".join([b"$%d\r\n%b\r\n:%d\r\n" % pair for pair in pairs]))
         return b"".join(parts)
+
+
+def _may_match_switches(kind: str, name: bytes) -> bool:
+    if kind == PATTERN:
+        return SWITCH_MASTER_CHANNEL.startswith(literal_prefix(name))
+    return (kind, name) == (CHANNEL, SWITCH_MASTER_CHANNEL)
 
 
 def _named(connection: Connection, kind: str, args: list[bytes]) -> list[bytes]:

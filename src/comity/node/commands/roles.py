@@ -23,7 +23,7 @@ class PortRoles:
     def role_reply(self, connection: Connection) -> bytes | None:
         """Return the reply to ROLE, or None on a port where the node is a master."""
         if connection.role == SENTINEL:
-            names = resp.array([resp.bulk(name.encode()) for name in self.sentinel.master_names()])
+            names = resp.array([resp.bulk(name.encode()) for name in self.sentinel.master_names(connection)])
             return resp.array([resp.bulk(b"sentinel"), names])
         if connection.role != REPLICA:
             return None
@@ -60,7 +60,7 @@ class PortRoles:
         }
 
     def _master_address(self) -> HostPort:
-        return self.locator.address_of(self.locator.replica_nodes(DEFAULT)[0])
+        return self.locator.address_of(self.sentinel.masters.shown_master(DEFAULT))
 
     def _has_leader(self) -> bool:
-        return bool(self.locator.router.default.core.leader)
+        return bool(self.locator.router.default.core.leader and self.sentinel.masters.master(DEFAULT))

@@ -1,21 +1,20 @@
-"""SENTINEL: node discovery and failover notifications for Redis Sentinel clients.
+"""SENTINEL: node discovery for Redis Sentinel clients.
 
 Every node acts as a sentinel, on its ordinary port and on its sentinel port if it has one. A Sentinel
-"master" is a keyspace, and its address is that of the keyspace's leader. Any live node would work, but the
-leader needs the fewest messages. Where nodes have dedicated replica or sentinel ports, replies can name
-those, see `SentinelPortDirectory`.
+"master" is a keyspace, and `SentinelMasters` chooses its node. Where nodes have dedicated replica or sentinel
+ports, replies can name those, see `SentinelPortDirectory`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.keyspaces.catalogue import DEFAULT
 from comity.node.clients.connection import REPLICA, SENTINEL, Connection
-from comity.node.commands.pubsub import SWITCH_MASTER_CHANNEL, PubSub
+from comity.node.commands.sentinel_masters import SentinelMasters
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.sentinel_ports import SentinelPortDirectory
+from comity.node.control.sentinel_probes import DOWN_AFTER_NS
 from comity.node.control.topology import HostPort, NodeLocator
 from comity.node.dispatch.local import (
     PER_SUBCOMMAND,
@@ -24,37 +23,26 @@ from comity.node.dispatch.local import (
     ignoring_arguments,
     subcommand,
 )
-from comity.node.runtime.timers import TimerId
+from comity.node.groups.peer_input import PeerHandler, decoding_handler
+from comity.node.runtime import messages
 from comity.parsing.addresses import join_address
-from comity.replica import NEVER
 from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.errors import CommandError
 from comity.units import MILLISECOND_NS
 
-USUAL_MASTER_NAME = "mymaster"
-"""Another name for `default`, unless a keyspace has this name."""
-POLL_INTERVAL_NS = 50 * MILLISECOND_NS
-"""The interval between checks for leader changes, while a client subscribes to them."""
-GROUPS_PER_INTERVAL = 50
-"""The polling interval grows by `POLL_INTERVAL_NS` per this many groups, to bound the cost of polling."""
-DOWN_AFTER_MS = 1000
-"""The failure detection and failover timeouts that replies report. The value affects nothing else."""
+DOWN_AFTER_MS = DOWN_AFTER_NS // MILLISECOND_NS
 
 
 @dataclass(eq=False)
 class SentinelCommands(Commands):
-    """The SENTINEL subcommands, and the publisher of `+switch-master` notifications."""
+    """The SENTINEL subcommands."""
 
     locator: NodeLocator
     slots: SlotMap
-    pubsub: PubSub
+    masters: SentinelMasters
     ports: SentinelPortDirectory
-    _next_poll_ns: int = POLL_INTERVAL_NS
-    _leader_addresses: dict[str, HostPort] = field(default_factory=dict)
-    """The address of each master at the last poll."""
 
     def __post_init__(self) -> None:
-        self.context.timers.register_computed(TimerId.SENTINEL, self.on_timer, self._deadline_ns)
         self.declare(
             NodeCommand("SENTINEL", -2, "", None, "server", "2.8.4",
                 "Discover keyspace leaders through the Redis Sentinel protocol, on any node",
@@ -85,28 +73,28 @@ class SentinelCommands(Commands):
             subcommand("SENTINEL HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
         )  # fmt: skip
 
+    def peer_handlers(self) -> dict[int, PeerHandler]:
+        """Return the handlers of the messages that sentinels exchange."""
+        probes = self.masters.probes
+        return {
+            messages.KIND_SENTINEL_PORTS: decoding_handler(messages.SentinelPorts, self.ports.on_ports),
+            messages.KIND_SENTINEL_PROBE: probes.on_probe,
+            messages.KIND_SENTINEL_ANSWER: decoding_handler(messages.ProbeAnswer, probes.on_answer),
+        }
+
     # -- names and addresses
 
-    def master_names(self) -> list[str]:
-        """Return the names of all masters, with `default` first."""
-        return list(dict.fromkeys([*self.locator.keyspace_names(), USUAL_MASTER_NAME]))
+    def master_names(self, connection: Connection) -> list[str]:
+        """Return the masters that a client may ask about. The names of keyspaces need a login."""
+        return self.masters.aliases if connection.login.permissions is None else self.masters.names()
 
-    def _is_master_name(self, name: str) -> bool:
-        return name == USUAL_MASTER_NAME or self.locator.has_keyspace(name)
-
-    def _master_name(self, name: bytes) -> str:
-        """Decode a master name and return it. Raises `CommandError` if no master has that name."""
-        found = name.decode("utf-8", "replace")
-        if not self._is_master_name(found):
+    def _begin_question(self, connection: Connection, args: list[bytes]) -> str:
+        """Return the master name in a subcommand. Raises `CommandError` if no master has that name."""
+        self.masters.on_question()
+        name = args[2].decode("utf-8", "replace")
+        if name not in self.master_names(connection):
             raise CommandError(b"ERR No such master with that name")
-        return found
-
-    def _nodes(self, name: str) -> list[int]:
-        """Return the nodes of a master's keyspace, with the leader first."""
-        return self.locator.replica_nodes(name if self.locator.has_keyspace(name) else DEFAULT)
-
-    def _master_address(self, name: str) -> HostPort:
-        return self.locator.address_of(self._nodes(name)[0])
+        return name
 
     def _addresses_in_role(self, nodes: list[int], role: str) -> dict[int, HostPort]:
         """Return the address at which each node reports a role, omitting the nodes that have none."""
@@ -123,11 +111,11 @@ class SentinelCommands(Commands):
         clients that check no role rely on that. This fallback applies neither on the sentinel port nor to the
         alias `mymaster`.
         """
-        nodes = self._nodes(name)
+        nodes = self.masters.nodes(name)
         found = self._addresses_in_role(nodes, REPLICA)
         if not found and connection.role != SENTINEL and self.locator.has_keyspace(name):
-            return {node: self.locator.address_of(node) for node in nodes[1:]}
-        found.pop(nodes[0], None)
+            found = {node: self.locator.address_of(node) for node in nodes}
+        found.pop(self.masters.shown_master(name), None)
         return found
 
     def _sentinel_addresses(self, connection: Connection) -> dict[int, HostPort]:
@@ -140,17 +128,19 @@ class SentinelCommands(Commands):
     # -- queries
 
     def _address(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Handle SENTINEL GET-MASTER-ADDR-BY-NAME."""
+        """Handle SENTINEL GET-MASTER-ADDR-BY-NAME. A null makes clients ask their next sentinel."""
+        self.masters.on_question()
         name = args[2].decode("utf-8", "replace")
-        if not self._is_master_name(name):
+        if name not in self.master_names(connection) or not (node := self.masters.master(name)):
             return resp.null_array(connection.protocol)
-        return resp.array([resp.bulk(part.encode()) for part in self._master_address(name)])
+        return resp.array([resp.bulk(part.encode()) for part in self.locator.address_of(node)])
 
     def _named_master(self, connection: Connection, args: list[bytes]) -> bytes:
-        return self._master(self._master_name(args[2]), connection)
+        return self._master(self._begin_question(connection, args), connection)
 
     def _masters(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.array([self._master(name, connection) for name in self.master_names()])
+        self.masters.on_question()
+        return resp.array([self._master(name, connection) for name in self.master_names(connection)])
 
     def _master(self, name: str, connection: Connection) -> bytes:
         """Describe the master `name`, for SENTINEL MASTER and MASTERS."""
@@ -162,25 +152,26 @@ class SentinelCommands(Commands):
             "failover-timeout": DOWN_AFTER_MS,
             "parallel-syncs": 1,
         }
-        leader = self._nodes(name)[0]
-        return self._describe_instance(name, leader, self._master_address(name), "master", connection, more)
+        node = self.masters.shown_master(name)
+        return self._describe_instance(name, node, self.locator.address_of(node), "master", connection, more)
 
     def _replicas(self, connection: Connection, args: list[bytes]) -> bytes:
-        name = self._master_name(args[2])
-        host, port = self._master_address(name)
-        more = {"master-link-status": "ok", "master-host": host, "master-port": port, "slave-priority": 100}
+        name = self._begin_question(connection, args)
+        host, port = self.locator.address_of(self.masters.shown_master(name))
+        link = "ok" if self.masters.master(name) else "err"
+        more = {"master-link-status": link, "master-host": host, "master-port": port, "slave-priority": 100}
         return resp.array(
             [
-                self._describe_instance("", node, address, "slave", connection, more)
+                self._describe_instance(name, node, address, "slave", connection, more)
                 for node, address in self._replica_addresses(name, connection).items()
             ]
         )
 
     def _sentinels(self, connection: Connection, args: list[bytes]) -> bytes:
-        self._master_name(args[2])
+        name = self._begin_question(connection, args)
         return resp.array(
             [
-                self._describe_instance("", node, address, "sentinel", connection, {})
+                self._describe_instance(name, node, address, "sentinel", connection, {})
                 for node, address in self._sentinel_addresses(connection).items()
             ]
         )
@@ -196,9 +187,11 @@ class SentinelCommands(Commands):
     ) -> bytes:
         """Describe a node in Redis Sentinel's format, with the fields that clients use."""
         host, port = address
-        up = self.locator.is_up(node)
+        up = self.masters.probes.takes_clients(node) and (
+            flags == "sentinel" or not self.masters.is_cut_off(name)
+        )
         fields: dict[str, object] = {
-            "name": name or join_address(host, port),
+            "name": name if flags == "master" else join_address(host, port),
             "ip": host,
             "port": port,
             "runid": self.slots.redis_node_id(node).decode(),
@@ -216,25 +209,9 @@ class SentinelCommands(Commands):
         return resp.mapping(pairs, connection.protocol)
 
     def _check_quorum(self, connection: Connection, args: list[bytes]) -> bytes:
-        self._master_name(args[2])
+        self._begin_question(connection, args)
         members = self.locator.voters()
-        usable = sum(map(self.locator.is_up, members))
+        usable = sum(map(self.masters.probes.is_reachable, members))
         if usable <= len(members) // 2:
             return resp.error(f"NOQUORUM {usable} usable nodes of {len(members)}: a majority is required")
         return resp.simple(f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached")
-
-    # -- failover notifications
-
-    def _deadline_ns(self) -> int:
-        """Return when to check for new leaders, or `NEVER` if no client can be waiting for them."""
-        return self._next_poll_ns if self.pubsub.switch_master_names else NEVER
-
-    def on_timer(self) -> None:
-        """Publish `+switch-master` for each keyspace whose leader has changed since the last poll."""
-        intervals = 1 + self.locator.group_count // GROUPS_PER_INTERVAL
-        self._next_poll_ns = self.context.now_ns + intervals * POLL_INTERVAL_NS
-        before = self._leader_addresses
-        self._leader_addresses = {name: self._master_address(name) for name in self.master_names()}
-        for name, address in self._leader_addresses.items():
-            if (previous := before.get(name, address)) != address:
-                self.pubsub.deliver(SWITCH_MASTER_CHANNEL, " ".join((name, *previous, *address)).encode())

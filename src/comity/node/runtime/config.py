@@ -200,6 +200,10 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     charters_only: bool = False
     # The repair that the node must complete first, see `comity.node.repair`.
     repair: RepairOrder | None = None
+    # Another name for `default` in Sentinel's replies, or empty.
+    sentinel_master: str = ""
+    # Whether clients of the sentinel port may discover the master without logging in.
+    sentinel_without_password: bool = False
 
     @property
     def is_stopped_for_repair(self) -> bool:

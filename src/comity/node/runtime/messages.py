@@ -115,6 +115,10 @@ KIND_CLIENT_QUERY_RESULT = 53
 """The response to a `ClientQuery`: a `ClientQueryResult`."""
 KIND_SENTINEL_PORTS = 54
 """The sender's ports for Sentinel clients: a `SentinelPorts`."""
+KIND_SENTINEL_PROBE = 55
+"""Asks whether the receiver can serve a group. It has no body."""
+KIND_SENTINEL_ANSWER = 56
+"""A `ProbeAnswer`."""
 KIND_LARGE_REQUEST = 60
 """A notice that a very large request is in progress: a `LargeRequest`. Since format 9."""
 KIND_EXPORT_REQUEST = 80
@@ -594,6 +598,14 @@ class ClientQueryResult(msgspec.Struct, frozen=True, array_like=True):
     lines: bytes
 
 
+class ProbeAnswer(msgspec.Struct, frozen=True, array_like=True):
+    """What the sender tells a sentinel about itself and one group."""
+
+    serves: bool
+    leads: bool
+    is_stopping: bool
+
+
 class SentinelPorts(msgspec.Struct, frozen=True, array_like=True):
     """The ports on which the sender presents itself as a replica and as a sentinel, or 0 for none."""
 
@@ -897,7 +909,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),
-        *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
+        *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts, ProbeAnswer),
         *(LargeRequest, AccessReport, DiskStall),
         *(CopiesQuery, CopiesReport, WriteDrainReport, StandbyProgress),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),

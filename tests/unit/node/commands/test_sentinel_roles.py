@@ -11,7 +11,7 @@ from tests.support.settled_cluster import settled_cluster
 from comity.formats.versions import SUPPORTED
 from comity.node.clients.connection import REPLICA, SENTINEL
 from comity.node.runtime.timers import TimerId
-from comity.replica import NEVER, Member
+from comity.replica import NEVER, Member, TransferLeadership
 
 
 class AddressedCluster(Cluster):
@@ -123,3 +123,29 @@ def test_keyspace_named_mymaster_takes_the_name(cluster):
     client = TextClient(cluster, 1)
     assert len(client.call("SENTINEL MASTERS")) == 2
     assert len(ports(client, "REPLICAS mymaster")) == 1
+
+
+@pytest.mark.slow
+def test_node_without_a_majority_names_only_the_master_of_a_keyspace_that_needs_none(cluster):
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "g", "REPLICATION", "gossip"), within_ms=3000) == b"+OK\r\n"
+    cluster.run(500)
+    for node in (2, 3):
+        cluster.kill(node)
+    replica = TextClient(cluster, 1, role=REPLICA)
+    assert replica.call("SENTINEL get-master-addr-by-name default") is None
+    assert replica.call("SENTINEL get-master-addr-by-name g") == ["host", "7001"]
+    assert replica.call("ROLE")[2:4] in ([7002, "connect"], [7003, "connect"])
+    assert "master_link_status:down" in replica.call("INFO replication").split()
+
+
+@pytest.mark.slow
+def test_moved_leader_becomes_the_master_once_nobody_subscribes(cluster):
+    old = cluster.elect()
+    listener, client, new = TextClient(cluster, 1), TextClient(cluster, 1), old % 3 + 1
+    listener.call("SUBSCRIBE +switch-master")
+    cluster.hosts[old].administer("default", TransferLeadership(new), lambda _: None)
+    cluster.run(3000)
+    assert listener.replies() == []
+    assert client.call("SENTINEL get-master-addr-by-name default") == ["host", str(7000 + old)]
+    listener.close()
+    assert client.call("SENTINEL get-master-addr-by-name default") == ["host", str(7000 + new)]
