@@ -65,6 +65,7 @@ def run_measured(
             load="also",
             lookalikes="also",
             queues="also",
+            sentinels="also",
         )
     )
     result, _ = run_seed(plan, seed)

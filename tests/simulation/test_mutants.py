@@ -23,7 +23,7 @@ SAMPLE = (
     *("byzantine-checks-no-signature", "engine-reads-unfenced", "engine-skips-read-keys"),
     *("gossip-new-key-inherits-ttl", "command-joins-exec", "batched-reads-unconfirmed"),
     *("pipeline-locks-across-shards", "direct-exec-mixes-databases", "resends-flood-link"),
-    "stop-closes-early",
+    *("stop-closes-early", "cut-off-sentinel-names-master"),
 )
 """Cheap mutants that every run of CI tries. The others are marked `all_mutants`."""
 SHORT_RECOVERY_MS = 5_000

@@ -53,6 +53,12 @@ _LOOKALIKES = _workload_option(
     "workload in which requests that differ in one respect arrive together",
     "each seed of raft runs it",
 )
+_CHANGE_FEED = typer.Option(
+    "--change-feed", help="Like --generated, but also check the events of change feeds."
+)
+_SENTINELS = _workload_option(
+    "sentinels", "workload that checks what Sentinel clients are told", "each seed of raft runs it"
+)
 _QUEUES = _workload_option(
     "queues", "workload that restarts the nodes of job workers gracefully", "each seed of raft runs it"
 )
@@ -143,10 +149,7 @@ def simulate(
     ] = False,
     as_json: AsJson = False,
     generated: Annotated[bool | None, _GENERATED] = None,
-    change_feed: Annotated[
-        bool,
-        typer.Option("--change-feed", help="Like --generated, but also check the events of change feeds."),
-    ] = False,
+    change_feed: Annotated[bool, _CHANGE_FEED] = False,
     search: Annotated[
         bool, typer.Option("--search", help="Like --generated, but also check searches against full scans.")
     ] = False,
@@ -155,6 +158,7 @@ def simulate(
     bystanders: Annotated[bool | None, _BYSTANDERS] = None,
     lookalikes: Annotated[bool | None, _LOOKALIKES] = None,
     queues: Annotated[bool | None, _QUEUES] = None,
+    sentinels: Annotated[bool | None, _SENTINELS] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -175,7 +179,12 @@ def simulate(
     if transactions and replication not in ("", "raft"):
         simulations.usage_error("--transactions uses several replication modes; omit --replication")
     workloads = {"generated": change_feed or search or generated, "load": load, "crowd": crowd}
-    workloads |= {"bystanders": bystanders, "lookalikes": lookalikes, "queues": queues}
+    workloads |= {
+        "bystanders": bystanders,
+        "lookalikes": lookalikes,
+        "queues": queues,
+        "sentinels": sentinels,
+    }
     given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
     given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}
     given |= {"--replication": mode, TWO_PHASE: mode in TWO_PHASE_MODES, "byzantine": mode == "byzantine"}

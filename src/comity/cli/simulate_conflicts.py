@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 TWO_PHASE = "two-phase"
 _NO_CAMPAIGN = ("--mutants", "--replay", TWO_PHASE)
-_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes", "--queues")
+_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes", "--queues", "--sentinels")
 """Those besides --generated, which --change-feed and --search imply."""
 
 CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
@@ -17,7 +17,8 @@ CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("--crowd",): ("--generated", "--load", "--mixed"),
     ("--bystanders",): ("--generated", "--load", "--crowd", "--mixed"),
     ("--lookalikes",): ("--generated", "--load", "--crowd", "--bystanders", "--mixed", "--history"),
-    ("--queues",): (
+    ("--sentinels",): ("--queues",),
+    ("--queues", "--sentinels"): (
         "--generated",
         "--load",
         "--crowd",

@@ -595,6 +595,8 @@ def _format_workload(case: Case) -> str:
     if case.load:
         clients = sum(each.clients for each in case.load.traffic)
         return f"the load {case.load.theme!r} from {pluralize(clients, 'client')}"
+    if case.sentinels:
+        return f"Sentinel clients during: {', '.join(case.sentinels)}"
     if case.queues:
         return f"the jobs of {pluralize(len(case.queues), 'worker')}"
     if case.lookalikes:

@@ -82,6 +82,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The same for the lookalike workload, which only Raft has; see `lookalikes`."""
     queues: Literal["no", "also", "only"] = "no"
     """The same for the queue workload, which only Raft has; see `queues`."""
+    sentinels: Literal["no", "also", "only"] = "no"
+    """The same for the Sentinel workload, which only Raft has; see `sentinels`."""
 
     @property
     def can_generate(self) -> bool:

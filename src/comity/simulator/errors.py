@@ -70,6 +70,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its lookalike part found it."""
     is_queue: bool = False
     """Whether its queue part found it."""
+    is_sentinel: bool = False
+    """Whether its Sentinel part found it."""
 
 
 class ViolationFound(Exception):

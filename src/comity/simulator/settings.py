@@ -351,6 +351,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     crowd: Crowd | None = None
     bystanders: Bystanders | None = None
     lookalikes: tuple[LookalikePair, ...] = ()
+    sentinels: tuple[str, ...] = ()
     queues: tuple[QueueWorker, ...] = ()
     format: int = FORMAT
 

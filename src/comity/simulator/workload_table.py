@@ -33,6 +33,8 @@ from comity.simulator.rounds.plan import (
     with_suitable_faults,
 )
 from comity.simulator.rounds.simulation import RoundsSimulation
+from comity.simulator.sentinels.plan import fewer_changes, sentinel_case
+from comity.simulator.sentinels.simulation import SentinelSimulation
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import RAFT
 from comity.simulator.simulation import Result, Simulation
@@ -177,6 +179,17 @@ _TABLE = (
         reductions=(fewer_workers, "faults"),
     ),
     Workload(
+        name="sentinels",
+        option="sentinels",
+        protocols=(RAFT,),
+        case=lambda seed, _: sentinel_case(seed),
+        mutant_case=lambda seed, _: sentinel_case(seed),
+        owns=lambda case: case.sentinels,
+        simulation=SentinelSimulation,
+        violation_flags=("is_sentinel",),
+        reductions=(fewer_changes,),
+    ),
+    Workload(
         name="load",
         option="load",
         protocols=PROTOCOLS,
@@ -191,7 +204,7 @@ _TABLE = (
 )
 WORKLOADS = {workload.name: workload for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
-OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "queues", "generated")
+OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "queues", "sentinels", "generated")
 """Their options. If several ask for their workload alone, the first one wins."""
 
 

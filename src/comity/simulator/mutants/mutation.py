@@ -65,6 +65,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The same for their lookalike part."""
     queues: bool = False
     """The same for their queue part."""
+    sentinels: bool = False
+    """The same for their Sentinel part."""
 
 
 def always(value: Any) -> Callable[..., Any]:

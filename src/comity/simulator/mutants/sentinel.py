@@ -1,0 +1,36 @@
+"""Mutants that mislead Sentinel clients. The Sentinel workload has to find them."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from comity.node.commands.sentinel_masters import SentinelMasters
+from comity.node.control.sentinel_probes import SentinelProbes
+from comity.simulator.mutants.mutation import Mutant, always
+
+mutant = partial(Mutant, sentinels=True, rule="a sentinel claims only what it has checked")
+"""Builds a `Mutant` with this module's defaults."""
+
+MUTANTS: tuple[Mutant, ...] = (
+    mutant(
+        name="cut-off-sentinel-names-master",
+        wrong="a node without a majority sends Sentinel clients to itself",
+        replacements=((SentinelMasters, "is_cut_off", always(False)),),
+    ),
+    mutant(
+        name="sentinel-trusts-open-links",
+        wrong="a sentinel counts a silent peer as up",
+        replacements=((SentinelProbes, "is_reachable", lambda self, node: self.peers.is_in_service(node)),),
+    ),
+    mutant(
+        name="switch-to-guessed-leader",
+        wrong="a sentinel announces a switch before the election has ended",
+        replacements=((SentinelMasters, "_known_leader", lambda self, name: self.nodes(name)[0]),),
+    ),
+    mutant(
+        name="planned-move-switches-master",
+        wrong="a sentinel announces every change of leader",
+        rule="clients stay at a master that still serves",
+        replacements=((SentinelMasters, "_still_serves", always(False)),),
+    ),
+)

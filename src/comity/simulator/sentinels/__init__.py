@@ -1,0 +1,1 @@
+"""The Sentinel workload: compares what every node tells Sentinel clients with the truth."""

@@ -1,0 +1,69 @@
+"""A client that subscribes to a node's switches and asks it questions, on one RESP3 connection."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.simulator.errors import ViolationFound
+from comity.simulator.harness.operator import Operator
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.workloads.connection import RespConnection
+from comity.units import MICROSECOND_NS
+
+POLL_NS = 200 * MICROSECOND_NS
+
+
+def node_at(host: str) -> int:
+    """Return the ID of the simulated node that has a host name."""
+    return int(host.removeprefix("node"))
+
+
+class SentinelClient(RespConnection):
+    """Follows the master of one keyspace, and checks each announcement as it arrives."""
+
+    def __init__(self, cluster: Cluster, node: int, operator: Operator, name: str) -> None:
+        super().__init__(cluster, node)
+        self._operator, self._name = operator, name
+        self._replies: list[Any] = []
+        self.switches = 0
+        self.master = 0
+        """The master according to the first answer, and to the announcements since."""
+        self.open("sentinel-client:1")
+        self._call("HELLO 3")
+        self.master = self.named_master()
+        self._call("SUBSCRIBE +switch-master")
+
+    def ask(self, subcommand: str) -> Any:
+        """Return the reply to a SENTINEL subcommand about the keyspace."""
+        return self._call(f"SENTINEL {subcommand} {self._name}")
+
+    def named_master(self) -> int:
+        """Return the node whose address the sentinel gives, or 0."""
+        address = self.ask("GET-MASTER-ADDR-BY-NAME")
+        return node_at(address[0]) if address else 0
+
+    def _call(self, command: str) -> Any:
+        self.write(f"{command}\r\n".encode())
+        while not self._replies:
+            self._operator.wait(f"{command} has no reply", POLL_NS)
+        return self._replies.pop()
+
+    def received(self, connection: int, data: bytes) -> None:
+        for reply in self.parse_replies(data) if connection == self.connection else ():
+            if not (isinstance(reply, list) and reply[:1] == ["message"]):
+                self._replies.append(reply)
+            elif (words := reply[2].split())[0] == self._name:
+                self._on_switch(node_at(words[1]), node_at(words[3]))
+
+    def _on_switch(self, old: int, new: int) -> None:
+        host = self.cluster.processes[new].host
+        event = f"a switch from node {old} to node {new} was announced"
+        if old != self.master or old == new:
+            raise ViolationFound("sentinel", f"{event}, but the master was node {self.master}", self.node)
+        if host is None or not any(g.name == self._name and g.is_leader for g in host.router.log_replicas()):
+            raise ViolationFound("sentinel", f"{event}, which does not lead", self.node)
+        self.master = new
+        self.switches += 1
+
+    def disconnected(self) -> None:
+        self.connection = 0
