@@ -199,3 +199,27 @@ def test_disconnect_frees_early_replies():
     host.client_input.on_disconnect(client.connection)
     assert host.scatter_gather.early_replies.held_bytes(client.connection) == 0
     assert host.scatter_gather.buffered_bytes == 0
+
+
+@pytest.mark.parametrize("seed", [0, *[pytest.param(each, marks=pytest.mark.soak) for each in range(1, 8)]])
+def test_pipeline_runs_each_write_once_if_a_replica_dies_before_it_replies(seed):
+    cluster, value = started(4, SocketCluster, bounds=BOUNDS, limits=LIMITS), b"x" * LARGE_BYTES
+    admin, client = Client(cluster, 2), Client(cluster, 1)
+    setup = (
+        f"CONFIG SET comity-outage {('wait', 'error')[seed % 2]}",
+        "KEYSPACE CREATE k SHARDS 4 NODES 2,3,4",
+    )
+    assert admin.pipeline(*setup) == [OK, OK]
+    cluster.run(2000)
+    assert [admin(["SET", f"k:{key}", value]) for key in range(8)] == [OK] * 8
+    cluster.slow, victim = client.connection, 3 + seed // 2 % 2
+    client.send(*[command for at in range(STEPS) for command in (f"GET k:{at % 8}", f"INCR k:count{at}")])
+    replies = read_with_pauses(client, 1 + 5 * seed)[0]
+    cluster.cut = {(victim, 1)}
+    replies += read_with_pauses(client, 12)[0]
+    assert len(replies) < 2 * STEPS
+    cluster.kill(victim)
+    cluster.run(3000)
+    replies += read_with_pauses(client, 2 * STEPS - len(replies))[0]
+    assert replies == [value, 1] * STEPS
+    assert admin(["MGET", *[f"k:count{at}" for at in range(STEPS)]]) == [b"1"] * STEPS
