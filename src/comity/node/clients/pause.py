@@ -12,6 +12,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.command_table import nested_command
+from comity.store.commands.transactions import decode_exec
 
 
 @dataclass(eq=False)
@@ -42,20 +43,25 @@ class Pause:
 
     def hold_if_paused(self, connection: Connection) -> bool:
         """During a pause, return whether it covers a connection's next command, which then waits."""
-        if not self._covers(connection.queue[0], connection.multi.commands or ()):
+        if not self.covers(connection.queue[0], connection.multi.commands or ()):
             return False
         self.paused_connections[connection.number] = connection
         self.waits.begin(connection, PAUSED)
         return True
 
-    def _covers(self, args: list[bytes], queued: Sequence[tuple[CommandInfo, list[bytes]]] = ()) -> bool:
-        """Return whether a command must wait. Those about the connection or the node never do."""
+    def covers(self, args: list[bytes], queued: Sequence[tuple[CommandInfo, list[bytes]]] = ()) -> bool:
+        """Return whether a command must wait during the pause. Those about the client or node never do."""
         args = nested_command(args) or args
+        if args[0].upper() != b"EXEC":
+            return self._covers_command(args)
+        # Another node sends a whole transaction as the arguments of EXEC.
+        commands = decode_exec(args)[1] if len(args) > 1 else [each for _, each in queued]
+        return any(self._covers_command(nested_command(each) or each) for each in commands if each)
+
+    def _covers_command(self, args: list[bytes]) -> bool:
         info = self.command_index.find(args[0])
         if info is None or not info.min_args <= len(args) <= info.max_args:
             return False
-        if info.name == "exec":
-            return any(self._covers(each) for _, each in queued)
         if not self.writes_only and (info.kind != LOCAL or info.is_search):
             return True
         if info.runs_script and self.declares_no_writes(args):

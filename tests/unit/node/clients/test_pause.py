@@ -81,6 +81,25 @@ def test_pause_holds_up_all_writes_and_no_reads(options):
     assert succeed(admin.pipeline(*reads), reads)
 
 
+def test_paused_replica_holds_up_the_commands_that_a_gateway_proxies():
+    cluster = started(2)
+    cluster.run(1500)
+    admin, client = Client(cluster, 2), Client(cluster)
+    assert admin("KEYSPACE CREATE k REPLICAS 1 NODES 2") == OK
+    cluster.run(1500)
+    for commands in (
+        ["SET k:a new"],
+        [["EVAL", WRITER, 1, "k:a"]],
+        ["MULTI", "SET k:a new", "EXEC"],
+    ):
+        assert admin.pipeline("SET k:a old", "CLIENT PAUSE 60000 WRITE") == [OK, OK]
+        assert client.pipeline("MULTI", "GET k:a", "EXEC")[-1] == [b"old"]
+        early = client.pipeline(*commands, within_ms=50)
+        assert admin.pipeline("GET k:a", "CLIENT UNPAUSE") == [b"old", OK], commands
+        assert succeed(early + client.receive(), commands)
+        assert admin("GET k:a") == b"new"
+
+
 def test_pause_of_all_commands_holds_up_a_transaction_that_reads():
     cluster = started(1)
     admin, client = Client(cluster), Client(cluster)
