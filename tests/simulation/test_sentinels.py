@@ -1,4 +1,4 @@
-"""Sentinel clients are told the truth, and default seeds notice if they are not."""
+"""Sentinel's answers and events are true, and default seeds notice if they are not."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from comity.simulator.mutants.sentinel import MUTANTS
 from comity.simulator.sentinels.plan import PARTITIONS, sentinel_case
 
 
-@pytest.mark.parametrize("seed", range(len(PARTITIONS)))
+@pytest.mark.parametrize("seed", range(10, 10 + len(PARTITIONS)))
 def test_seed_passes(seed):
     result = run_case(sentinel_case(seed))
     assert result.violation is None

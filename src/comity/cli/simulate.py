@@ -57,7 +57,7 @@ _CHANGE_FEED = typer.Option(
     "--change-feed", help="Like --generated, but also check the events of change feeds."
 )
 _SENTINELS = _workload_option(
-    "sentinels", "workload that checks what Sentinel clients are told", "each seed of raft runs it"
+    "sentinels", "workload that checks Sentinel's answers and events", "each seed of raft runs it"
 )
 _QUEUES = _workload_option(
     "queues", "workload that restarts the nodes of job workers gracefully", "each seed of raft runs it"

@@ -131,12 +131,12 @@ class SentinelMasters:
     # -- polling
 
     def on_question(self) -> None:
-        """Start probing, or go on with it."""
+        """Start or continue probing."""
         self._in_use_until_ns = self.context.now_ns + IN_USE_NS
         self.context.timers.invalidate(TimerId.SENTINEL)
 
     def _before_subscription(self) -> None:
-        """Catch up, so that a new subscriber is not told of a switch that the answers already show."""
+        """Catch up, so that a new subscriber receives no switch that the answers already show."""
         if not self.pubsub.switch_master_names:
             self._announced = {}
         self._announce_switches()
@@ -170,7 +170,9 @@ class SentinelMasters:
         self._announced = {name: self._announced.get(name) or self._first(name) for name in self.names()}
         for name, old in self._announced.items():
             is_cut_off = self.is_cut_off(name)
-            old.is_lost = is_cut_off or not self._still_serves(name, old)
+            if not old.is_lost and (is_cut_off or not self._still_serves(name, old)):
+                old.is_lost = True
+                self.probes.reported_leaders.pop(self._group(name).number, None)  # It predates the loss.
             if old.is_lost and not is_cut_off and (leader := self._known_leader(name)):
                 new = self._announced[name] = _Announced(leader, self.locator.address_of(leader))
                 if new.address != old.address:

@@ -85,7 +85,7 @@ class SentinelProbes:
     # -- messages
 
     def send_round(self, nodes: Iterable[int], targets: Collection[Target]) -> None:
-        """Ask `nodes` for a sign of life, and `targets` whether they serve."""
+        """Check whether `nodes` are reachable, and whether `targets` serve."""
         contacts = self.peers.last_contact_ns
         self._silent_rounds = {
             node: 1 if contacts.get(node, 0) >= self.last_round_ns else self._silent_rounds.get(node, 0) + 1

@@ -1,4 +1,4 @@
-"""Moves leaders and takes nodes away, while a Sentinel client at every node checks what it is told."""
+"""Moves leaders and takes nodes away, while a Sentinel client at every node checks its answers."""
 
 from __future__ import annotations
 
@@ -96,9 +96,7 @@ class SentinelSimulation(Simulation):
         undo = self._inject(how, away)
         self.world.run_until(self.world.now_ns + DETECTION_NS)
         for client, switches in zip(others, expected, strict=True):
-            # A restarted master may lead again before a gateway has learned of any other leader.
-            if not (how == "restart" and client.master == away[0] == self._leader()):
-                self._expect(client, "the number of switches", client.switches, switches)
+            self._expect(client, "the number of switches", client.switches, switches)
             if how != "estrange":
                 self._check_connected(client, () if how == "restart" else away)
         for node in away:
