@@ -131,3 +131,43 @@ def test_poll_without_a_majority_fails_definitely_and_works_again():
     cluster.cut.clear()
     cluster.run(3000)
     assert client(POLL)[0][2] >= 3000
+
+
+def test_polls_follow_a_stream_that_is_locked_and_migrates():
+    cluster = Queues()
+    began_ms = fill(cluster.admin, size=40)
+    old, writer = cluster.group("q:s"), Client(cluster)
+    clients = [Client(cluster, node) for node in cluster.hosts]
+    cluster.admin.send("KEYSPACE ALTER q REPLICATION chain")
+    for n in range(1, 25):
+        sent_ms = cluster.wall_ms
+        cluster.withholds = lambda *_: True
+        writer.send("MULTI", f"XACK q:s g {n}", "INCR other", "EXEC")
+        for client in clients:
+            client.send(POLL)
+        cluster.run(30)
+        cluster.release()
+        for client in clients:
+            ((place, _, idle_ms, _),) = client.receive()[0]
+            assert place in (b"%d-0" % n, b"%d-0" % (n + 1))
+            assert sent_ms <= began_ms + idle_ms <= cluster.wall_ms
+        assert writer.receive(4)[-1] == [1, n]
+    assert cluster.group("q:s") is not old
+
+
+def test_polls_whose_barriers_miss_a_migration_read_the_new_group():
+    cluster = Queues(deadline_ms=9000)
+    fill(cluster.admin)
+    old = cluster.group("q:s")
+    node = old.leader % 3 + 1
+    cluster.withholds = lambda sender, _, group, kind, body: (
+        kind == messages.KIND_FORWARD and b"PTTL" in bytes(body)
+    )
+    clients = [cluster.worker(node, POLL) for _ in range(2)]
+    writer = Client(cluster, old.leader)
+    writer.send("XACK q:s g 1", "KEYSPACE ALTER q REPLICATION chain")
+    cluster.run(1000)
+    cluster.release()
+    assert [client.receive()[0][0][0] for client in clients] == [b"2-0"] * 2
+    assert writer.receive(2) == [1, b"OK"]
+    assert cluster.group("q:s") is not old
