@@ -70,7 +70,7 @@ class Command:
 
     - "connection": the node answers it, without the state machine.
     - "script": it runs a script on the client's node.
-    - "timed": its reply depends on the time, so it goes through the log although it writes nothing.
+    - "timed": its reply depends on the time, so it needs a log entry although it writes nothing.
     - "internal": only nodes may send it.
     - "unpredictable": it may cost far more than the size of its keys and arguments, or has a limit of its
       own, so a transaction that contains it is tried before it runs.
