@@ -243,6 +243,8 @@ class Dispatcher:
             connection.note_command("NULL")  # As in Redis, so that no real command is counted as failed.
             if isinstance(args, SkippedRequest):
                 error = args.error
+                if args.name == b"EXEC":
+                    connection.multi.discard()
             else:
                 reason = self.command_index.unsupported_reason(args[0])
                 error = resp.error(reason) if reason else unknown_command(args)

@@ -3,10 +3,7 @@
 A worker records a job some time after it got it, often on another connection, or on a new one. The node
 cannot recognize that record, so it waits until its last job is `GRACE_NS` old. Only the client's own node
 withholds work: a proxied pop runs, because its worker records the job through the node that sent it.
-
-A request for work is neither run nor answered, and `ClientDrain` later closes its connection. An error would
-reach the application, a null reply would be false, and after an early close the client would only come back.
-Commands that arrive together are withheld together, because a client resends a partly answered pipeline.
+`RefusedWork` decides what the client sees.
 """
 
 from __future__ import annotations
@@ -19,6 +16,7 @@ from comity.node.clients.connection import Connection
 from comity.node.clients.drain import DRAIN_TIMEOUT_NS
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.refused_work import RefusedWork
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 from comity.store.command_table import TABLE, nested_command
@@ -47,17 +45,21 @@ class WorkerGrace:
     """When the phase ends, as of the last `tick`."""
     _limit_ns: int = NEVER
     _input_limit_ns: int = NEVER
-    _withheld: set[Connection] = field(default_factory=set)
     _mid_request: set[Connection] = field(default_factory=set)
-    """The clients that were sending when the stop began. They may finish until `_input_limit_ns`."""
+    """The clients whose pipeline has arrived and run in part. They may finish until `_input_limit_ns`."""
     _owed: dict[Connection, int] = field(default_factory=dict)
     """The clients that may still get a job, each with the `answered_commands` at which that ends."""
+
+    def __post_init__(self) -> None:
+        self._refused = RefusedWork(self.clients, self.blocking, self._is_work_command)
 
     def begin(self, limit_ns: int) -> None:
         """Start the phase, which will last at most `limit_ns`."""
         now_ns = self.context.now_ns
-        self._limit_ns, self._input_limit_ns = now_ns + limit_ns, now_ns + DRAIN_TIMEOUT_NS
+        self._limit_ns = now_ns + limit_ns
+        self._input_limit_ns = now_ns + max(DRAIN_TIMEOUT_NS, limit_ns - GRACE_NS)
         has_workers = now_ns < self._grace_end_ns()
+        self._refused.reject_own_waiters()
         for connection in self.clients.connections.values():
             if not connection.address:
                 continue
@@ -70,22 +72,28 @@ class WorkerGrace:
                 self._owed[connection] = connection.position + len(waiting)
 
     def admit(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
-        """Return the newly parsed commands of a client if they may run, or else none."""
-        context = self.context
-        if connection in self._withheld:
-            return []
-        may_finish = connection in self._mid_request and context.now_ns < self._input_limit_ns
-        if may_finish and not (connection.input.partial_bytes or connection.input.unparsed):
-            self._mid_request.remove(connection)
-        if not (connection.address and self._takes_work(connection, commands)):
+        """Return what to queue for the newly parsed commands of a client."""
+        if not connection.address:
             return commands
-        if context.closes_clients or (context.stopping and not may_finish):
-            self._withheld.add(connection)
-            return []
-        if may_finish:
+        if self.context.stopping:
+            return self._admit_while_stopping(connection, commands)
+        if self._takes_work(connection, commands) and not self._is_lone_wait(connection, commands):
+            self.context.work_taken_ns = self.context.now_ns
+        return commands
+
+    def _admit_while_stopping(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        has_time = self.context.now_ns < self._input_limit_ns and not self.context.closes_clients
+        may_finish = has_time and connection in self._mid_request
+        takes_work = self._takes_work(connection, commands)
+        if connection in self._refused.withheld or (takes_work and not may_finish):
+            return self._refused.refuse(connection, commands)
+        if not (connection.input.partial_bytes or connection.input.unparsed):
+            self._mid_request.discard(connection)
+        elif commands:
+            self._mid_request.add(connection)
+        if takes_work:
             self._owed[connection] = connection.position + len(connection.queue) + len(commands)
-        elif not self._is_lone_wait(connection, commands):
-            context.work_taken_ns = context.now_ns
+        self._refused.make_way(connection, commands)
         return commands
 
     def tick(self) -> None:
@@ -110,15 +118,17 @@ class WorkerGrace:
     def _takes_work(self, connection: Connection, commands: Iterable[list[bytes]]) -> bool:
         """Return whether any of a client's next commands may give it a job."""
         for args in commands:
-            words = nested_command(args) or args
-            name = words[0].upper()
-            if name in WORK_COMMANDS or (len(words) > 2 and self.script_takes_work(words)):
+            if self._is_work_command(args):
                 return True
-            if name == b"EXEC" and self._takes_work(
-                connection, [queued for _, queued in connection.multi.commands or ()]
-            ):
+            queued = connection.multi.commands
+            is_exec = queued and (nested_command(args) or args)[0].upper() == b"EXEC"
+            if is_exec and any(self._is_work_command(each) for _, each in queued or ()):
                 return True
         return False
+
+    def _is_work_command(self, args: list[bytes]) -> bool:
+        words = nested_command(args) or args
+        return words[0].upper() in WORK_COMMANDS or (len(words) > 2 and self.script_takes_work(words))
 
     def _is_lone_wait(self, connection: Connection, commands: list[list[bytes]]) -> bool:
         """Return whether the input is one command for `BlockedClients`, which reports a job itself."""

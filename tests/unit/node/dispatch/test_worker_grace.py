@@ -7,6 +7,7 @@ from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import MILLISECOND_NS, encode
 
 from comity.node.dispatch.worker_grace import GRACE_NS, MAX_GRACE_NS
+from comity.node.runtime.errors import STOPPING
 from comity.store.command_table import TABLE
 
 GRACE_MS = GRACE_NS // MILLISECOND_NS
@@ -18,6 +19,7 @@ POPS = [
     *("CLIENT ONCE worker 1 RPOP l", "COMITY.AT linearizable RPOP l"),
 ]
 OTHER_TAKES = ["SPOP s", "SMOVE s t a", "ZMPOP 1 z MIN", "XCLAIM x g c 0 1-1", "XAUTOCLAIM x g c 0 0"]
+OWN_GREETING = "CLIENT SETINFO COMITY-OUTAGE error"
 
 pytestmark = pytest.mark.slow
 
@@ -115,3 +117,87 @@ def test_pop_that_gets_no_answer_delays_the_close_only_until_the_limit(limit_ns)
     assert not node.host.context.closes_clients
     node.cluster.run(700)
     assert node.host.stopped
+
+
+def stopping_node(greeting="PING"):
+    """Return a node in its grace, and a connection that has just got a job."""
+    node = Node()
+    worker = node.send(f"{greeting}; RPOP l")
+    assert b"job" in node.reply(worker, 100)
+    node.host.stop()
+    return node, worker
+
+
+@pytest.mark.parametrize("pop", [*POPS, "RPOP l; SADD held job", "MULTI; RPOP l; CLIENT ONCE worker 1 EXEC"])
+def test_own_client_learns_at_once_that_its_pop_did_not_run(pop):
+    node, worker = stopping_node(OWN_GREETING)
+    assert node.reply(node.send(pop, worker)).endswith(STOPPING)
+    assert node.reply(node.send("SADD held job", worker)) == b":1\r\n"
+    assert node.elsewhere("LLEN l") == 19
+
+
+def test_own_client_stops_waiting_for_a_job_at_once():
+    node = Node()
+    node.reply(worker := node.send(f"{OWN_GREETING}; RPOP l; BRPOP empty 0"))
+    node.host.stop()
+    assert node.reply(worker) == STOPPING
+
+
+@pytest.mark.parametrize("pop", ["RPOP l", "BRPOP l 0", "MULTI; RPOP l; EXEC"])
+def test_record_on_a_shared_connection_gets_past_withheld_pops(pop):
+    node, worker = stopping_node()
+    for text in (pop, "PING", pop):
+        assert node.reply(node.send(text, worker)) == b""
+    replies = node.reply(node.send("SADD held job", worker))
+    assert replies.count(STOPPING) == 2
+    assert replies.endswith(b":1\r\n")
+    assert node.elsewhere("LLEN l") == 19
+
+
+def test_record_gets_past_a_pop_that_blocked_before_the_stop():
+    node = Node()
+    node.reply(worker := node.send("RPOP l; BRPOP empty 5"))
+    node.host.stop()
+    assert node.reply(node.send("SADD held job", worker)) == STOPPING + b":1\r\n"
+
+
+@pytest.mark.parametrize(
+    ("greeting", "pop"),
+    [
+        ("CLIENT SETINFO LIB-NAME ioredis", "RPOP l"),
+        ("CONFIG SET comity-outage wait", "RPOP l"),
+        ("PING", f"EVAL {SCRIPT} 1 l"),
+        ("PING", "MULTI; RPOP l"),
+    ],
+)
+def test_pop_stays_withheld_where_an_error_would_do_harm(greeting, pop):
+    node, worker = stopping_node(greeting)
+    node.send(pop, worker)
+    assert node.reply(node.send("SADD held job", worker)) == b""
+
+
+def test_pipeline_that_begins_to_run_during_the_grace_is_answered_whole():
+    node, worker = stopping_node()
+    data = encode(("INCR", "n")) + encode(("RPOP", "l"))
+    for part in (data[:-3], data[-3:]):
+        early = node.reply(worker, GRACE_MS // 3)
+        node.host.client_input.on_data(worker, part)
+    assert early + node.reply(worker, GRACE_MS - 200) == b":1\r\n$3\r\njob\r\n"
+    assert not node.host.context.closes_clients
+
+
+def test_second_stop_changes_nothing():
+    node, worker = stopping_node()
+    node.host.stop(0)
+    assert node.reply(node.send("SADD held job", worker), GRACE_MS + 200) == b":1\r\n"
+    assert node.host.stopped
+
+
+def test_read_only_function_runs_although_its_library_pops():
+    node = Node()
+    look = " redis.register_function{function_name='look', "
+    look += "callback=function() return 7 end, flags={'no-writes'}}"
+    node.cluster.call(node.number, ("FUNCTION", "LOAD", "REPLACE", LIBRARY + look))
+    node.reply(node.send("RPOP l"))
+    node.host.stop()
+    assert node.reply(node.send("FCALL look 0"), 200) == b":7\r\n"

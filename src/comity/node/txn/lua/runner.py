@@ -163,7 +163,7 @@ class ScriptRunner(Commands):
         program = (
             self.functions.find(args[1]) if name == b"FCALL" else self.cache.programs.get(args[1].lower())
         )
-        return program is not None and program.takes_work
+        return program is not None and program.takes_work and "no-writes" not in program.flags
 
     def declares_no_writes(self, args: list[bytes]) -> bool:
         """Return whether a command's script or function has the flag `no-writes`. No script is compiled."""
