@@ -309,7 +309,7 @@ class CommandExecutor:
         refusal = call.on_replies(replies, connection.request_ids, members)
         if refusal is not None:
             members.suspect(connection.member)
-            if reply_code(refusal) in FAILOVER_ERRORS:
+            if _needs_another_node(refusal):
                 connection.switch_to(members.choose(but=connection.member))
         return refusal
 
@@ -466,3 +466,8 @@ class ExecutorMixin:
     def gauges(self) -> dict[str, float]:
         """Pool statistics: `open`, `free` and `in_use` connections, `waiting` calls, `longest_wait_s`."""
         return self.caller.pool.gauges if self._has_executor else {}
+
+
+def _needs_another_node(refusal: Exception) -> bool:
+    """Return whether a retry should fail over. A stopping node's error has no code of its own."""
+    return reply_code(refusal) in FAILOVER_ERRORS or "this node is stopping" in str(refusal)

@@ -16,6 +16,8 @@ from redis.retry import Retry
 import comity
 from comity.client import IncompatibleRedisError, adapter
 from comity.client.errors import reply_code
+from comity.client.executor import _needs_another_node
+from comity.node.runtime.errors import OVERLOADED, STOPPING
 
 SOURCE = Path(comity.__file__).parent
 CLIENTS = [comity.Client, comity.AsyncClient]
@@ -204,3 +206,8 @@ def test_private_name_scan_finds_planted_uses():
     source = "from redis._parsers import a\nimport redis._defaults\nc._sock\ngetattr(c, '_parser')\nself._own"
     assert set(reaches_into_others(source)) == {"_parsers", "_defaults", "_sock", "_parser"}
     assert inherited_private_names(Intruder) == {"_connect", "_sock"}
+
+
+def test_retry_leaves_a_stopping_node_but_not_a_busy_one():
+    assert _needs_another_node(redis.ResponseError(STOPPING[1:-2].decode()))
+    assert not _needs_another_node(redis.ResponseError(OVERLOADED[1:-2].decode()))
