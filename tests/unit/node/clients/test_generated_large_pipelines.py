@@ -6,6 +6,7 @@ import random
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
@@ -223,3 +224,50 @@ def test_pipeline_runs_each_write_once_if_a_replica_dies_before_it_replies(seed)
     replies += read_with_pauses(client, 2 * STEPS - len(replies))[0]
     assert replies == [value, 1] * STEPS
     assert admin(["MGET", *[f"k:count{at}" for at in range(STEPS)]]) == [b"1"] * STEPS
+
+
+def test_pause_holds_up_the_writes_behind_an_early_reply():
+    admin, client = stopped_pipeline()
+    counters, operator = ["MGET", *[f"k:count{at}" for at in range(STEPS)]], Client(client.cluster)
+    queue = client.cluster.hosts[1].clients.connections[client.connection].queue
+    while queue:
+        assert operator("CLIENT PAUSE 60000 WRITE") == OK
+        client.cluster.run(100)  # What has begun may finish.
+        before = admin(counters)
+        read_with_pauses(client, 2)
+        assert admin(counters) == before
+        assert operator("CLIENT UNPAUSE") == OK
+        read_with_pauses(client, 1)
+    assert admin(counters) == [b"1"] * STEPS
+
+
+@pytest.mark.parametrize(
+    ("protocol", "name", "distinct_keys", "is_ordered"),
+    [
+        ("paxos", "GET", 1, True),
+        ("paxos", "GET", 20, False),
+        ("paxos", "GETDEL", 21, True),
+        ("quorum", "GET", 20, True),
+        ("quorum", "GET", 1, False),
+        ("engine URL simulated://k", "GET", 20, False),
+    ],
+)
+def test_replica_that_has_not_seen_the_values_drops_no_reply(protocol, name, distinct_keys, is_ordered):
+    cluster = started(3, bounds=replace(BOUNDS, waiting_bytes=4 * LARGE_BYTES), limits=LIMITS)
+    admin, client, value = Client(cluster, 2), Client(cluster), b"x" * LARGE_BYTES
+    assert admin(f"KEYSPACE CREATE k REPLICATION {protocol}") == OK
+    cluster.run(1000)
+    cluster.cut = {(2, 1), (3, 1)}
+    assert {admin(["SET", f"k:{key}", value]) for key in range(distinct_keys)} == {OK}
+    cluster.cut = set()
+    if "engine" in protocol:
+        client = restarted(client)
+    assert client("COMITY.CONSISTENCY linearizable") == OK
+    if not is_ordered:
+        cluster.hosts[1].clients.connections[client.connection].session.allow_any_order()
+    # Without an order across keys, the last command may finish before the large ones.
+    edge, edge_reply = ("SET k:small 1", OK) if is_ordered else ("GET k:small", None)
+    client.send(edge, *[f"{name} k:{at % distinct_keys}" for at in range(21)], edge)
+    replies, _ = read_with_pauses(client, 23)
+    assert [each for each in replies if isinstance(each, str)] == []
+    assert replies == [edge_reply, *[value] * 21, edge_reply]

@@ -168,32 +168,23 @@ class ExternalGroup(KeyedReplica):
             )
         )
 
-    def _buffer_large_reply(self, part: KeyedSubRequest, answer: bytes) -> bytes:
-        """Also end a pipeline early whose values turn out to be large. Only the backend knew their sizes."""
-        owner, request = part.batch, part.batch.client_request
-        is_pipeline = request.count > 1 and request.finish is None and not request.is_internal
-        if is_pipeline and owner.large_reply_bytes + len(answer) > ANSWER_BYTES:
-            self._requeue_unexecuted(owner)
-        return super()._buffer_large_reply(part, answer)
+    def _should_stop(self, owner: KeyedRequest, reply_bytes: int) -> bool:
+        is_large = owner.large_reply_bytes + reply_bytes > ANSWER_BYTES
+        return is_large or super()._should_stop(owner, reply_bytes)
 
-    def _requeue_unexecuted(self, owner: KeyedRequest) -> None:
-        """Requeue the last commands of a request, as far back as they have certainly had no effect."""
-        request, count = owner.client_request, owner.client_request.count
-        while owner.in_flight:
-            operation, part = next(reversed(owner.in_flight.items()))
-            if part.command_position != count - 1 or part.merger or self.core.is_in_doubt(operation):
+    def _cancel(self, owner: KeyedRequest, position: int) -> bool:
+        for operation, part in reversed(owner.in_flight.items()):
+            if part.command_position > position:
+                continue
+            if part.command_position < position or part.merger or self.core.is_in_doubt(operation):
                 break
             if isinstance(self.core.abandon(self.context.now_ns, operation), Unknown):
                 break  # Its reply is on its way.
             del owner.in_flight[operation], self.core_callbacks[operation]
             if part.trace is not None:
                 self.context.tracer.end(part.trace)
-            count -= 1
-        if rest := request.commands[count:]:
-            request.commands, request.count = request.commands[:count], count
-            del request.validated[count:], owner.replies[count:]
-            owner.missing_replies -= len(rest)
-            self.clients.requeue_rest(request, rest)
+            return True
+        return False
 
     def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]

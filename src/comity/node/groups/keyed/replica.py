@@ -18,7 +18,7 @@ from typing import Any
 from comity.formats import resp
 from comity.formats.requests import SINGLE_BYTES
 from comity.keyspaces import command_support
-from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
@@ -632,14 +632,46 @@ class KeyedReplica(KeyedReplicaBase):
     def _buffer_large_reply(self, part: KeyedSubRequest, answer: bytes) -> bytes:
         """Account for a large reply and return it, or return an error if too many are buffered already.
 
-        The size of a value that this replica lacks is not known before its reply arrives.
+        The size of a value that this replica lacks is not known before its reply arrives. A pipeline then
+        ends early if it can.
         """
-        owner = part.batch
+        owner, request = part.batch, part.batch.client_request
+        if request.finish is None and not request.is_internal and self._should_stop(owner, len(answer)):
+            self._postpone_from(owner, max(1, part.command_position))
+        if part.command_position >= request.count - owner.postponed:
+            return READ_REPLY_DROPPED  # It runs again, so no client sees this.
         if self.buffered_reply_bytes + len(answer) > self.bounds.waiting_bytes:
             return REPLY_DROPPED if part.writes else READ_REPLY_DROPPED
         owner.large_reply_bytes += len(answer)
         self.buffered_reply_bytes += len(answer)
         return answer
+
+    def _should_stop(self, owner: KeyedRequest, reply_bytes: int) -> bool:
+        """Return whether a pipeline should leave the remaining room to commands that cannot be postponed."""
+        return self.buffered_reply_bytes + reply_bytes > self.bounds.waiting_bytes // 4
+
+    def _postpone_from(self, owner: KeyedRequest, first: int) -> None:
+        """Postpone the commands from position `first` on, but none up to one that may have had an effect."""
+        request = owner.client_request
+        for position in reversed(range(first, request.count - owner.postponed)):
+            info = request.validated[position][0]
+            if self._cancel(owner, position):
+                owner.missing_replies -= 1
+            elif self.siblings or not (info.kind == READ or "timed" in info.command.flags):
+                return  # A read of siblings lets the session's next write replace them.
+            owner.postponed += 1
+
+    def _cancel(self, owner: KeyedRequest, position: int) -> bool:
+        """Drop a command and return True, if no part of it has been executed."""
+        keys = owner.client_request.validated[position][2]
+        lanes = filter(None, map(owner.lanes.get, dict.fromkeys([b"", *keys])))
+        found = [(lane, part) for lane in lanes for part in lane.waiting if part.command_position == position]
+        if len(found) < len(keys):
+            return False
+        for lane, part in found:
+            lane.waiting.remove(part)
+        self.queued_operations -= len(found)
+        return True
 
     def _deliver(self, owner: KeyedRequest, answers: list[bytes]) -> None:
         """Release a finished request's resources and deliver its replies."""
@@ -653,6 +685,11 @@ class KeyedReplica(KeyedReplicaBase):
             self.context.keyed_output_bytes -= run.output_bytes + run.size
             if self.waiting_for_capacity:
                 self.context.dirty_groups[self.key] = None
+        if owner.postponed:
+            run.count -= owner.postponed
+            rest, run.commands = run.commands[run.count :], run.commands[: run.count]
+            del run.validated[run.count :], answers[run.count :]
+            self.clients.requeue_rest(run, rest)
         self._reply(owner, answers)
 
     def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:

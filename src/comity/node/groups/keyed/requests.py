@@ -39,6 +39,8 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """Holds the records that were fetched for the batch from a slow disk."""
     overdue_ns: int = 0
     """How long it had waited for its outcome when its deadline was last renewed."""
+    postponed: int = 0
+    """How many of the last commands return to the sender's queue, because the replies are too large."""
 
 
 class KeyedSubRequest(msgspec.Struct, eq=False):
