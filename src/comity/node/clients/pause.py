@@ -11,7 +11,8 @@ from comity.node.clients.waits import PAUSED, Waits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
-from comity.store.command_table import nested_command
+from comity.store.command_table import find, nested_command
+from comity.store.commands import one_phase, two_phase
 from comity.store.commands.transactions import decode_exec
 
 
@@ -67,6 +68,17 @@ class Pause:
         if info.runs_script and self.declares_no_writes(args):
             return False
         return info.changes_data_with(args) or "publishes" in info.command.flags
+
+    def withdraw_prepares(self, commands: list[list[bytes]]) -> None:
+        """During a pause, change another node's requests to prepare writes, so that the group votes no.
+
+        Their coordinator then retries. Delaying them instead would keep the keys of other groups locked.
+        """
+        for args in commands:
+            if args[0] in (two_phase.PREPARE, one_phase.COMMIT) and (txn := two_phase.decode_prepare(args)):
+                _, _, steps = txn
+                if any((command := find(each[0])) and "write" in command.flags for each in steps):
+                    args[2] = b"%d" % two_phase.WITHDRAWN_VERSION
 
     def end(self) -> None:
         """End the pause and resume the connections that it held."""

@@ -43,6 +43,10 @@ RUN_FORMAT = b"COMITY.FORMAT"
 """A pseudo-command that precedes a vote's effects from format 9 on, and names the format of their run. A new
 leader that has not yet learned of the upgrade may log the decision in an older format.
 """
+WITHDRAWN_VERSION = -1
+"""The catalogue version in the prepare request of a transaction that must no longer run. It is too old for
+any group, so a group votes `MOVED`, unless it has voted already. Unlike a vote query, that keeps the replies.
+"""
 MALFORMED = b"ERR malformed transaction"
 
 CHANGED = b"-CHANGED\r\n"

@@ -81,20 +81,29 @@ def test_pause_holds_up_all_writes_and_no_reads(options):
     assert succeed(admin.pipeline(*reads), reads)
 
 
-def test_paused_replica_holds_up_the_commands_that_a_gateway_proxies():
+@pytest.mark.parametrize("options", ["", "SHARDS 4", "REPLICATION engine URL simulated://k"])
+def test_paused_replica_holds_up_the_commands_that_a_gateway_proxies(options):
     cluster = started(2)
     cluster.run(1500)
     admin, client = Client(cluster, 2), Client(cluster)
-    assert admin("KEYSPACE CREATE k REPLICAS 1 NODES 2") == OK
+    assert admin(f"KEYSPACE CREATE k REPLICAS 1 NODES 2 {options}") == OK
     cluster.run(1500)
+    reads = ["MGET k:a k:b k:c", "MULTI", "GET k:b", "TTL k:c", ["EVAL", READER, 1, "k:a"], "EXEC"]
     for commands in (
         ["SET k:a new"],
         [["EVAL", WRITER, 1, "k:a"]],
         ["MULTI", "SET k:a new", "EXEC"],
+        ["MULTI", "SET k:a new", "CLIENT ONCE one 1 EXEC"],
+        ["MULTI", ["EVAL", WRITER, 1, "k:a"], "EXEC"],
+        ["MULTI", "SET k:a new", "SET k:b new", "SET k:c new", "EXEC"],
+        ["MSET k:a new k:b new k:c new"],
+        ["RENAME k:b k:a"],
+        [["EVAL", WRITER, 3, "k:a", "k:b", "k:c"]],
     ):
         assert admin.pipeline("SET k:a old", "CLIENT PAUSE 60000 WRITE") == [OK, OK]
         assert client.pipeline("MULTI", "GET k:a", "EXEC")[-1] == [b"old"]
         early = client.pipeline(*commands, within_ms=50)
+        assert succeed(Client(cluster).pipeline(*reads, within_ms=200), reads), commands
         assert admin.pipeline("GET k:a", "CLIENT UNPAUSE") == [b"old", OK], commands
         assert succeed(early + client.receive(), commands)
         assert admin("GET k:a") == b"new"

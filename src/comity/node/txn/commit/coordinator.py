@@ -57,10 +57,6 @@ CLAIM_AFTER_NS = 50 * MILLISECOND_NS
 """How long a transaction may meet other nodes' locks before it claims its keys. One that has to be executed
 again claims them at its first conflict.
 """
-WITHDRAWN_VERSION = -1
-"""The catalogue version in the prepare request of a transaction that must no longer run. It is too old for
-any group, so a group votes `MOVED`, unless it has voted already. Unlike a vote query, that keeps the replies.
-"""
 
 OnReserved = Callable[[list[Transaction]], None]
 
@@ -372,7 +368,7 @@ class TxnCoordinator(Stage):
             return two_phase.encode_vote_query(name, participants)
         version, outage = batch.plans[0].version, self.clients.outage
         if outage.is_active and any(outage.is_outdated(txn.request) for txn in batch.unanswered):
-            version = WITHDRAWN_VERSION
+            version = two_phase.WITHDRAWN_VERSION
         command = two_phase.encode_prepare(
             name, participants, version, *batch.prepare_payload(request.participant)
         )
