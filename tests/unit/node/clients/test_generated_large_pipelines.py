@@ -262,6 +262,7 @@ def test_replica_that_has_not_seen_the_values_drops_no_reply(protocol, name, dis
     cluster.cut = set()
     if "engine" in protocol:
         client = restarted(client)
+        assert client("GET k:small") is None  # The first call to a backend changes the order of the keys.
     assert client("COMITY.CONSISTENCY linearizable") == OK
     if not is_ordered:
         cluster.hosts[1].clients.connections[client.connection].session.allow_any_order()
