@@ -18,6 +18,7 @@ from comity.simulator.campaign import Summary
 from comity.simulator.errors import Violation
 from comity.simulator.model.search import Undecided
 from comity.simulator.rounds import simulation as rounds
+from comity.simulator.workload_table import OPTIONS
 from comity.workers import Unfinished
 
 BROKEN = {7: Violation(kind="digest", detail="")}
@@ -55,8 +56,9 @@ def test_undecided_seed_is_named_with_its_round_and_has_not_passed(
 
     monkeypatch.setattr(rounds, "find_fault", give_up_in_first_round)
     monkeypatch.setattr(campaign, "spread", lambda function, tasks, **_: map(function, tasks))
+    others = [f"--no-{name}" for name in OPTIONS if name != "generated"]
     for seeds in (("--seed", "0"), ("--seeds", "1", "--jobs", "1")):
-        code, output = run(capsys, *seeds, "--seconds", "1", "--nodes", "3")
+        code, output = run(capsys, *seeds, "--seconds", "1", "--nodes", "3", *others)
         assert code == exit_codes.UNDECIDED
         assert "seed 0 is undecided: the search reached its limit in generated round 1" in output
     assert "0 passed, 0 failed, 0 lost, 0 not run, 1 undecided" in output
@@ -78,7 +80,7 @@ def test_partial_results_are_shown_when_worker_dies(
         raise Unfinished([(seed, LOST[8]) for seed in seeds[1:]])
 
     monkeypatch.setattr(campaign, "spread", dying)
-    code, output = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
+    code, output = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5", "--no-generated")
     assert code == exit_codes.CRASHED
     assert "seeds passed          1 of 1" in output
     assert "corrupt logs rejected 0\nkeys undecided        0\n" in output
@@ -94,7 +96,7 @@ def test_partial_results_are_shown_on_interrupt(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(campaign, "spread", interrupted)
-    code, output = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
+    code, output = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5", "--no-generated")
     assert code == exit_codes.INTERRUPTED
     assert "seeds passed          1 of 1" in output
     assert output.endswith("interrupted; no violation so far\n")
@@ -175,8 +177,8 @@ def test_oversized_schedule_is_rejected(capsys: pytest.CaptureFixture[str]) -> N
 @pytest.mark.parametrize(
     ("command", "name", "warns"),
     [
-        ("simulate --seed 0 --nodes 3 --seconds 0.5", "x.png", True),
-        ("simulate --seed 0 --nodes 3 --seconds 0.5", "no-suffix", False),
+        ("simulate --seed 0 --nodes 3 --seconds 0.5 --no-generated", "x.png", True),
+        ("simulate --seed 0 --nodes 3 --seconds 0.5 --no-generated", "no-suffix", False),
         ("explore --mutant forgets-vote", "x.png", True),
         ("lab clocks", "x.xml", True),
         ("lab clocks", "x.SVG", False),
