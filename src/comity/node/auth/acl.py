@@ -37,6 +37,8 @@ MONITOR = TABLE[b"MONITOR"]
 NO_PERMISSIONS = Permissions(b"(unknown)", User())
 """The permissions of an unknown user, who may run nothing."""
 NOT_LOGGED_IN = Denial(AUTH, b"", "NOAUTH Authentication required.")
+DISCOVERY_ONLY = Denial(AUTH, b"", "NOPERM only Sentinel discovery works without a login: send AUTH first")
+"""Not NOAUTH, at which redis-py gives up even if the command is an optional part of its handshake."""
 LEASE_EXPIRED = Denial(
     AUTH,
     b"",
@@ -244,8 +246,11 @@ class AccessControl:
         """
         rights = connection.login.permissions
         if rights is None:
-            is_open = self.allows_discovery(connection) and is_discovery(info.name, args)
-            return None if is_open or "no_auth" in info.command.flags else NOT_LOGGED_IN
+            if "no_auth" in info.command.flags:
+                return None
+            if not self.allows_discovery(connection):
+                return NOT_LOGGED_IN
+            return None if is_discovery(info.name, args) else DISCOVERY_ONLY
         denied = rights.denial(info.command, args, connection.next_database if database is None else database)
         if (
             denied is None

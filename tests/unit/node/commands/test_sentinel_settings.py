@@ -53,8 +53,8 @@ def test_open_sentinel_refuses_everything_else_and_names_no_keyspace(cluster):
     ]
     others += ["SENTINEL FAILOVER team", "CLIENT LIST", "CLIENT ONCE a 1 GET x", "CLIENT TRACKING ON BCAST"]
     others += ["SUBSCRIBE +switch-master jobs", "PSUBSCRIBE +switch-master", "SSUBSCRIBE +switch-master"]
-    for command in others:
-        assert "NOAUTH" in str(client.call(command)), command
+    for command in (*others, "CLIENT MAINT_NOTIFICATIONS ON"):
+        assert "NOPERM only Sentinel discovery" in str(client.call(command)), command
     assert client.call("ROLE") == ["sentinel", NAMES]
     assert [row[1] for row in client.call("SENTINEL MASTERS")] == NAMES
     assert client.call("SENTINEL get-master-addr-by-name tenant") is None
