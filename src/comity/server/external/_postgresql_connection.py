@@ -86,6 +86,7 @@ class Connection:
         deadline_s = time.monotonic() + timeout_s
         given = {**given, "timeout_ms": str(int(timeout_s * SERVER_SHARE * 1000))}
         self._warnings.clear()
+        has_reached_commit = False
         try:
             for statement in (BEGIN, CONFIGURE, *statements, "COMMIT"):
                 self._send(statement, given)
@@ -93,16 +94,23 @@ class Connection:
             self._receive(deadline_s)
             if self._receive(deadline_s).get_value(0, 0) != b"\0":
                 raise Unusable("PostgreSQL has no reachable primary, only a standby, whose data may be stale")
-            results = [self._receive(deadline_s) for _ in (*statements, "COMMIT", "Sync")]
+            results = [self._receive(deadline_s) for _ in statements]
+            # An earlier error makes the server skip COMMIT. A later one, such as a deferred cancel, can
+            # follow a commit that has succeeded, whatever its SQLSTATE.
+            has_reached_commit = True
+            for _ in ("COMMIT", "Sync"):
+                self._receive(deadline_s)
         except TimeoutError:
             message = f"PostgreSQL did not respond within {timeout_s:.0f} s"
             raise (EngineError if writes else Unavailable)(message) from None
         except psycopg.Error as error:
+            if writes and has_reached_commit:
+                raise EngineError(first_line(error)) from None
             raise _meaning(error, writes) from None
         if writes and self._warnings:  # Another session cancelled the wait for the standby.
             raise EngineError(self._warnings[0])
         self.answered_s = time.monotonic()
-        return _decode_rows(results[-3]) if statements else []
+        return _decode_rows(results[-1]) if statements else []
 
     def close(self) -> None:
         """Disconnect, without waiting for the server."""

@@ -1,0 +1,79 @@
+"""Commits to PostgreSQL whose reply is replaced by an error, or whose request never arrives in full."""
+
+import secrets
+import select
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from urllib.parse import urlsplit
+
+import pytest
+
+from comity.protocols.engine.contract import ANY, EngineError, Row, Space
+from comity.server.external.postgresql import PostgreSQL
+
+ROW = Row(b"k1", b"unlucky", ANY)
+COMMITTED = b"C\0\0\0\x0bCOMMIT\0"
+
+
+@pytest.fixture(params=["direct", "pooled"])
+def url(request, postgresql):
+    return postgresql.url if request.param == "direct" else request.getfixturevalue("pooled_url")
+
+
+@pytest.fixture
+def engine(url):
+    with closing(PostgreSQL(url)) as connected:
+        yield connected
+
+
+@pytest.fixture
+def space(engine):
+    made = Space(secrets.token_hex(10), 9)
+    engine.fence(made)
+    return made
+
+
+@contextmanager
+def tampered(url, request=bytes, reply=bytes):
+    """Yield a driver with one connection, on which two functions change the write of `ROW` and its reply."""
+    ended, address = threading.Event(), urlsplit(url)
+
+    def forward():
+        has_written = False
+        with (
+            listener.accept()[0] as client,
+            socket.create_connection((address.hostname, address.port)) as server,
+        ):
+            while not ended.is_set():
+                for source in select.select([client, server], [], [], 0.01)[0]:
+                    if not (data := source.recv(1 << 16)):
+                        ended.wait()
+                    elif source is client:
+                        has_written |= ROW.value in data
+                        server.sendall(request(data) if has_written else data)
+                    else:
+                        client.sendall(reply(data) if has_written else data)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        listener.settimeout(30)
+        pool.submit(forward)
+        try:
+            yield PostgreSQL(f"postgresql://comity@127.0.0.1:{listener.getsockname()[1]}/postgres")
+        finally:
+            ended.set()
+
+
+@pytest.mark.parametrize("kept", [b"", COMMITTED], ids=["instead of its result", "after its result"])
+@pytest.mark.parametrize("error", ["ERROR 57014", "ERROR 53100", "ERROR 53200", "ERROR 25006", "FATAL 57P05"])
+def test_error_that_follows_a_commit_is_an_unknown_outcome(url, engine, space, kept, error):
+    fields = "S{0}\0V{0}\0C{1}\0Mtoo late\0\0".format(*error.split()).encode()
+    message = b"E" + (len(fields) + 4).to_bytes(4) + fields
+    with (
+        tampered(url, reply=lambda data: data.replace(COMMITTED, kept + message)) as unlucky,
+        pytest.raises(EngineError) as raised,
+    ):
+        unlucky.write(space, [ROW])
+    assert engine.read(space, [ROW.place])[0].value == ROW.value
+    assert raised.type is EngineError
