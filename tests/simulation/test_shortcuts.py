@@ -1,5 +1,6 @@
 """The first default seeds reach every shortcut of a node, and find the bugs that are planted in them.
 
+No shortcut may change a reply, SLOWLOG or the metrics, so each reply must reach `Accounting` exactly once.
 A new shortcut needs a row in `SHORTCUTS`. If a row fails, widen the generator of its part.
 """
 
@@ -9,9 +10,12 @@ from typing import NamedTuple
 
 import pytest
 
+from comity.node.clients.accounting import Accounting
+from comity.node.clients.delivery import Delivery
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.batched_read_server import BatchedReadServer
 from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.direct import DirectDispatch
 from comity.node.dispatch.lost_pops import LostPop
 from comity.node.fast_path.follower import Follower
@@ -30,7 +34,9 @@ from comity.node.groups.relay_queues import RelayQueue
 from comity.node.runtime.errors import INDETERMINATE, MOVED
 from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.execute.rotation import Rotation
+from comity.node.txn.reply.order import QUEUED, ReplyOrder
 from comity.node.txn.retries import MISROUTED, Retries
+from comity.node.txn.route import direct
 from comity.node.txn.route.direct import DirectTransactions
 from comity.simulator.campaign import Plan, hunt
 from comity.simulator.coverage import catching_seeds
@@ -172,8 +178,43 @@ def noting(name, shortcut, reached):
     return method
 
 
+def only_queues(_, connection, reply, *__, **___):
+    is_multi = connection.last_command == "multi" and reply == b"+OK\r\n"
+    return {connection: int(is_multi or reply is QUEUED)}
+
+
+ACCOUNTED_REPLIES = {
+    (ClientInput, "on_connect"): lambda own, *_, **__: dict.fromkeys(own.clients.connections.values(), 0),
+    (Accounting, "on_answered"): lambda _, request, replies, __: {request.connection: len(replies)},
+    (Accounting, "on_plain_answered"): lambda _, requests, __: [each.connection for each in requests],
+    (Accounting, "on_lone_answered"): lambda _, request, *__: [request.connection],
+    (Accounting, "on_untimed_error"): lambda _, connection, *__: [connection],
+    # EXEC stands for MULTI and the queued commands.
+    (Delivery, "answer"): only_queues,
+    (direct, "skip_queueing"): lambda connection, commands, *_: {connection: 1 + len(commands)},
+    (ReplyOrder, "send_combined"): lambda _, whole, step, __: {whole.connection: len(step) - 1},
+}
+
+
+@pytest.fixture
+def accounted(monkeypatch):
+    """The number of replies that are accounted for, by connection."""
+    counts = Counter()
+
+    def counting(original, replies_of):
+        def method(*arguments, **options):
+            original(*arguments, **options)
+            counts.update(replies_of(*arguments, **options))
+
+        return method
+
+    for (owner, name), replies_of in ACCOUNTED_REPLIES.items():
+        monkeypatch.setattr(owner, name, counting(getattr(owner, name), replies_of))
+    return counts
+
+
 @pytest.mark.parametrize("part", PARTS)
-def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, part):
+def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, accounted, part):
     missing, reached = Counter(), set()
     for name, shortcut in SHORTCUTS.items():
         if shortcut.part == part:
@@ -184,6 +225,11 @@ def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, part):
         if missing and (part != "first" or case.settings.fast_path):
             result = run_case(case)
             assert (result.violation, result.unknown_keys) == (None, 0), f"seed {case.seed}"
+            clients = [each for each in accounted if each.number > 0]
+            assert clients
+            for client in clients:
+                assert accounted[client] == client.answered_commands, f"seed {case.seed}"
+            accounted.clear()
             missing -= Counter(reached)
             reached.clear()
     assert not missing
