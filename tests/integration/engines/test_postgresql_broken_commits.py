@@ -8,9 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
+from tests.support.waiting import until
 
-from comity.protocols.engine.contract import ANY, EngineError, Row, Space
+from comity.protocols.engine.contract import ANY, EngineError, Row, Space, Unavailable
 from comity.server.external.postgresql import PostgreSQL
 
 ROW = Row(b"k1", b"unlucky", ANY)
@@ -77,3 +79,23 @@ def test_error_that_follows_a_commit_is_an_unknown_outcome(url, engine, space, k
         unlucky.write(space, [ROW])
     assert engine.read(space, [ROW.place])[0].value == ROW.value
     assert raised.type is EngineError
+
+
+@pytest.mark.parametrize(
+    "lost", [b"COMMIT\0", pytest.param(b"FETCH comity_response", marks=pytest.mark.soak)]
+)
+def test_client_that_vanishes_with_the_lock_loses_it(url, engine, space, lost):
+    with tampered(url, request=lambda data: data.rpartition(lost)[0]) as unlucky:
+        with pytest.raises(EngineError, match="did not respond"):
+            unlucky.write(space, [ROW])
+        until("writes work", lambda: engine.write(space, [Row(b"k2", b"", ANY)]), 10, retry_on=Unavailable)
+        assert engine.read(space, [ROW.place])[0].value is None
+
+
+def test_operator_who_holds_the_lock_keeps_it(postgresql, engine, space):
+    with psycopg.connect(postgresql.url, application_name="comity") as operator:
+        operator.execute("SELECT FROM comity_spaces WHERE space = %s FOR UPDATE", [space.name])
+        with pytest.raises(Unavailable):
+            engine.write(space, [ROW])
+        engine.fence(Space("other", 1))
+        assert operator.execute("SELECT 1").fetchall() == [(1,)]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import select
+import signal
 import socket
+import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +19,7 @@ from tests.support.pgbouncer import pgbouncer
 from tests.support.waiting import until
 
 from comity.chaos.targets.postgresql import PostgreSQL as Server
+from comity.chaos.targets.postgresql import find_bin_directory
 from comity.protocols.engine.contract import (
     ABSENT,
     ANY,
@@ -247,3 +251,62 @@ def test_calls_read_only_their_own_rows_whatever_the_statistics(postgresql: Serv
     before = rows_read()
     use_every_call(engine, space)
     assert 0 < rows_read() - before < 100
+
+
+def test_version_does_not_depend_on_the_transaction_id_which_a_restore_resets(postgresql, engine, space):
+    ((last,),) = postgresql.sql("SELECT txid_current()")
+    postgresql.sql(f"INSERT INTO comity_rows VALUES ('{space.name}', 'k1', 'restored', {last + 2})")
+    (restored,) = engine.read(space, [b"k1"])
+    committed = engine.commit(space, Commit({}, [], [], [ROW]))
+    assert engine.write(space, [restored]) == [False]
+    assert engine.read(space, [b"k1"])[0].version == committed.version
+
+
+def test_url_may_set_the_connect_timeout(postgresql):
+    with closing(PostgreSQL(f"{postgresql.url}?connect_timeout=10")) as engine:
+        assert engine.inspect()
+    with pytest.raises(ValueError, match="whole number of seconds"):
+        PostgreSQL(f"{postgresql.url}?connect_timeout=soon")
+
+
+def test_base_backup_is_no_standby(postgresql, engine, tmp_path):
+    command = [find_bin_directory() / "pg_basebackup", "-d", postgresql.url, "-D", tmp_path, "-r32", "-cfast"]
+    with subprocess.Popen(command, start_new_session=True) as backup:
+        try:
+            until("it streams", lambda: len(postgresql.sql("SELECT 1 FROM pg_stat_replication")) == 2)
+            assert "no standby is connected" in engine.inspect().loss
+        finally:
+            os.killpg(backup.pid, signal.SIGKILL)
+
+
+def test_listing_gets_only_the_start_of_a_value(engine, space):
+    engine.write(space, [Row(b"k1", b"a" * 9999, ANY), Row(b"k2", b"b" * 9999, ANY), Row(b"k3", b"", ANY)])
+    found = engine.scan_headers(space, Range(b"k", b"l"), 9, 2, [b"b"])
+    assert [row.value for row in found] == [b"aa", b"b" * 9999, b""]
+
+
+@pytest.mark.soak
+def test_refusal_of_the_primary_is_reported_although_a_standby_answers(postgresql):
+    with Server(2) as pair:
+        (pair.primary.data / "pg_hba.conf").write_text("local all postgres trust\n")
+        pair.sql("SELECT pg_reload_conf()")
+        for nodes in (pair.nodes, pair.nodes[::-1]):
+            hosts = ",".join(f"{node.host}:{node.port}" for node in nodes)
+            with pytest.raises(Unavailable, match="no pg_hba"):
+                PostgreSQL(f"postgresql://comity@{hosts}/postgres").inspect()
+
+
+@pytest.mark.soak
+def test_stop_before_wraparound_asks_for_vacuum(postgresql):
+    with Server(1) as server, closing(PostgreSQL(f"{server.url}?options=--post_auth_delay%3D0")) as engine:
+        engine.fence(space := Space("old", 1))
+        server.sql("ALTER SYSTEM SET post_auth_delay = 600")  # This holds up autovacuum.
+        server.sql("CHECKPOINT")
+        server.primary.stop()
+        server._run("pg_resetwal", "-f", "-u", 700, "-x", 2**31 - 2**20, server.primary.data)
+        server.primary.start()
+        until("it is up", engine.inspect, retry_on=Unavailable)
+        with pytest.raises(Rejected, match="wraparound") as raised:
+            engine.write(space, [ROW])
+        assert raised.type is Rejected
+        assert "VACUUM" in str(raised.value)

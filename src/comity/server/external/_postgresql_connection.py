@@ -33,6 +33,17 @@ CONFIGURE = """SELECT pg_is_in_recovery(), set_config('statement_timeout', %(tim
     set_config('client_min_messages', 'warning', true), set_config('jit', 'off', true),
     set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
     set_config('enable_indexscan', 'on', true), set_config('plan_cache_mode', 'force_generic_plan', true)"""
+# The server needs further messages between taking a lock and COMMIT, and none of its timeouts covers the wait
+# for them. So the next writer ends such a session. An operator's open transaction is not "active".
+END_STALLED_WRITERS = """DO $$ BEGIN
+    PERFORM pg_terminate_backend(pid) FROM pg_stat_activity AS writer
+    WHERE state = 'active' AND wait_event = 'ClientRead' AND state_change < now() - interval '2 s'
+    AND (application_name ^@ 'comity' OR application_name = current_setting('application_name'))
+    AND datname = current_database() AND EXISTS (
+        SELECT FROM pg_locks WHERE pid = writer.pid AND mode IN ('RowShareLock', 'RowExclusiveLock')
+        AND relation IN (to_regclass('comity_spaces'), to_regclass('comity_rows')));
+EXCEPTION WHEN insufficient_privilege THEN NULL;
+END $$"""
 SERVER_SHARE = 5 / 6
 """The part of a timeout after which the server ends a statement, so that the outcome is known."""
 ROWS_AT_ONCE = 1000
@@ -43,6 +54,11 @@ IN_DOUBT_SQLSTATES = ("08", "40003")
 TRANSIENT_SQLSTATES = ("25", "40", "55", "57")
 """SQLSTATE classes of transient errors: the transaction's state, a conflict, a lock or a timeout."""
 READ_ONLY, DISK_FULL, LIMIT_EXCEEDED, IDLE_TIMEOUT = "25006", "53100", "54000", "57P05"
+WRAPAROUND_SOURCES = ("GetNewTransactionId", "GetNewMultiXactId")
+"""The server's functions in which `LIMIT_EXCEEDED` means that it has run out of IDs."""
+WRONG_ROLE = re.compile("read-only|hot standby")
+"""Matches libpq's reasons for passing over a server that works. They have no SQLSTATE."""
+ONLY_STANDBY = "PostgreSQL has no reachable primary, only a standby, whose data may be stale"
 
 
 class Unusable(Unavailable):
@@ -57,7 +73,8 @@ class Connection:
     """A connection to the primary or a pooler. It must be closed after any error."""
 
     def __init__(self, parameters: Mapping[str, Any]) -> None:
-        self._connection = _connect(parameters)
+        self._connection, self._refusal = _connect(parameters)
+        self._has_written = False
         self._libpq = self._connection.pgconn
         self._libpq.enter_pipeline_mode()
         self._poll = select.poll()
@@ -86,6 +103,8 @@ class Connection:
         deadline_s = time.monotonic() + timeout_s
         given = {**given, "timeout_ms": str(int(timeout_s * SERVER_SHARE * 1000))}
         self._warnings.clear()
+        if writes and not self._has_written:  # This includes the write after one that has timed out.
+            self._has_written, statements = True, (END_STALLED_WRITERS, *statements)
         has_reached_commit = False
         try:
             for statement in (BEGIN, CONFIGURE, *statements, "COMMIT"):
@@ -93,7 +112,7 @@ class Connection:
             self._libpq.pipeline_sync()
             self._receive(deadline_s)
             if self._receive(deadline_s).get_value(0, 0) != b"\0":
-                raise Unusable("PostgreSQL has no reachable primary, only a standby, whose data may be stale")
+                raise Unusable(f"{self._refusal}; {ONLY_STANDBY}" if self._refusal else ONLY_STANDBY)
             results = [self._receive(deadline_s) for _ in statements]
             # An earlier error makes the server skip COMMIT. A later one, such as a deferred cancel, can
             # follow a commit that has succeeded, whatever its SQLSTATE.
@@ -145,17 +164,22 @@ class Connection:
         return bool(self._poll.poll(timeout_s * 1000))
 
 
-def _connect(parameters: Mapping[str, Any]) -> psycopg.Connection[Any]:
-    """Connect to a writable primary, or else to a read-only one, or else to what calls itself a standby.
+def _connect(parameters: Mapping[str, Any]) -> tuple[psycopg.Connection[Any], str]:
+    """Connect to a writable primary, or else to a read-only one, or else to what calls itself a standby. Also
+    return the error of a host that has refused the connection, or "".
 
     A pooler may repeat what a server said before it was promoted, so each transaction checks for itself.
     """
+    refusal = ""
     for wanted in ("read-write", "primary", "any"):
         try:
-            return psycopg.connect(autocommit=True, target_session_attrs=wanted, **parameters)
+            return psycopg.connect(autocommit=True, target_session_attrs=wanted, **parameters), refusal
         except psycopg.Error as error:
-            message = first_line(error)
-            if not re.search("read-only|hot standby", str(error)):  # These errors have no SQLSTATE.
+            # With several hosts, psycopg adds a line for each.
+            failures = re.findall("^- (host: .*)", str(error), re.MULTILINE)
+            refusal = "; ".join(each for each in failures if not WRONG_ROLE.search(each))[:600]
+            message = refusal or first_line(error)
+            if not WRONG_ROLE.search(str(error)):
                 break
     raise Unavailable(message)
 
@@ -169,6 +193,8 @@ def _meaning(error: psycopg.Error, writes: bool) -> EngineError:
         return ReadOnly("PostgreSQL is read-only, because default_transaction_read_only is on")
     if state == DISK_FULL:
         return Full(f"PostgreSQL's disk is full: {message}; free space on it, or enlarge it")
+    if state == LIMIT_EXCEEDED and error.diag.source_function in WRAPAROUND_SOURCES:
+        return Rejected(f"{message}; end PostgreSQL's oldest transactions, then run VACUUM")
     if state == LIMIT_EXCEEDED:
         return TooLarge(message)
     return Unavailable(message) if state.startswith(TRANSIENT_SQLSTATES) else Rejected(message)

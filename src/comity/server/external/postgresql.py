@@ -7,6 +7,7 @@ all of its data, so a node that is paused while it sends holds no lock.
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -15,6 +16,7 @@ from typing import Any
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
@@ -52,11 +54,16 @@ READ = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
             SELECT value, version FROM comity_rows WHERE space = %(name)s AND place = asked.place LIMIT 1
         ) AS held ON true, coalesce(length(value), 0) AS size
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY at"""
-SCAN = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
-        SELECT place, value, version, sum(length(value)) OVER (ORDER BY place) - length(value) AS before
-        FROM comity_rows WHERE space = %(name)s AND place >= %(start)s AND place < %(end)s
-        ORDER BY place LIMIT %(most)s
+_SCAN = """SELECT fence, place, sent, version FROM comity_spaces LEFT JOIN (
+        SELECT *, sum(length(sent)) OVER (ORDER BY place) - length(sent) AS before FROM (
+            SELECT place, {} AS sent, version
+            FROM comity_rows WHERE space = %(name)s AND place >= %(start)s AND place < %(end)s
+            ORDER BY place LIMIT %(most)s) AS page
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY place"""
+SCAN = _SCAN.format("value")
+SCAN_HEADERS = _SCAN.format(
+    "CASE WHEN substr(value, 1, 1) = ANY (%(whole)s) THEN value ELSE substr(value, 1, %(size)s::int) END"
+)
 # In a list of ranges, a start without a stop stands for one row. OFFSET 0 makes each range one index scan.
 SNAPSHOT = """WITH found AS MATERIALIZED (
         SELECT held.*, sum(length(place) + length(value)) OVER (ROWS UNBOUNDED PRECEDING) AS total
@@ -76,7 +83,7 @@ COMMIT = (
         %(checked)s AS checked, %(versions)s AS versions,
         %(starts)s AS starts, %(stops)s AS stops, %(counts)s AS counts,
         %(deleted_starts)s AS deleted_starts, %(deleted_stops)s AS deleted_stops,
-        %(places)s AS places, %(contents)s AS contents""",
+        %(places)s AS places, %(contents)s AS contents, %(version)s AS version""",
     """DO $$ DECLARE
         request refcursor := 'comity_request'; response refcursor := 'comity_response';
         given record; deleted record; stored_fence bigint; stale bigint[];
@@ -108,7 +115,7 @@ COMMIT = (
             END IF;
             IF cardinality(given.places) > 0 THEN
                 INSERT INTO comity_rows
-                SELECT given.name, unnest(given.places), unnest(given.contents), txid_current()
+                SELECT given.name, unnest(given.places), unnest(given.contents), given.version
                 ON CONFLICT (space, place) DO UPDATE SET value = excluded.value, version = excluded.version;
             END IF;
         ELSE
@@ -126,10 +133,20 @@ INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
         ('server_version', 'fsync', 'full_page_writes', 'synchronous_commit', 'synchronous_standby_names')
         OR (name, setting) = ('default_transaction_read_only', 'on')
     UNION ALL SELECT 'standbys', coalesce(string_agg(coalesce(sync_state, 'hidden'), ' '), '')
-        FROM pg_stat_replication
+        FROM pg_stat_replication WHERE application_name <> 'pg_basebackup' AND state IS DISTINCT FROM 'backup'
     UNION ALL SELECT 'unlogged', relname FROM pg_class
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
-PARAMETERS = {"host", "port", "user", "dbname", "options", "sslmode", "channel_binding", "application_name"}
+PARAMETERS = {
+    "host",
+    "port",
+    "user",
+    "dbname",
+    "options",
+    "sslmode",
+    "channel_binding",
+    "application_name",
+    "connect_timeout",
+}
 """The allowed URL parameters. None names a local file; use libpq's variables for those, such as
 PGSSLROOTCERT.
 """
@@ -143,6 +160,10 @@ DEFAULT_PARAMETERS = {
     "keepalives_count": 3,
     "tcp_user_timeout": 5000,
 }
+VERSION_BITS = 61
+"""A version has this many random bits. The next bit is set, which puts it above the transaction IDs that
+comity 0.4 and earlier write.
+"""
 SNAPSHOT_BYTES = 256 << 20
 """The maximum size of the row keys and values in a snapshot."""
 SLOWEST_BYTES_PER_S, SLOWEST_ROWS_PER_S, RANGES_TIMEOUT_S = 2 << 20, 5000, 30.0
@@ -156,7 +177,8 @@ REUSE_BELOW_BYTES = 16 << 20
 class PostgreSQL:
     """The PostgreSQL backend.
 
-    All namespaces share two tables. A row's version is the ID of the transaction that last wrote it.
+    All namespaces share two tables. A row's version is a random number that its last commit drew, because
+    any counter in the database can go back in a restore or a failover.
     """
 
     abilities = Abilities(
@@ -181,6 +203,8 @@ class PostgreSQL:
             raise ValueError(
                 f"unsupported URL parameter {others[0]}; supported: {', '.join(sorted(PARAMETERS))}"
             )
+        if not str(given.get("connect_timeout", 0)).isdecimal():
+            raise ValueError("the URL parameter connect_timeout must be a whole number of seconds")
         self._parameters: dict[str, Any] = {**DEFAULT_PARAMETERS, **given}
         self._idle_connections: list[Connection] = []
 
@@ -250,6 +274,12 @@ class PostgreSQL:
         """Read up to `most` rows in primary key order."""
         return self._rows(SCAN, space, start=start, end=end, most=most)
 
+    def scan_headers(
+        self, space: Space, keys: Range, most: int, size: int, whole: Sequence[bytes]
+    ) -> list[Row]:
+        """Like `scan`, but cut each value to `size` bytes unless its first byte is one of `whole`."""
+        return self._rows(SCAN_HEADERS, space, **keys._asdict(), most=most, size=size, whole=list(whole))
+
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Commit the rows whose stored version is the expected one, and return for each whether it was."""
         left = {row.place: row for row in rows}
@@ -279,9 +309,11 @@ class PostgreSQL:
         """Lock the namespace, check the conditions and write. Checks alone need no lock."""
         checked, starts = list(commit.versions), [each.start for each in commit.complete]
         deleted = [row.place for row in commit.rows if row.value is None]
+        version = 1 << VERSION_BITS | secrets.randbits(VERSION_BITS)
         given: dict[str, Parameter] = {
             "name": space.name,
             "epoch": space.epoch,
+            "version": version,
             "checked": checked,
             "versions": tuple(commit.versions.values()),
             "starts": starts,
@@ -296,7 +328,7 @@ class PostgreSQL:
         ((fence, stale),) = self._run(COMMIT, given, writes=writes, has_ranges=has_ranges)
         space.check(fence)
         conditions = checked + starts
-        return [conditions[at] for at in stale]
+        return [conditions[at] for at in stale] or Committed(version)
 
     def changes(self, space: Space) -> None:
         """Return None (changes unknown), because tracking them with NOTIFY would serialize all commits."""

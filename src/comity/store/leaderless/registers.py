@@ -41,6 +41,8 @@ _HEADER = Struct(">BQQ")
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX", b"MSET"})
 """The commands besides SET that overwrite a key without depending on its old value."""
 _WITH_FIELD_TTLS = frozenset(bytes((number,)) for number, kind in KINDS.items() if kind.has_field_ttls)
+HEADER_BYTES, KINDS_WITH_FIELD_TTLS = _HEADER.size, sorted(_WITH_FIELD_TTLS)
+"""The header tells a register's type and whether it has expired, unless its first byte is one of these."""
 _HAS_ROWS = 128
 _ANY_WITH_FIELD_TTLS = _WITH_FIELD_TTLS | {bytes((kind[0] | _HAS_ROWS,)) for kind in _WITH_FIELD_TTLS}
 _METADATA = 3
