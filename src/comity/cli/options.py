@@ -71,7 +71,7 @@ Keyspace = Annotated[str, typer.Option(help="Keyspace name.", autocompletion=_ke
 Replication = Annotated[
     str,
     typer.Option(
-        help="Replication mode: raft, primary-backup, chain, paxos, quorum, gossip or byzantine.",
+        help="Replication mode: raft, primary-backup, chain, paxos, quorum, gossip, byzantine or engine.",
         autocompletion=_protocols,
     ),
 ]

@@ -38,6 +38,10 @@ ORDER = (
     "related keys one hash tag"
 )
 """The scope of the guarantees about order, which is the same in every mode."""
+BACKEND_AVAILABILITY = (
+    "any node that can reach the backend serves requests; with users or a password, it must also reach a "
+    "majority of the metadata group"
+)
 BACKEND_ROUND_TRIPS = (
     "to the backend: 1 per read, 1 per plain SET, 2 per other write or transaction. Scripts and large "
     "collections can need more, and waiting commands share them"
@@ -276,7 +280,7 @@ def _summary(explained: Mapping[str, Any]) -> list[str]:
     lines += _format_row("reads", reads)
     if foreign:
         lines += _format_row("durability", "depends on the external backend")
-        lines += _format_row("availability", "any node that can reach the backend serves requests")
+        lines += _format_row("availability", BACKEND_AVAILABILITY)
         if reason := explained.get("no_transactions"):
             lines += _format_row("transactions", f"none, nor scripts or CLIENT ONCE: {reason}")
         elif (shards := explained.get("shards", 1)) > 1:

@@ -29,6 +29,9 @@ def promise(options: EngineOptions, replicas: int) -> Guarantees:
             "copy"
         ),
         staleness="reads are never stale, provided that the backend's own reads are linearizable",
-        minority="a node needs to reach only the external backend, not the other nodes",
+        minority=(
+            "a node needs to reach only the external backend, unless the cluster has users or a password: "
+            "then it rejects clients once its ACL lease expires"
+        ),
         majority="a node needs to reach only the external backend, not the other nodes",
     )
