@@ -31,7 +31,7 @@ from comity.protocols.engine.contract import (
 )
 from comity.protocols.engine.execution import Executor, Run, Snapshot
 from comity.protocols.engine.options import EngineOptions
-from comity.protocols.engine.receipts import Receipt, receipt_place
+from comity.protocols.engine.receipts import OwnReceipt, Receipt, Receipts
 from comity.replica import (
     NEVER,
     REASON_BUSY,
@@ -87,7 +87,7 @@ class Batch:
         self.snapshot = Snapshot()
         self.run: Run | None = None
         """The run whose commit is in flight. Its replies are those of the first `commands`."""
-        self.receipt: Receipt | None = None
+        self.receipt: Receipt | OwnReceipt | None = None
         """The receipt of that commit, if it has one. Batches in flight have it in different `slot`s."""
 
 
@@ -118,6 +118,8 @@ class EngineCore(KeyedCore):
         self.written_rows: list[Row] = []
         """The rows that this node has changed, or may have. The node drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
+        self.receipts = Receipts(context.node)
+        """The node replaces this with one that follows the cluster's format."""
         self._view = context.view
         self._queue = CommandQueue()
         self._batches: list[Batch] = []
@@ -252,7 +254,7 @@ class EngineCore(KeyedCore):
         elif (room := limit - len(places) - len(ranges)) >= 0:
             extra = snapshot.likely_places
             if any(command.writes for command in batch.commands):
-                extra = [receipt_place(self.context.node, batch.slot), *extra]
+                extra = [self.receipts.guard_place(batch.slot), *extra]
             places += extra[:room]
             self._call(batch, lambda engine: _transactional(engine).snapshot(space, places, ranges), on_rows)
         else:
@@ -301,6 +303,7 @@ class EngineCore(KeyedCore):
             return not _transactional(engine).commit(space, whole)
 
         def on_committed(batch: Batch, is_done: bool) -> None:
+            self.receipts.release(batch.receipt, is_done=is_done)
             self._on_written(batch, run, commit.rows if is_done else [], lambda _: is_done)
 
         def on_compared(batch: Batch, results: list[bool]) -> None:
@@ -316,13 +319,14 @@ class EngineCore(KeyedCore):
             on_compared(batch, [])
 
     def _with_receipt(self, batch: Batch, commit: Commit, abilities: Abilities) -> Commit:
-        """Give a commit a receipt, if the batch has read that row and the backend has room for it."""
-        row = batch.snapshot.rows.get(receipt_place(self.context.node, batch.slot))
+        """Give a commit a receipt, if the batch has read its guard and the backend has room for it."""
+        row = batch.snapshot.rows.get(self.receipts.guard_place(batch.slot))
         if row is None or self._omits_receipts or not (token := self.executor.new_token()):
             return commit
-        receipt = Receipt(row.place, row.version, token)
+        receipt = self.receipts.issue(row, token, self.context.wall_ms())
         whole = receipt.added_to(commit)
         if whole.row_count > abilities.transaction_rows or whole.size_bytes > abilities.transaction_bytes:
+            self.receipts.release(receipt, is_done=False)
             return commit
         batch.receipt = receipt
         return whole
@@ -375,6 +379,7 @@ class EngineCore(KeyedCore):
                     self._unsettled.append(batch)
                     return
                 self._answer_unknown(commands, error)
+        self.receipts.release(batch.receipt, is_done=False)
         for command in commands:
             command.is_in_doubt = False
         self._end(batch)
@@ -393,8 +398,9 @@ class EngineCore(KeyedCore):
 
         def on_settled(is_done: bool | None) -> None:
             if is_done is None:
-                give_up("the connection broke, and the commit's receipt has been overwritten")
+                give_up("the connection broke, and the commit's receipt is gone")
             else:
+                self.receipts.release(receipt, is_done=is_done)
                 self.report_write("")
                 self._on_written(batch, run, rows if is_done else [], lambda _: bool(is_done))
 
