@@ -11,7 +11,7 @@ from tests.support.queue_cluster import Queues
 
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.turn import EngineCall
-from comity.protocols.engine.contract import Row, Unavailable
+from comity.protocols.engine.contract import DESCRIPTION, Claim, Row, Unavailable
 from comity.protocols.engine.receipts import RECEIPTS
 
 ENGINE = "REPLICATION engine URL simulated://engine"
@@ -90,13 +90,13 @@ class BackendCluster(Cluster):
 
     @property
     def places(self) -> set[bytes]:
-        """The keys of all rows but the receipts, which stay."""
-        return {place for place in self.rows if not place.startswith(RECEIPTS)}
+        """The keys of all rows but the description and the receipts, which stay."""
+        return {place for place in self.rows if not place.startswith((DESCRIPTION, RECEIPTS))}
 
     @property
     def rows(self) -> dict[bytes, Row]:
         return self.foreign.rows.setdefault(
-            self.hosts[1].metadata_group.catalogue.groups_of("far")[0].space, {}
+            Claim.parse(self.hosts[1].metadata_group.catalogue.groups_of("far")[0].space).name, {}
         )
 
 

@@ -35,6 +35,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_SETTING
 from comity.protocols import load
+from comity.protocols.engine.contract import Claim
 from comity.replica import LINEARIZABLE, View
 from comity.security.chain import Line
 from comity.server.audit import AuditLog
@@ -50,6 +51,8 @@ from comity.system.limits import scaled_cache_bytes
 
 SKIPPED_GROUP_IDS = 1 << 20
 """The number of group IDs left unused, since the old cluster may have allocated more after the backup."""
+SKIPPED_EPOCHS = 1 << 20
+"""The same for the epochs of attached rows in an external backend."""
 MAX_LOG_ENTRIES_PER_S = 1 << 12
 """An upper bound on a log's average growth, in entries per second. A restored log starts at this rate times
 the Unix time, so its indexes are above those of every older log.
@@ -100,6 +103,7 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
             view=View(1, alone),
             altered=0,
             floor=(),
+            space=_restored_claim(group.space, version - old.version),
         )
         for name, group in old.keyspaces.items()
         if group.number in used
@@ -135,7 +139,13 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
         catalogue, numbers = with_groups(catalogue, name, wanted, [alone])
         shards = {**catalogue.shards, name: replace(image.shard_maps[name], groups=numbers)}
         catalogue = definition.with_group_fields(replace(catalogue, shards=shards), name, replicas=3)
-    return catalogue
+    return definition.with_origins(catalogue)
+
+
+def _restored_claim(space: str, version_jump: int) -> str:
+    """Return a claim on a backend's rows whose epochs stay within their generation."""
+    claim = Claim.parse(space)
+    return str(claim._replace(first_version=claim.first_version + version_jump - SKIPPED_EPOCHS))
 
 
 def bootstrap_cluster(

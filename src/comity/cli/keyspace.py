@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from comity.cli.errors import execute_or_exit, exit_on_error, fail
+from comity.cli.keyspace_backends import attach, stored, warn_of_namesakes
 from comity.cli.options import (
     AsJson,
     Consistency,
@@ -88,6 +89,7 @@ def create(
     """
     words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     execute_or_exit("keyspace", url, "KEYSPACE", "CREATE", name, *words)
+    warn_of_namesakes(name, url, parse_options(option).get("url", ""))
     if _finish_change(name, url, wait):
         typer.echo(f"created: {name}; run `comity explain {name}{url_argument(url)}` to see its guarantees")
 
@@ -156,6 +158,7 @@ def alter(
     if replication or option:
         _warn_of_siblings(name, url, replication, parse_options(option))
     execute_or_exit("keyspace", url, "KEYSPACE", "ALTER", name, *words)
+    warn_of_namesakes(name, url, parse_options(option).get("url", ""))
     if replication.lower() == "engine" and not shards:
         _warn_of_backend_shards(name, url)
     if _finish_change(name, url, wait):
@@ -205,6 +208,10 @@ def drop(
     execute_or_exit("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
     if _finish_change(name, url, wait, gone=True):
         typer.echo(f"dropped: {name}")
+
+
+app.command()(stored)
+app.command()(attach)
 
 
 def _warn_of_siblings(name: str, url: str, replication: str, changes: dict[str, str]) -> None:

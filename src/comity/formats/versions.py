@@ -18,7 +18,8 @@ format what is new in it
 11     catch-up from a backlog on disk; failover of proxied commands; ranking, stemming and aggregation
 12     temporary search indexes; proxied reads end with their client; deferred indexing; stamps of key sets;
        transactions and divided collections in external backends; notices of their changes and errors
-13     sentinels probe their peers
+13     external backends describe their rows, which can be attached;
+       sentinels probe their peers
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -138,6 +139,8 @@ WITH_BACKEND_TRANSACTIONS = 12
 WITH_BACKEND_NOTICES = 12
 
 WITH_SENTINEL_PROBES = 13
+WITH_BACKEND_DESCRIPTIONS = 13
+WITH_PROCESS_RECEIPTS = 13
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

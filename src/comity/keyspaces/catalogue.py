@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
-from comity.formats.versions import FIRST, WITH_SHARDS
+from comity.formats.versions import FIRST, WITH_BACKEND_DESCRIPTIONS, WITH_SHARDS
 from comity.placement import RANGE, WHOLE, Layout, Machine, Shards
 from comity.replica import View
 from comity.store.state.definition_decoder import decode_definitions
@@ -38,6 +38,19 @@ class KeyspaceError(ValueError):
     """An invalid keyspace definition or change. The message gives the reason and a remedy."""
 
 
+class Origin(msgspec.Struct, frozen=True, kw_only=True):
+    """How a group's rows in an external backend relate to the other rows of its keyspace."""
+
+    dataset: str
+    """The ID of the keyspace's rows. Only a copy to another URL gets a new one."""
+    revision: int = 1
+    """It exceeds that of the groups from which the keys were copied."""
+    batch: str
+    """The same for all groups that take over in one cutover."""
+    is_shared: bool = False
+    """Whether independent processes use the rows, and no cluster owns them."""
+
+
 class GroupSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The definition of one replication group, which stores a keyspace or one of its shards."""
 
@@ -60,14 +73,16 @@ class GroupSpec(msgspec.Struct, frozen=True, kw_only=True):
     # create and drop a keyspace in several steps. This release always writes `ACTIVE`.
     state: str = msgspec.field(name="state", default=ACTIVE)
     since: int = msgspec.field(name="since", default=0)
-    # The catalogue version that changed `level`, until every node has applied the change; then 0.
+    # The catalogue version that changed `level` or attached the group, until every node has it; then 0.
     altered: int = msgspec.field(name="altered", default=0)
     # Session tokens that cover the keys migrated into this group. Every read must be at least this recent.
     floor: tuple[bytes, ...] = msgspec.field(name="floor", default=())
     # Whether keys are stored in sorted order. Fixed when the group is created.
     ordered: bool = msgspec.field(name="ordered", default=False)
-    # The group's namespace in an external backend; "" if nodes store the data.
+    # The group's namespace in an external backend, as the text of a `Claim`; "" if nodes store the data.
     space: str = msgspec.field(name="space", default="")
+    # Stored only for a group with a `space`, from format 13 on.
+    origin: Origin | msgspec.UnsetType = msgspec.field(name="origin", default=msgspec.UNSET)
 
     @property
     def keyspace(self) -> str:
@@ -528,7 +543,33 @@ def with_backend_namespaces(catalogue: Catalogue, random_bytes: Callable[[int], 
         for name, group in catalogue.keyspaces.items()
         if group.replication == ENGINE and not group.space
     }
-    return msgspec.structs.replace(catalogue, keyspaces={**catalogue.keyspaces, **new}) if new else catalogue
+    if new:
+        catalogue = msgspec.structs.replace(catalogue, keyspaces={**catalogue.keyspaces, **new})
+    return with_origins(catalogue)
+
+
+def with_origins(catalogue: Catalogue) -> Catalogue:
+    """Return the catalogue with an `Origin` for each group that has, or is getting, keys in a backend."""
+    lacking = {each.number: each for each in catalogue.keyspaces.values() if each.space and not each.origin}
+    if not lacking or catalogue.format < WITH_BACKEND_DESCRIPTIONS:
+        return catalogue
+    owners = [shards.groups for shards in catalogue.shards.values()]
+    for numbers in (*owners, *(move.targets for move in catalogue.migrations.values())):
+        if batch := [lacking[number] for number in numbers if number in lacking]:
+            first = batch[0]
+            earlier = [
+                each.origin
+                for each in catalogue.groups_of(first.keyspace)
+                if each.origin and each.options["url"] == first.options["url"]
+            ]
+            origin = Origin(
+                dataset=earlier[0].dataset if earlier else first.space,
+                revision=1 + max((each.revision for each in earlier), default=0),
+                batch=first.space,
+            )
+            new = {each.name: msgspec.structs.replace(each, origin=origin) for each in batch}
+            catalogue = msgspec.structs.replace(catalogue, keyspaces={**catalogue.keyspaces, **new})
+    return catalogue
 
 
 def without_settings(catalogue: Catalogue, name: str) -> dict[str, str]:

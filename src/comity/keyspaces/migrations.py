@@ -279,6 +279,24 @@ def _with_new_database(catalogue: Catalogue, name: str, wanted: DesiredState, me
     )
 
 
+def with_groups_replaced(
+    catalogue: Catalogue, name: str, wanted: DesiredState, members: Members, starts: tuple[bytes, ...]
+) -> Catalogue:
+    """Give a keyspace new groups at once, without copying or erasing keys, and cancel its pending change.
+    `starts` are those of the new shard map. Raises `KeyspaceError`.
+    """
+    catalogue = withdraw(with_desired_state(catalogue, name, wanted), name)
+    if former := {group.name for group in catalogue.groups_of(name)}:
+        kept = {other: group for other, group in catalogue.keyspaces.items() if other not in former}
+        catalogue = replace(_with_drop(catalogue, name), keyspaces=kept)
+    catalogue, groups = _with_target_groups(catalogue, name, wanted, members)
+    return replace(
+        with_allowed_nodes(catalogue, name, wanted.allowed_nodes),
+        shards={**catalogue.shards, name: Shards(wanted.partition, starts, groups)},
+        requested_shards={**catalogue.requested_shards, name: wanted.shards},
+    )
+
+
 def _with_target_groups(
     catalogue: Catalogue, name: str, wanted: DesiredState, members: Members
 ) -> tuple[Catalogue, tuple[int, ...]]:

@@ -537,6 +537,7 @@ class Components:
                 self.protocols,
                 config.keyspaces,
                 self.recorder,
+                config.cluster,
             ),
             InfoCommand(
                 *common,

@@ -25,7 +25,9 @@ def parse_name(args: Sequence[bytes]) -> str:
     return decode_text(args[2])
 
 
-def parse_options(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
+def parse_options(
+    args: Sequence[bytes], keywords: Sequence[str] = KEYWORDS
+) -> tuple[dict[str, str], dict[str, str]]:
     """Parse the arguments after the keyspace name. Return two maps: the values of keywords such as REPLICAS,
     and the replication protocol's options, from OPTION and URL.
     """
@@ -37,7 +39,7 @@ def parse_options(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]
         if word == "FORCE":
             words[word] = "yes"
             position += 1
-        elif word in KEYWORDS and position + 1 < len(args):
+        elif word in keywords and position + 1 < len(args):
             words[word] = decode_text(args[position + 1]).lower()
             position += 2
         elif word == "URL" and position + 1 < len(args):

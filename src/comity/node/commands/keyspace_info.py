@@ -34,6 +34,7 @@ from comity.node.status.cluster import shard_start
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.node.status.redaction import may_list
 from comity.placement import RANGE, Shards
+from comity.protocols.engine.contract import Claim
 from comity.security.visibility import HIDDEN, may_count_keys, visible_diagnostics, visible_reason
 
 KEY_COUNT_SAMPLE_SIZE = 500
@@ -263,6 +264,7 @@ class KeyspaceInfo:
 
 def _describe_group(keyspace: GroupSpec) -> dict[str, Any]:
     words: dict[str, Any] = msgspec.to_builtins(keyspace)
+    words["space"] = Claim.parse(keyspace.space).name
     view = keyspace.view
     words["view"] = {
         "epoch": view.epoch,

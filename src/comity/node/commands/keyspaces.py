@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import json
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
@@ -11,9 +12,12 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
-from comity.formats.versions import WITH_SHARDS
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_DESCRIPTIONS, WITH_SHARDS
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import creation, databases, migrations
+from comity.keyspaces.backends.choice import Request
+from comity.keyspaces.backends.datasets import namesakes, survey
+from comity.keyspaces.backends.takeover import check_attachable
 from comity.keyspaces.catalogue import ENGINE, Catalogue, DesiredState, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import (
     MAX_SHARDS,
@@ -39,6 +43,7 @@ from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import decode_text, parse_count, parse_name, parse_options
+from comity.node.commands.keyspace_attach import Attachment
 from comity.node.commands.keyspace_info import KeyspaceInfo
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
@@ -87,6 +92,11 @@ HELP = (
     "    Make a node the leader of the keyspace's shards that it replicates.",
     "DROP <name> DELETE|KEEP",
     "    Drop a keyspace. DELETE removes its keys; KEEP moves them to 'default'.",
+    "STORED <external-backend> [<name>]",
+    "    List the keyspaces in a backend, as JSON. With a name, list only those",
+    "    of that name which have keys and which this cluster does not use.",
+    "ATTACH <name> URL <external-backend> [ID <id>,...] [FORCE]",
+    "    Serve a keyspace that a backend has. Its previous cluster loses access.",
     "HELP",
     "    Print this help.",
 )
@@ -110,6 +120,7 @@ class KeyspaceCommands(Commands):
     static_keyspaces: Sequence[KeyspaceConfig]
     """The keyspaces that are defined in the node's startup configuration."""
     recorder: DestructiveRecorder
+    cluster: str
 
     def __post_init__(self) -> None:
         info = KeyspaceInfo(
@@ -138,6 +149,10 @@ class KeyspaceCommands(Commands):
                 "Make a node the leader of the keyspace's shards that it replicates"),
             subcommand("KEYSPACE DROP name DELETE|KEEP", -3, ADMIN_FLAGS, self._drop, "7.0.0",
                 "Drop a keyspace. DELETE removes its keys; KEEP moves them to the default keyspace"),
+            subcommand("KEYSPACE STORED url [name]", -3, ADMIN_FLAGS, self._stored, "7.0.0",
+                "List the keyspaces in an external backend, as JSON"),
+            subcommand("KEYSPACE ATTACH name URL url [ID id,...] [FORCE]", -5, ADMIN_FLAGS, self._attach,
+                "7.0.0", "Take over a keyspace in an external backend, without copying"),
             subcommand("KEYSPACE HELP", 2, CLIENT_FLAGS, self._help, "7.0.0", "List the subcommands"),
         )  # fmt: skip
 
@@ -146,7 +161,7 @@ class KeyspaceCommands(Commands):
         handler = self.handlers.get("keyspace|" + printable(args[1].lower()))
         if handler is None:
             return resp.error(f"ERR unknown subcommand '{printable(args[1])}'. Try KEYSPACE HELP.")
-        changes = args[1].upper() in (b"CREATE", b"ALTER", b"LEAD", b"DROP")
+        changes = args[1].upper() in (b"CREATE", b"ALTER", b"LEAD", b"DROP", b"ATTACH")
         if changes and len(args) > 2 and args[2] in self.router.byzantine_replicas:
             return resp.error(
                 f"ERR keyspace '{printable(args[2])}' is Byzantine, and its charter defines it: see "
@@ -223,6 +238,49 @@ class KeyspaceCommands(Commands):
             wait_ns=COMPLETION_WAIT_NS,
             url=options.get("url", "") if spec.replication == ENGINE else "",
         )
+
+    def _stored(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        if len(args) > 4:
+            raise KeyspaceError("too many arguments; see KEYSPACE HELP")
+        protocol = find_catalogue_protocol(self.protocols, ENGINE)
+        url = checked_options(protocol, {"url": decode_text(args[2])})["url"]
+        find = partial(namesakes, self.metadata.catalogue, decode_text(args[3]), url) if args[3:] else survey
+
+        def begin(done: Callable[[bytes], None]) -> None:
+            self.context.call_engine(
+                url,
+                lambda engine: resp.bulk(json.dumps([each.to_json() for each in find(engine)]).encode()),
+                done,
+                lambda error: done(resp.error(f"ERR cannot list the external backend at {url}: {error}")),
+            )
+
+        return self.updates.answer_later(connection, begin)
+
+    def _attach(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        name, catalogue, voters = parse_name(args), self.metadata.catalogue, self.metadata.members.voters
+        words, options = parse_options(args, ("ID",))
+        if catalogue.format < WITH_BACKEND_DESCRIPTIONS:
+            raise KeyspaceError(f"attaching {REQUIRES_FINALIZE}")
+        replicas = default_replicas(voters, catalogue.machines)
+        spec = KeyspaceSpec(name=name, replication=ENGINE, replicas=replicas, options=options)
+        creation.check(self.protocols, spec)
+        check_attachable(catalogue, name)
+        wanted = creation.desired_state_of(self.protocols, len(voters), spec)
+        if groups := catalogue.groups_of(name):
+            wanted = msgspec.structs.replace(
+                wanted,
+                level=groups[0].level,
+                replicas=len(groups[0].nodes),
+                options=groups[0].options | wanted.options,
+                allowed_nodes=catalogue.allowed_nodes.get(name, ()),
+            )
+        ids = words["ID"].split(",") if "ID" in words else []
+        request = Request(name, databases.database_of(catalogue, name), ids, "FORCE" in words)
+        nodes = self.reconciler.controller.candidate_nodes
+        create = creation_edit(self.protocols, voters, nodes, self.metadata.local_migration_worker, spec)
+        denial = partial(self.admission.access.keyspace_rejection, connection, args)
+        attachment = partial(Attachment, self.metadata, nodes, self.cluster, request, wanted, create, denial)
+        return self.updates.answer_later(connection, lambda done: attachment(done).start())
 
     def _with_migration(self, catalogue: Catalogue, name: str, after: DesiredState) -> Catalogue:
         """Return the catalogue with a keyspace's new desired state, and its migration begun if it can."""

@@ -34,6 +34,7 @@ from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.coordinator import MigrationCoordinator
 from comity.node.control.migration.external_source import NamespaceCleaner
+from comity.node.control.namesakes import NamesakeCheck
 from comity.node.control.outdated_users import OutdatedUsers
 from comity.node.control.rebalancer import Rebalancer
 from comity.node.control.split_merge import SplitMergePolicy
@@ -131,6 +132,7 @@ class Controller:
         self.rebalancer = Rebalancer(self.context, SplitMergePolicy(self.context, self.candidate_nodes))
         self.swaps = SwapCoordinator(self.context, self.metadata, self.router, self._run_now)
         self.namespace_cleaner = NamespaceCleaner(self.context)
+        self.namesakes = NamesakeCheck(self.context)
         self.outdated_users = OutdatedUsers(self.metadata, self._confirmed_versions)
         self.migrations = MigrationCoordinator(
             self.context,
@@ -295,6 +297,7 @@ class Controller:
         change = (
             self.outdated_users.next_change(catalogue)
             or self.swaps.next_change(catalogue)
+            or self.namesakes.next_change(catalogue)
             or self.migrations.next_change(catalogue)
             or self._update_machine_labels(catalogue)
         )

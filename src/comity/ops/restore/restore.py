@@ -34,7 +34,7 @@ from comity.ops.errors import CommandError
 from comity.ops.restore import node_directory
 from comity.ops.restore.live_target import LiveTarget
 from comity.protocols import load
-from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
+from comity.protocols.engine.contract import VALUES, Claim, EngineError, Fenced
 from comity.replica import NEVER
 from comity.server import external as drivers
 from comity.server.config import ServerConfig
@@ -295,7 +295,7 @@ def _check_backend(image: Image, name: str) -> None:
     try:
         with closing(drivers.connect(image.external_keyspaces[name])) as engine:
             for group in image.catalogue.groups_of(name):
-                engine.read(Space(group.space, ERASED - 1), [VALUES])
+                engine.read(Claim.parse(group.space).latest, [VALUES])
     except EngineError as error:
         why = "its keys have since been migrated away" if isinstance(error, Fenced) else error
         raise BackupError(

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 from xxhash import xxh3_64_digest
 
@@ -22,6 +22,8 @@ ANY = -1
 """The expected version that makes a write unconditional."""
 ERASED = (1 << 63) - 1
 """The fence of an erased space, which rejects every epoch."""
+FIRST_GENERATION, VERSION_BITS = 1 << 30, 30
+"""An epoch of an attached space has a generation, from this one on, and a version of so many bits."""
 ANSWER_BYTES = 4 << 20
 """The soft size limit of a response. Its last row may exceed the limit."""
 PATIENCE_S = 3.0
@@ -31,6 +33,8 @@ VALUES, MARKS = b"k", b"m"
 """The row key prefixes of client values, and of the markers for keys changed during a migration."""
 PROBE = b"p"
 """The key of a row that is written only to find out whether writes work."""
+DESCRIPTION = b"d"
+"""The key of the row that says which keyspace and shard a space belongs to."""
 PLACE_BYTES = 9
 """The length of a row key's prefix and hash, which precede the client's key."""
 
@@ -65,6 +69,10 @@ class Full(Rejected):
     """A write that had no effect because the backend is out of space. Deleting rows may still work."""
 
 
+class TakenOver(Rejected):
+    """A call that had no effect because its space has been attached since the caller got it."""
+
+
 class Fenced(EngineError):
     """A call that had no effect because its epoch is below the fence."""
 
@@ -77,7 +85,7 @@ class Space(NamedTuple):
 
     def check(self, fence: int | None) -> None:
         """Raise `Fenced` if the backend's stored epoch `fence` is above the caller's, or `Rejected` if it is
-        None because the space does not exist.
+        None because the space does not exist or has another owner.
         """
         if fence is None:
             raise Rejected(
@@ -85,7 +93,48 @@ class Space(NamedTuple):
                 "points to a different one"
             )
         if fence > self.epoch:
+            if fence != ERASED and generation_of(fence) > generation_of(self.epoch):
+                raise TakenOver(
+                    "these rows have been attached elsewhere; `comity keyspace attach` takes them back, and "
+                    "dropping the keyspace here leaves them alone"
+                )
             raise Fenced(f"the keyspace is fenced and no longer accepts requests from epoch {self.epoch}")
+
+
+def generation_of(epoch: int) -> int:
+    """Return the generation to which an epoch belongs; see `Claim`."""
+    return generation if (generation := epoch >> VERSION_BITS) >= FIRST_GENERATION else 0
+
+
+class Claim(NamedTuple):
+    """A cluster's right to a space, which turns its catalogue versions into epochs.
+
+    The creator has generation 0, and its epochs are its versions. Each attachment starts a higher generation,
+    whose epochs count from `first_version` and exceed all those of earlier generations.
+    """
+
+    name: str
+    generation: int = 0
+    first_version: int = 0
+
+    @classmethod
+    def parse(cls, text: str) -> Claim:
+        """Return the claim whose text, as the catalogue stores it, is `text`."""
+        name, *numbers = text.split("@")
+        return cls(name, *map(int, numbers))
+
+    def __str__(self) -> str:
+        return "@".join(map(str, self)) if self.generation else self.name
+
+    def at(self, version: int) -> Space:
+        """Return the space with the epoch of a catalogue version."""
+        epoch = (self.generation << VERSION_BITS) + max(0, version - self.first_version)
+        return Space(self.name, min(epoch, self.latest.epoch))
+
+    @property
+    def latest(self) -> Space:
+        """The space with this generation's highest epoch, which only another owner or erasure fences."""
+        return Space(self.name, (max(self.generation + 1, FIRST_GENERATION) << VERSION_BITS) - 1)
 
 
 class Row(NamedTuple):
@@ -256,6 +305,35 @@ class TransactionalEngine(Engine, Protocol):
         Otherwise write nothing, and return the key of at least one row that has another version, or the start
         of a range that has another row.
         """
+
+
+class AttachableEngine(Engine, Protocol):
+    """A driver whose spaces can be listed, and attached to another cluster."""
+
+    def list_spaces(self) -> dict[str, int]:
+        """Return the fence of each space that is not erased, by name. This must write nothing."""
+
+    def retire(self, space: Space) -> bool:
+        """Set the fence to `ERASED` unless it is above `space.epoch`, in one atomic step. Return whether it
+        is `ERASED` now.
+        """
+
+    def guard_fences(self) -> None:
+        """If the backend can, make `fence` with `ERASED` fail for spaces with a generation above 0. Releases
+        before format 13 call that in place of `retire`.
+        """
+
+
+def is_attachable(engine: Engine) -> bool:
+    """Return whether a driver is an `AttachableEngine`."""
+    return all(hasattr(engine, name) for name in ("list_spaces", "retire", "guard_fences"))
+
+
+def attachable(engine: Engine) -> AttachableEngine:
+    """Return the driver, or raise `Rejected` if it is no `AttachableEngine`."""
+    if not is_attachable(engine):
+        raise Rejected("the backend's driver cannot list or attach keyspaces")
+    return cast("AttachableEngine", engine)
 
 
 Ask = Callable[[Callable[[Engine], Any], Callable[[Any], None], Callable[[EngineError], None]], None]

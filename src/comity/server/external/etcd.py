@@ -271,6 +271,42 @@ class Etcd:
             request = rpc.DeleteRangeRequest(key=self._fence_key(space.name))
             self._call(lambda member: member.kv_stub.DeleteRange, request)
 
+    def list_spaces(self) -> dict[str, int]:
+        """List the keys under the prefix, skipping the rest of a namespace's rows after each page."""
+        prefix, fences = self._fence_key(""), {}
+        request = rpc.RangeRequest(
+            key=prefix, range_end=prefix[:-1] + b"0", limit=MAX_BATCH_ROWS, keys_only=True
+        )
+        while page := self._call(lambda member: member.kv_stub.Range, request).kvs:
+            for each in page:
+                name, is_row, _ = each.key[len(prefix) :].partition(b"/")
+                request.key = prefix + name + (b"0" if is_row else b"\0")
+                stored = b"" if is_row or not name.isascii() else self._get(each.key)
+                if len(stored) == 20 and stored.isdigit() and int(stored) < ERASED:
+                    fences[name.decode()] = int(stored)
+        return fences
+
+    def _get(self, key: bytes) -> bytes:
+        found = self._call(lambda member: member.kv_stub.Range, rpc.RangeRequest(key=key)).kvs
+        return found[0].value if found else b""
+
+    def retire(self, space: Space) -> bool:
+        """Set the final fence, unless the namespace has a later owner."""
+        fence, own, final = self._fence_key(space.name), b"%020d" % space.epoch, b"%020d" % ERASED
+        request = rpc.TxnRequest()
+        request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=own)
+        request.failure.add(request_put=rpc.PutRequest(key=fence, value=final))
+        try:
+            self._call(lambda member: member.kv_stub.Txn, request)
+        except DatabaseFull:  # Nothing can be attached now, so two steps are as good as one.
+            if self._get(fence) <= own:
+                self.fence(Space(space.name, ERASED))
+                return True
+        return self._get(fence) == final
+
+    def guard_fences(self) -> None:
+        """Do nothing, because etcd cannot put a condition on another client's request."""
+
     def _raise_fence(self, space: Space) -> None:
         fence, value, request = self._fence_key(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)
@@ -280,8 +316,7 @@ class Etcd:
             self._call(lambda member: member.kv_stub.Txn, request)
         except DatabaseFull:
             # etcd also reports this for a put that it has applied, or that the comparison made unnecessary.
-            stored = self._call(lambda member: member.kv_stub.Range, rpc.RangeRequest(key=fence)).kvs
-            if not stored or stored[0].value < value:
+            if self._get(fence) < value:
                 raise
 
     def _fetch_adaptively(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:

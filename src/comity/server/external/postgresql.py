@@ -21,6 +21,7 @@ from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
     ANY,
+    ERASED,
     PATIENCE_S,
     Abilities,
     Commit,
@@ -37,6 +38,7 @@ from comity.server.external._postgresql_connection import (
     Unusable,
     first_line,
 )
+from comity.server.external._postgresql_fences import FENCES, GUARD, HAS_TABLES, RETIRE
 
 CREATE_TABLES_SQL = """DO $$ BEGIN
     IF to_regclass('comity_rows') IS NULL THEN
@@ -263,6 +265,19 @@ class PostgreSQL:
     def fence(self, space: Space) -> None:
         """Raise the namespace's fencing epoch, after writes in progress have finished."""
         self._run([CREATE_TABLES_SQL, FENCE], space._asdict(), writes=True)
+
+    def list_spaces(self) -> dict[str, int]:
+        """Return the fences of the namespaces that are not erased."""
+        ((has_tables,),) = self._run([HAS_TABLES], {}, writes=False)
+        return dict(self._run([FENCES], {}, writes=False)) if has_tables else {}
+
+    def retire(self, space: Space) -> bool:
+        """Set the final fence, unless the namespace has a later owner."""
+        return self._run([CREATE_TABLES_SQL, *RETIRE], space._asdict(), writes=True) == [(ERASED,)]
+
+    def guard_fences(self) -> None:
+        """Create the trigger that keeps earlier releases from erasing attached namespaces."""
+        self._run([GUARD], {}, writes=True)
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
         """Read the rows with the keys `places`, and the fencing epoch, from one snapshot. The result ends

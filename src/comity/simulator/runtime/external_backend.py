@@ -11,6 +11,7 @@ from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import (
     ABSENT,
     ANY,
+    ERASED,
     Abilities,
     Commit,
     Engine,
@@ -71,6 +72,19 @@ class SimulatedEngine:
     def fence(self, space: Space) -> None:
         """Raise the fencing epoch of a storage namespace to `space.epoch`. It never decreases."""
         self.fences[space.name] = max(space.epoch, self.fences.get(space.name, 0))
+
+    def list_spaces(self) -> dict[str, int]:
+        """Return the fences of the storage namespaces that are not erased."""
+        return {name: fence for name, fence in self.fences.items() if fence != ERASED}
+
+    def retire(self, space: Space) -> bool:
+        """Set the final fence, unless the storage namespace has a later owner."""
+        if self.fences.get(space.name, 0) <= space.epoch:
+            self.fences[space.name] = ERASED
+        return self.fences[space.name] == ERASED
+
+    def guard_fences(self) -> None:
+        """Do nothing, like etcd."""
 
     def _rows(self, space: Space) -> dict[bytes, Row]:
         """Check the fencing epoch of `space`, and return its rows."""

@@ -17,7 +17,7 @@ from comity.keyspaces.options import AnyProtocol, is_log_replicated, majority_se
 from comity.node.control.migration.external_source import fence_existing_namespace
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress, NodeReport
-from comity.protocols.engine.contract import Space
+from comity.protocols.engine.contract import Claim, Space
 from comity.units import MILLISECOND_NS
 
 FREEZE_TIMEOUT_NS, MAX_FREEZE_TIMEOUT_NS = 400 * MILLISECOND_NS, 3200 * MILLISECOND_NS
@@ -280,7 +280,7 @@ class MigrationCoordinator:
         groups = [
             each for each in catalogue.keyspaces.values() if each.space and each.number in migration.sources
         ]
-        urls = {Space(group.space, migration.since): group.options["url"] for group in groups}
+        urls = {Claim.parse(group.space).at(migration.since): group.options["url"] for group in groups}
         for space, url in urls.items():
             if space not in state.fences:
                 state.fences[space] = False
