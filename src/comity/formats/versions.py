@@ -141,6 +141,8 @@ WITH_BACKEND_NOTICES = 12
 WITH_SENTINEL_PROBES = 13
 WITH_BACKEND_DESCRIPTIONS = 13
 WITH_PROCESS_RECEIPTS = 13
+WITH_ROW_CACHE = 13
+WITH_PAUSE_REQUESTS = 13
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""
