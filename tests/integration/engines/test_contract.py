@@ -19,6 +19,9 @@ from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
     ANY,
+    ERASED,
+    FIRST_GENERATION,
+    Claim,
     Commit,
     Engine,
     Fenced,
@@ -26,8 +29,10 @@ from comity.protocols.engine.contract import (
     Rejected,
     Row,
     Space,
+    TakenOver,
     TooLarge,
     TransactionalEngine,
+    is_attachable,
 )
 from comity.server.external import connect
 from comity.server.external.postgresql import durability_findings
@@ -97,6 +102,38 @@ def test_higher_fence_blocks_older_access_and_is_never_lowered(engine: Engine, s
         with pytest.raises(error):
             everything(engine, target)
     assert everything(engine, newer) == []
+
+
+def test_spaces_are_listed_until_their_last_owner_retires_them(engine, space):
+    if not is_attachable(engine):
+        pytest.skip("the given driver cannot attach")
+    neighbours = {space.name + suffix: 3 for suffix in (".1", "0", "a")}
+    for name in neighbours:
+        engine.fence(Space(name, 3))
+    rows, step = [Row(b"k%d" % at, b"", ANY) for at in range(300)], engine.abilities.keys_at_once
+    for at in range(0, len(rows), step):
+        engine.write(space, rows[at : at + step])
+    previous, owner = Claim(space.name), Claim(space.name, FIRST_GENERATION)
+    engine.guard_fences()
+    engine.fence(owner.at(0))
+    with pytest.raises(TakenOver):
+        engine.write(previous.latest, rows[:1])
+    assert not engine.retire(previous.latest)
+    assert engine.list_spaces().items() >= {*neighbours.items(), owner.at(0)}
+    assert engine.retire(owner.latest)
+    assert engine.retire(owner.latest)
+    assert space.name not in engine.list_spaces()
+
+
+@pytest.mark.parametrize("engine", ["postgresql"], indirect=True)
+def test_earlier_release_can_erase_only_spaces_that_were_not_attached(engine, space):
+    attached = Claim(secrets.token_hex(10), FIRST_GENERATION).at(0)
+    engine.guard_fences()
+    engine.fence(attached)
+    with pytest.raises(Rejected, match="has attached"):
+        engine.fence(attached._replace(epoch=ERASED))
+    engine.fence(space._replace(epoch=ERASED))
+    assert engine.list_spaces().keys() & {attached.name, space.name} == {attached.name}
 
 
 def test_concurrent_updates_are_not_lost_and_stop_at_fence(engine: Engine, space: Space) -> None:

@@ -15,7 +15,7 @@ import grpc
 import pytest
 from aetcd import rpc
 
-from comity.protocols.engine.contract import ANY, ERASED, Commit, Fenced, Full, Range, Rejected, Row, Space
+from comity.protocols.engine.contract import ANY, Commit, Fenced, Full, Range, Rejected, Row, Space
 from comity.server.external.etcd import DatabaseFull, Etcd
 
 
@@ -88,8 +88,9 @@ def test_full_etcd_delays_a_higher_fence_and_says_what_to_do(strict: tuple[Stric
 
 def test_full_etcd_lets_a_namespace_be_erased(strict: tuple[StrictEtcd, Etcd, Space]) -> None:
     proxy, driver, space = strict
-    erased, proxy.full = space._replace(epoch=ERASED), True
-    driver.fence(erased)
+    proxy.full = True
+    assert not driver.retire(space._replace(epoch=space.epoch - 1))
+    assert driver.retire(space)
     with pytest.raises(Rejected):
         driver.read(space, [b"k1"])
     with pytest.raises(DatabaseFull):  # The rows are gone, but the final fence is not stored yet.
