@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
+from comity.formats.versions import SUPPORTED
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import Commit, EngineError, Rejected, Row, Unavailable
 from comity.protocols.engine.receipts import RECEIPTS
@@ -51,8 +52,8 @@ class CrashingCluster(BackendCluster):
 
 
 @pytest.fixture
-def cluster() -> CrashingCluster:
-    cluster = CrashingCluster()
+def cluster(request) -> CrashingCluster:
+    cluster = CrashingCluster(formats=SUPPORTED._replace(newest=getattr(request, "param", SUPPORTED.newest)))
     cluster.elect()
     cluster.change(f"CREATE far {ENGINE}")
     assert cluster.ask("LPUSH far:q a b c", 3) == b":3\r\n"
@@ -73,6 +74,7 @@ def test_pop_during_a_backend_restart_takes_one_element_and_returns_it(
     assert cluster.ask("LLEN far:q") == b":3\r\n"
 
 
+@pytest.mark.parametrize("cluster", [12, SUPPORTED.newest], indirect=True)
 def test_commit_that_arrives_after_its_command_ran_again_has_no_effect(cluster: CrashingCluster) -> None:
     assert cluster.recover(cluster.crash_during(("INCR", "far:n"))) == b":1\r\n"
     assert cluster.ask("DEL far:n") == b":1\r\n"
@@ -114,6 +116,7 @@ def test_transactions_and_scripts_outlast_an_outage_with_outage_wait(cluster: Cr
     assert sorted(cluster.received(3, each)[-3:] for each in connections) == [b"a\r\n", b"b\r\n", b"c\r\n"]
 
 
+@pytest.mark.parametrize("cluster", [12], indirect=True)
 def test_outcome_stays_unknown_if_the_receipt_cannot_tell(cluster: CrashingCluster) -> None:
     connection = cluster.crash_during(("INCR", "far:n"))
     assert cluster.apply_lost_commit()
@@ -126,3 +129,28 @@ def test_outcome_stays_unknown_if_the_receipt_cannot_tell(cluster: CrashingClust
     cluster.run(300)
     assert cluster.received(3, connection).startswith(b"-INDETERMINATE")
     assert cluster.ask("GET far:n") == b"$1\r\n1\r\n"
+
+
+@pytest.mark.slow
+def test_receipts_neither_stay_in_one_row_nor_pile_up(cluster: CrashingCluster, monkeypatch) -> None:
+    seen = set()
+    for _ in range(40):
+        cluster.ask("INCR far:n", 3)
+        seen |= (receipts := cluster.rows.keys() - cluster.places)
+        assert len(receipts) <= 2
+    assert len(seen) > 4
+    monkeypatch.setattr("comity.protocols.engine.receipts.KEEP_MS", 100)
+    cluster.run(300)
+    cluster.ask("INCR far:n", 2)
+    assert len(receipts & cluster.rows.keys()) == 1, "only the guard outlasts an idle process"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", POPS)
+def test_write_without_a_receipt_never_runs_again(cluster: CrashingCluster, monkeypatch, form: str) -> None:
+    monkeypatch.setattr("comity.node.groups.external.executor.BackendExecutor.new_token", lambda _: b"")
+    assert cluster.ask("CONFIG SET comity-outage wait", 3) == b"+OK\r\n"
+    connection = cluster.crash_during(*POPS[form])
+    assert cluster.apply_lost_commit()
+    assert b"-INDETERMINATE" in cluster.recover(connection)
+    assert cluster.ask("LLEN far:q") == b":2\r\n"

@@ -5,7 +5,7 @@
     k  xxh3_64 + key         a key's value, in the form of `store.leaderless.registers`
     m  xxh3_64 + key         a key that has changed during a migration
     n  xxh3_64 + client ID   a client whose row has changed during a migration
-    o  node + "." + slot     the receipt of a node's latest commit; see `protocols.engine.receipts`
+    o                        the receipts of recent commits; see `protocols.engine.receipts`
     p                        written only to find out whether writes work
     r  collection + number   a B-tree node of a large collection, in the form of `store.values.rows`
     t  xxh3_64 + key         exists while the key's value has such nodes

@@ -8,7 +8,7 @@ from itertools import takewhile
 from typing import TypeVar
 
 from comity.formats import resp
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_NOTICES
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_NOTICES, WITH_PROCESS_RECEIPTS
 from comity.keyspaces.command_support import needs_transaction
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -31,6 +31,7 @@ from comity.node.runtime.messages import BackendTrouble
 from comity.protocols.engine.batches import Command as QueuedCommand
 from comity.protocols.engine.contract import ANSWER_BYTES, PLACE_BYTES, VALUES, Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, EngineCore
+from comity.protocols.engine.receipts import Receipts
 from comity.replica import KeyedProtocol, Outcome, Refused, Unknown
 from comity.store.command import Command
 from comity.store.commands.excerpts import FETCH
@@ -80,6 +81,7 @@ class ExternalGroup(KeyedReplica):
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
         self.executor = BackendExecutor(context, limits, EarlierClients(router, self.keyspace_name))
         core.attach(self.call_backend, Space(space, 0), self.executor)
+        core.receipts = Receipts(core.context.node, lambda: context.format >= WITH_PROCESS_RECEIPTS)
         self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
         """The KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress, as an ordered set."""
