@@ -69,16 +69,16 @@ def tampered(url, request=bytes, reply=bytes):
 
 @pytest.mark.parametrize("kept", [b"", COMMITTED], ids=["instead of its result", "after its result"])
 @pytest.mark.parametrize("error", ["ERROR 57014", "ERROR 53100", "ERROR 53200", "ERROR 25006", "FATAL 57P05"])
-def test_error_that_follows_a_commit_is_an_unknown_outcome(url, engine, space, kept, error):
+def test_error_that_follows_a_commit_is_never_a_definite_failure(url, engine, space, kept, error):
     fields = "S{0}\0V{0}\0C{1}\0Mtoo late\0\0".format(*error.split()).encode()
     message = b"E" + (len(fields) + 4).to_bytes(4) + fields
-    with (
-        tampered(url, reply=lambda data: data.replace(COMMITTED, kept + message)) as unlucky,
-        pytest.raises(EngineError) as raised,
-    ):
-        unlucky.write(space, [ROW])
+    with tampered(url, reply=lambda data: data.replace(COMMITTED, kept + message)) as unlucky:
+        try:
+            outcome = unlucky.write(space, [ROW])
+        except EngineError as failure:
+            outcome = type(failure)
     assert engine.read(space, [ROW.place])[0].value == ROW.value
-    assert raised.type is EngineError
+    assert outcome == ([True] if kept else EngineError)
 
 
 @pytest.mark.parametrize(

@@ -89,8 +89,8 @@ class Connection:
         self._connection.add_notice_handler(warned)
 
     def has_input(self) -> bool:
-        """Return True if the socket is readable. Between transactions, the other end has then closed it."""
-        return self._wait(select.POLLIN, 0)
+        """Return True if the socket is closed or readable. Between transactions, it is then of no use."""
+        return self._connection.closed or self._wait(select.POLLIN, 0)
 
     def transact(
         self, statements: Sequence[str], given: Mapping[str, Parameter], timeout_s: float, *, writes: bool
@@ -117,8 +117,7 @@ class Connection:
             # An earlier error makes the server skip COMMIT. A later one, such as a deferred cancel, can
             # follow a commit that has succeeded, whatever its SQLSTATE.
             has_reached_commit = True
-            for _ in ("COMMIT", "Sync"):
-                self._receive(deadline_s)
+            self._receive(deadline_s)
         except TimeoutError:
             message = f"PostgreSQL did not respond within {timeout_s:.0f} s"
             raise (EngineError if writes else Unavailable)(message) from None
@@ -128,6 +127,10 @@ class Connection:
             raise _meaning(error, writes) from None
         if writes and self._warnings:  # Another session cancelled the wait for the standby.
             raise EngineError(self._warnings[0])
+        try:
+            self._receive(deadline_s)  # The end of the pipeline.
+        except (TimeoutError, psycopg.Error):  # The server has confirmed the commit, so it stands.
+            self.close()
         self.answered_s = time.monotonic()
         return _decode_rows(results[-1]) if statements else []
 
