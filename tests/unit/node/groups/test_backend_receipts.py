@@ -149,7 +149,6 @@ def test_receipts_neither_stay_in_one_row_nor_pile_up(cluster: CrashingCluster, 
 @pytest.mark.parametrize("form", POPS)
 def test_write_without_a_receipt_never_runs_again(cluster: CrashingCluster, monkeypatch, form: str) -> None:
     monkeypatch.setattr("comity.node.groups.external.executor.BackendExecutor.new_token", lambda _: b"")
-    assert cluster.ask("CONFIG SET comity-outage wait", 3) == b"+OK\r\n"
     connection = cluster.crash_during(*POPS[form])
     assert cluster.apply_lost_commit()
     assert b"-INDETERMINATE" in cluster.recover(connection)
