@@ -25,6 +25,13 @@ if TYPE_CHECKING:
 
 Text = Annotated[str | None, typer.Option()]
 
+_BACKEND = typer.Option(
+    metavar="URL", help="Keep all keys in this PostgreSQL database or etcd, and nothing on the local disk."
+)
+_SET = typer.Option("--set", metavar="NAME=VALUE", help="With --backend: a runtime setting. Repeatable.")
+_STOP_WITH_STDIN = typer.Option(
+    "--stop-with-stdin", help="Stop when standard input is closed, for example when the parent process dies."
+)
 _SENTINEL_PORT = typer.Option(help="Port on which the node reports that it is a sentinel; 0 disables it.")
 _SENTINEL_MASTER = typer.Option(help="Master name under which Sentinel clients also find `default`.")
 _SENTINEL_WITHOUT_PASSWORD = typer.Option(
@@ -172,15 +179,11 @@ def serve(
             help="Log format: auto, json or console.", autocompletion=complete_from("auto", "json", "console")
         ),
     ] = None,
-    stop_with_stdin: Annotated[
-        bool,
-        typer.Option(
-            "--stop-with-stdin",
-            help="Stop when standard input is closed, for example when the parent process dies.",
-        ),
-    ] = False,
+    stop_with_stdin: Annotated[bool, _STOP_WITH_STDIN] = False,
     sentinel_master: Annotated[str | None, _SENTINEL_MASTER] = None,
     sentinel_without_password: Annotated[bool | None, _SENTINEL_WITHOUT_PASSWORD] = None,
+    backend: Annotated[str | None, _BACKEND] = None,
+    runtime_settings: Annotated[list[str] | None, _SET] = None,
 ) -> None:
     """Run one node until SIGINT or SIGTERM.
 
@@ -190,11 +193,13 @@ def serve(
     Example:
       comity serve --data ./node-1
       comity serve --config /etc/comity/node.toml
+      comity serve --backend postgresql://app@localhost/shop
     """
     own = {"config", "gateway", "charter", "client_key", "stop_with_stdin"}
     flags: dict[str, Any] = {name: value for name, value in locals().items() if name not in {*own, "own"}}
     flags["keyspace"] = keyspace or None
     flags["protocol"] = protocol or None
+    flags["set"] = flags.pop("runtime_settings") or None
     flags["joining"] = gateway or joining
     try:
         if charter or client_key:
@@ -228,10 +233,9 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
         log.emit(level_of(event, fields), event, time.monotonic_ns(), **fields)
 
     def ready(node: Node) -> None:
-        print(  # noqa: T201
-            f"ready node={settings.node} redis={settings.redis} peer={settings.peer} admin={settings.admin}",
-            flush=True,
-        )
+        peer = "" if settings.backend else settings.peer
+        line = f"ready node={settings.node} redis={settings.redis} peer={peer} admin={settings.admin}"
+        print(line, flush=True)  # noqa: T201
 
     if gateway:
         join(settings, note)

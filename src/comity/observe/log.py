@@ -28,6 +28,8 @@ WARNINGS = frozenset(
         "keyspace has no leader",
         "member dead",
         "move given up",
+        "no audit log",
+        "waiting for the backend",
         "nothing heard of the control group: nobody's rights are honoured",
         "peer cannot be reached",
         "peer link refused",

@@ -19,6 +19,7 @@ MESSAGES = {
     "alert failed to be told": "Could not deliver an alert notification",
     "audit log cannot be written": "Cannot write the audit log",
     "audit log is written again": "Audit log writes resumed",
+    "backend opened": "All keys are in the backend; Pub/Sub, cached scripts and statistics are per process",
     "balanced": "Rebalancing a shard",
     "catalogue adopted": "Applied new cluster metadata",
     "certificates cannot be taken up; those of before are in use": (
@@ -97,6 +98,7 @@ MESSAGES = {
     "node failed, and goes on with chartered keyspaces only": (
         "Fatal error; this node now serves only Byzantine keyspaces"
     ),
+    "no audit log": "This process keeps no audit log, because it has no data directory",
     "nothing heard of the control group: nobody's rights are honoured": (
         "No valid ACL lease; rejecting clients until the leader is reachable"
     ),
@@ -149,6 +151,7 @@ MESSAGES = {
         "The users file needs a newer cluster format; for now it applies only on nodes that have it"
     ),
     "view": "Changing the replica configuration",
+    "waiting for the backend": "Cannot reach the backend yet",
 }
 
 PLANNED_EVENT_MESSAGES = {

@@ -23,6 +23,7 @@ from comity.placement import Machine
 from comity.protocols.raft import RaftOptions
 from comity.replica import Member
 from comity.security.users import RuleError, User, apply_rules, serialize
+from comity.server.backend_config import check_backend_settings, parse_runtime_settings
 from comity.server.ballast import RESERVE_BYTES
 from comity.server.charters import charters_in
 from comity.server.config_file import read_config_file
@@ -136,6 +137,14 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     reserve_bytes: int = RESERVE_BYTES
     bounds: dict[str, Any] = {}
     raft: dict[str, Any] = {}
+    # The URL of an external backend that stores all keys. The node then has no data directory and no peers.
+    backend: str = ""
+    # With `backend`, the runtime settings.
+    set: dict[str, str] = {}
+
+    def __post_init__(self) -> None:
+        if self.backend:
+            msgspec.structs.force_setattr(self, "engine", "memory")
 
     @property
     def budget(self) -> MemoryBudget:
@@ -346,7 +355,9 @@ def load(
                 values["keyspace"] = {**values.get("keyspace", {}), **parse_keyspace_tables(value, source)}
                 sources["keyspace"] = source
                 continue
-            if isinstance(value, dict) and isinstance(values.get(name), dict):
+            if name == "set":
+                values[name] = values.get(name, {}) | parse_runtime_settings(value, source)
+            elif isinstance(value, dict) and isinstance(values.get(name), dict):
                 values[name] = {**values[name], **value}
             else:
                 values[name] = value
@@ -364,6 +375,7 @@ def load(
             values[field.name] = _parse_value(
                 field.name, field.type, values[field.name], sources.get(field.name, "")
             )
+    check_backend_settings(values, {field: name for name, field in ALIASES.items()})
     try:
         settings = msgspec.convert(values, ServerConfig, strict=False)
     except msgspec.ValidationError as error:
@@ -392,7 +404,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
         if not variable.startswith(ENV_PREFIX) or variable in CLI_ONLY_VARIABLES:
             continue
         name = variable.removeprefix(ENV_PREFIX).lower()
-        for table in ("bounds", "raft"):
+        for table in ("bounds", "raft", "set"):
             if name.startswith(table + "_"):
                 values.setdefault(table, {})[name.removeprefix(table + "_")] = text
                 break

@@ -30,6 +30,7 @@ from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
 from comity.server.config import ANY_PORT, ServerConfig
 from comity.server.datadir import Bootstrap, DataDirectory, is_unused, read_bootstrap
+from comity.server.disposable import with_backend
 from comity.server.driver import AsyncioDriver
 from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
@@ -119,7 +120,7 @@ class Node:
             if given and given != settings.member_ids():
                 # The members of an existing cluster are changed with `comity member`.
                 self.log_event("members of the settings are for a new node only", given=given)
-        config = settings.host_config(__version__)
+        config = await with_backend(settings.host_config(__version__), settings, self.log_event)
         serves_clients = listen and not peers_only
         if serves_clients:
             # An embedded node has no network clients, and must not change its process's limits.
@@ -173,7 +174,7 @@ class Node:
         if listen:
             self._notifier = AlertNotifier(config.cluster, driver)
             Exporter(config.cluster, driver).start()
-            self.peer_port = driver.peers.listen(settings.peer)
+            self.peer_port = 0 if settings.backend else driver.peers.listen(settings.peer)
         # During a repair, clients go to other nodes because the port is closed.
         if serves_clients and not config.is_stopped_for_repair:
             self.redis_port = driver.clients.listen(settings.redis, self._tls)

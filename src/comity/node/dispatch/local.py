@@ -12,6 +12,7 @@ from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import MAX_NAME_BYTES
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
+from comity.node.dispatch import disposable
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.sliced import SlicedCommands, SlicedHandler
 from comity.node.groups.router import KeyRouter
@@ -98,6 +99,7 @@ class LocalCommands:
     def __init__(self, clients: ClientManager, handlers: dict[str, Handler], split: Splitter) -> None:
         self.clients = clients
         self._split = split
+        self._is_disposable = clients.context.is_disposable
         self._sliced = SlicedCommands(clients, self._error_reply)
         self.handlers = handlers
         """The handlers by lower-case command name. A subcommand is named like `client|list`."""
@@ -134,6 +136,8 @@ class LocalCommands:
         error reply.
         """
         connection.note_subcommand(args[1][:MAX_NAME_BYTES] if info.command.subcommands and args[1:] else b"")
+        if self._is_disposable and (rejection := disposable.rejection(entry_of(info, args), args)):
+            return rejection
         try:
             handler = self.handlers.get(info.name) or self._subcommand(info, args)
             if may_pause and isinstance(handler, SlicedHandler):

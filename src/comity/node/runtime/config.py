@@ -204,6 +204,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     sentinel_master: str = ""
     # Whether clients of the sentinel port may discover the master without logging in.
     sentinel_without_password: bool = False
+    # For a disposable process, the encoded first catalogue. See `comity.server.disposable`.
+    backend_catalogue: bytes = b""
 
     @property
     def is_stopped_for_repair(self) -> bool:
