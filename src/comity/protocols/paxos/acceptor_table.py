@@ -32,6 +32,7 @@ from comity.protocols.paxos.messages import (
 )
 from comity.protocols.paxos.registers import (
     decode_acceptance,
+    decode_ballots,
     decode_register,
     encode_acceptance,
     is_valid_register,
@@ -205,12 +206,16 @@ class AcceptorTable:
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:
             return ""
-        held = self.decode_state(cell)
-        if held.promise < held.accepted:
-            return f"accepted {held.accepted}, above the promise {held.promise}"
-        if (held.value is None) != (held.accepted == NONE):
-            return f"the value {held.value!r} is inconsistent with the accepted ballot {held.accepted}"
-        mark = mark_of(decode_register(held.value).marks, self.common.node)
+        try:
+            promise, accepted, marks = decode_ballots(cell)
+        except msgspec.DecodeError as error:
+            return f"a register cannot be read: {error}"
+        if promise < accepted:
+            return f"accepted {accepted}, above the promise {promise}"
+        if (marks is None) != (accepted == NONE):
+            value = self.decode_state(cell).value
+            return f"the value {value!r} is inconsistent with the accepted ballot {accepted}"
+        mark = mark_of(marks or (), self.common.node)
         if mark > self.common.counter.value:
             return f"its history has ballot {mark} of this node, which was never issued"
         return ""

@@ -7,6 +7,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.protocols.paxos.acceptor import Acceptance
+from comity.protocols.paxos.ballots import Ballot
 from comity.replica import NodeId
 
 Marks = tuple[tuple[NodeId, int], ...]
@@ -38,6 +39,19 @@ decode_acceptance = msgspec.msgpack.Decoder(Acceptance).decode
 def decode_register(data: bytes | None) -> Register:
     """Decode a register, or return the empty one for None. Raises `msgspec.DecodeError`."""
     return EMPTY if data is None else _decode_register(data)
+
+
+_view_acceptance = msgspec.msgpack.Decoder(tuple[Ballot, Ballot, memoryview | None]).decode
+_view_register = msgspec.msgpack.Decoder(tuple[memoryview | None, Marks]).decode
+
+
+def decode_ballots(cell: bytes) -> tuple[Ballot, Ballot, Marks | None]:
+    """Return a stored acceptor state's promise, its accepted ballot and, if it has a register, the marks.
+
+    The client's value is not copied. Raises `msgspec.DecodeError`.
+    """
+    promise, accepted, register = _view_acceptance(cell)
+    return promise, accepted, None if register is None else _view_register(register)[1]
 
 
 def mark_of(marks: Marks, node: NodeId) -> int:
