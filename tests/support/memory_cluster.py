@@ -62,7 +62,7 @@ class Cluster:
         self.bounds = bounds or NodeLimits()
         self.keyspaces = tuple(KeyspaceConfig(name=name) for name in keyspaces)
         self.members = tuple(Member(node, f"host{node}:1") for node in range(1, count + 1))
-        self.segments: dict[int, dict[str, bytes]] = {node: {} for node in range(1, count + 1)}
+        self.segments: dict[int, dict[str, bytes | bytearray]] = {node: {} for node in range(1, count + 1)}
         self.engines = {node: MemoryEngine() for node in range(1, count + 1)}
         self.foreign = SimulatedEngine()
         self.hosts: dict[int, Host] = {}
@@ -80,7 +80,7 @@ class Cluster:
             self.start(node)
 
     def start(self, node: int) -> None:
-        journal = WriteAheadLog.recover(self.segments[node].items())
+        journal = WriteAheadLog.recover((name, bytes(data)) for name, data in self.segments[node].items())
         for name, valid in journal.truncations:
             self.segments[node][name] = self.segments[node][name][:valid]
             if not valid:
@@ -210,7 +210,8 @@ class Cluster:
                 host.on_wal_failed(write.sequence, "No space left on device")
             else:
                 segments = self.segments[node]
-                segments[write.segment] = segments.get(write.segment, b"") + write.data
+                segments.setdefault(write.segment, bytearray())  # Appending to bytes would copy the segment.
+                segments[write.segment] += write.data
                 for name in write.removes:
                     del segments[name]
                 self._offer(node, host.fast_path.on_wal_written, write.sequence)

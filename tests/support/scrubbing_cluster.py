@@ -22,7 +22,7 @@ class MemoryFiles(StoredFiles):
 
     def read_segment(self, name: str, offset: int, size: int) -> bytes:
         self.segments_read.append(name)
-        return self.cluster.segments[self.node].get(name, b"")[offset : offset + size]
+        return bytes(self.cluster.segments[self.node].get(name, b"")[offset : offset + size])
 
     def load_progress(self) -> bytes:
         return self.progress
