@@ -388,9 +388,9 @@ class CatalogueReconciler:
                 log.requeue_unsent()
         if version > next_version:
             self._reroute_writes()
-            if skipped := _skipped_owners(before, catalogue):
+            if (skipped := _first_skipped_owner(before, catalogue)) is not None:
                 self.context.changes.invalidate_all()
-                self.context.interruptions.report(min(skipped), Interruption.SKIPPED_GROUP)
+                self.context.interruptions.report(skipped, Interruption.SKIPPED_GROUP)
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
         self.feeds.on_catalogue_changed(catalogue)
@@ -785,16 +785,17 @@ def _groups_losing_keys(before: Catalogue, now: Catalogue) -> set[int]:
     return numbers
 
 
-def _skipped_owners(before: Catalogue, now: Catalogue) -> set[int]:
-    """Return the groups that own keys in neither catalogue, but may have in a version between them."""
+def _first_skipped_owner(before: Catalogue, now: Catalogue) -> int | None:
+    """Return the lowest group that owns keys in neither catalogue, but may have in a version between them."""
     had, have = ({DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()} for catalogue in (before, now))
-    numbers = {definition.FIRST_GROUP_ID + number for number in range(before.numbers, now.numbers)}
+    known = {number for shards in have.values() for number in shards.groups}
+    known.update(*(move.targets for move in now.migrations.values()))
+    created = range(definition.FIRST_GROUP_ID + before.numbers, definition.FIRST_GROUP_ID + now.numbers)
+    numbers = set(created[: len(known) + 1])  # A restore skips very many numbers.
     for name, migration in before.migrations.items():
         if name not in had or had[name] != have.get(name):  # Otherwise it has not cut over.
             numbers.update(migration.targets)
-    return numbers.difference(
-        *(shards.groups for shards in have.values()), *(move.targets for move in now.migrations.values())
-    )
+    return min(numbers - known, default=None)
 
 
 def _frozen_sources(catalogue: Catalogue) -> set[tuple[int, int]]:
