@@ -191,23 +191,25 @@ def replacements_for(thresholds: Mapping[str, int]) -> tuple[Replacement, ...]:
     """Return the patches that set the constants among `thresholds`. The simulator passes the other limits to
     the nodes. Slices of scripts then end only by their work, which keeps the run deterministic.
     """
-    found: list[Replacement] = []
+    constants: list[tuple[str, str, object]] = []
     for owner, constant in _SCRIPT_LIMITS.items():
         fields = {
             name.partition(".")[2]: value for name, value in thresholds.items() if name.startswith(owner)
         }
         limits = getattr(lua, constant)._replace(slice_seconds=math.inf, **fields)
-        found += _everywhere("store.scripts.lua", constant, limits)
+        constants.append(("store.scripts.lua", constant, limits))
     for name, value in thresholds.items():
         module, _, constant = _MOVED.get(name, name).rpartition(".")
         if constant.isupper():
-            found += _everywhere(module, constant, value)
-    return tuple(found)
+            constants.append((module, constant, value))
+    return tuple(_everywhere(constants))
 
 
-def _everywhere(module: str, constant: str, value: object) -> Iterator[Replacement]:
-    """Yield a patch for a constant in its module, and in each module of the node that has imported it."""
-    original = getattr(import_module(f"comity.{module}"), constant)
-    for name, other in list(sys.modules.items()):
-        if name.startswith(_NODE_PACKAGES) and vars(other).get(constant) is original:
-            yield other, constant, value
+def _everywhere(constants: list[tuple[str, str, object]]) -> Iterator[Replacement]:
+    """Yield a patch for each (module, constant, value), also in the node's modules that have imported it."""
+    originals = [getattr(import_module(f"comity.{module}"), constant) for module, constant, _ in constants]
+    loaded = [
+        (each, vars(each)) for name, each in list(sys.modules.items()) if name.startswith(_NODE_PACKAGES)
+    ]
+    for original, (_, constant, value) in zip(originals, constants, strict=True):
+        yield from ((each, constant, value) for each, names in loaded if names.get(constant) is original)
