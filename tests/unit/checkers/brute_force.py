@@ -59,6 +59,8 @@ def _has_order(initial: Any, operations: list[Operation], specification: Specifi
                 after, result = state, ERROR
             if bit & happened and result != expected_result(operation):
                 continue
+            if not bit & happened and after == state:
+                continue  # Leaving it out does the same.
             if extend(after, remaining ^ bit):
                 return True
         return False
