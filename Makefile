@@ -16,6 +16,7 @@ SIMULATE := $(BIN)/comity simulate --seeds $(SEEDS) --json
 PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
 PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 10 --cpu-times 15
 SLOW = $(PYTEST) $(ARGS) -m "slow and not soak"
+UNITS := tests/unit tests/papers tests/scenarios
 SIMULATIONS := tests/simulation tests/conformance
 # Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
@@ -23,7 +24,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-unit-sample test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -86,7 +87,7 @@ test-simulations: test-simulation test-mutants
 
 # The parts of CI. With `make test`, they run each test outside `soak` once.
 test-unit: setup
-	$(SLOW) tests/unit tests/papers tests/scenarios
+	$(SLOW) $(UNITS)
 
 test-simulation: setup
 	$(PYTEST) -m "slow and not soak and not mutants" $(SIMULATIONS)
@@ -99,6 +100,10 @@ test-processes-1: setup
 
 test-processes-2: setup
 	$(SLOW) tests/attacks tests/chaos tests/power_cuts tests/releases tests/soak
+
+# A plain `.ci/run` uses these two, which leave out most mutants.
+test-unit-sample: setup
+	$(PYTEST) -m "slow and not soak and not all_mutants" $(UNITS)
 
 test-mutant-sample: setup
 	$(PYTEST) -m "slow and not soak and mutants and not all_mutants" $(SIMULATIONS)

@@ -20,9 +20,9 @@ ABD = ROOT / "examples/protocols/abd.py"
 Run = Callable[[str], tuple[object, Any]]
 SHORTEST = [
     ("no-write-back", 9),
-    ("builds-on-any-vote --crashes 0", 13),
+    pytest.param("builds-on-any-vote --crashes 0", 13, marks=pytest.mark.all_mutants),
     ("forgets-promise --operations 2", 11),
-    ("reuses-ballot", 12),
+    pytest.param("reuses-ballot", 12, marks=pytest.mark.all_mutants),
     ("counts-twice", 11),
     ("forgets-vote", 7),
     ("aborts-when-prepared", 5),

@@ -163,6 +163,8 @@ CAUGHT_BY: dict[str, tuple[FaultRun, int]] = {
     "quorum-forgets-hints-when-sent": (quorum("hints"), 0),
 }
 """Mutant name -> the fault run that catches it, and a known catching seed, which is tried first for speed."""
+SAMPLE = list(CAUGHT_BY)[::5]
+"""The mutants that every run of CI tries."""
 
 
 @pytest.mark.slow
@@ -193,7 +195,10 @@ def catches(fault_run: FaultRun, seed: int) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CAUGHT_BY)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=() if name in SAMPLE else pytest.mark.all_mutants) for name in CAUGHT_BY],
+)
 def test_fault_run_catches_mutant(name: str) -> None:
     fault_run, first = CAUGHT_BY[name]
     with patched_attributes(mutant_named(name).replacements):
