@@ -22,6 +22,7 @@ WARNINGS = frozenset(
         "disk full, reserve in use",
         "disk stalled",
         "export is incomplete",
+        "backend has other keys",
         "file restored",
         "gray failure",
         "insecure: whoever reaches a port of this node may do everything, unless there are users",

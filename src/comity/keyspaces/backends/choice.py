@@ -79,7 +79,8 @@ def choose(datasets: Sequence[Dataset], request: Request) -> Choice:
 
 def _find_by_name(datasets: Sequence[Dataset], request: Request) -> str:
     """Return the only dataset with the requested name. An empty one counts only if no rows could be meant
-    instead, since it may have been created in their place.
+    instead, since it may have been created in their place. Between differently named clusters, the operator
+    always chooses.
     """
     name = request.keyspace
     found = [each for each in datasets if each.belongs_to(name, request.database)]
@@ -88,7 +89,8 @@ def _find_by_name(datasets: Sequence[Dataset], request: Request) -> str:
         raise KeyspaceError(
             f"the backend has undescribed rows, so give the ID of those of {name!r}; {SEE_LIST}"
         )
-    found = [each for each in with_keys if each.state == LIVE] or with_keys or found
+    if len({shard.description.cluster for each in found for shard in each.shards if shard.description}) == 1:
+        found = [each for each in with_keys if each.state == LIVE] or with_keys or found
     if not found:
         raise KeyspaceError(f"the backend has no rows of a keyspace {name!r}; {SEE_LIST}")
     if len(found) > 1:

@@ -113,9 +113,10 @@ def _read_namespace(engine: Engine, name: str, fence: int) -> Namespace:
 
 
 def _assemble(name: str, members: list[tuple[Description, Namespace]]) -> Dataset:
-    """Give each slot to the latest migration that has cut over. One target that says so proves it for all."""
+    """Give each slot to the latest migration that has cut over. Any source or target can prove that."""
     members = sorted(members, key=lambda each: -each[0].origin.revision)
     finished = {found.origin.batch for found, _ in members if found.state != COPYING}
+    finished |= {found.successor for found, _ in members if found.successor}
     batches = finished or {members[0][0].origin.batch}
     chosen: dict[tuple[int, int], Namespace] = {}
     state = LIVE if finished else COPYING

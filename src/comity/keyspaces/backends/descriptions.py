@@ -30,6 +30,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     slots: tuple[int, int] = (0, SLOTS - 1)
     """The first and last hash slot."""
     state: str = LIVE
+    successor: str = ""
+    """For retired rows, the `Origin.batch` that has taken over, if any."""
     generation: int = 0
     """That of the owner's `Claim`."""
 
@@ -80,7 +82,8 @@ def description_of(catalogue: Catalogue, group: GroupSpec, cluster: str) -> Desc
             return msgspec.structs.replace(
                 found, state=state, partition=shards.partition, slots=(first, end - 1)
             )
-    return found
+    later = [(each.origin.revision, each.origin.batch) for each in catalogue.groups_of(name) if each.origin]
+    return msgspec.structs.replace(found, successor=max(later, default=(0, ""))[1])
 
 
 def advance(engine: Engine, claim: Claim, wanted: Description) -> None:
@@ -90,7 +93,12 @@ def advance(engine: Engine, claim: Claim, wanted: Description) -> None:
         stored, after = decode(row), wanted
         if stored is not None:
             state = max(stored.state, wanted.state, key=STATES.index)
-            after = msgspec.structs.replace(stored, state=state, format=max(stored.format, wanted.format))
+            after = msgspec.structs.replace(
+                stored,
+                state=state,
+                successor=stored.successor or wanted.successor,
+                format=max(stored.format, wanted.format),
+            )
         elif wanted.state == RETIRED:
             return  # The catalogue no longer has its slots.
         if after == stored or engine.write(claim.latest, [with_description(row, after)])[0]:

@@ -382,6 +382,7 @@ class CatalogueReconciler:
         for number, replica in self.router.replicas.items():
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
+            replica.describe_rows(catalogue)
         self._reroute_requests(before)
         for log in serving:
             if log.is_catching_up:  # It has left the view, and may get no entries for a long time.

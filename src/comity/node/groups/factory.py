@@ -351,6 +351,7 @@ class ReplicaFactory:
                 semantics,
                 self.limits,
                 space=space,
+                cluster=self.config.cluster,
                 router=self.router,
                 peers=self.peers,
             )

@@ -29,6 +29,7 @@ from comity.protocols.engine.contract import (
     MARKS,
     PLACE_BYTES,
     VALUES,
+    Claim,
     Engine,
     EngineError,
     Fenced,
@@ -36,7 +37,9 @@ from comity.protocols.engine.contract import (
     Rejected,
     Row,
     Space,
+    attachable,
     end_of,
+    is_attachable,
     place_of,
 )
 from comity.replica import NEVER
@@ -62,7 +65,7 @@ class ExternalSource(MigrationSource):
     def __init__(self, group: ExternalGroup, since: int, on_ready: Callable[[int], None]) -> None:
         super().__init__(group, b"", on_ready)
         self.context = group.context
-        self.space = Space(group.core.space.name, since)
+        self.space = group.claim.at(since)
         self._fenced_epoch = -1
         """The highest fencing epoch that the backend has confirmed. It rejects writes from lower epochs."""
         self._freeze_version = 0
@@ -73,7 +76,7 @@ class ExternalSource(MigrationSource):
         """Where to resume each unfinished scan of the backend: of values, of clients, and of markers."""
         self._marker_scan_epoch = -1
         """The value of `_fenced_epoch` when the latest scan for changed keys began, or -1 if none has begun.
-        If it equals `_freeze_version`, writes were already fenced off, so that scan misses no change.
+        If it is that of the freeze, writes were already fenced off, so that scan misses no change.
         """
         self._places_to_read: OrderedDict[bytes, None] = OrderedDict()
         self._markers_to_delete: list[Row] = []
@@ -145,7 +148,9 @@ class ExternalSource(MigrationSource):
         rows = page.rows
         if not rows:
             del self._scan_positions[area]
-            self.frozen = area == MARKS and self._marker_scan_epoch == self._freeze_version
+            self.frozen = (
+                area == MARKS and bool(self._freeze_version) and self._marker_scan_epoch == self.space.epoch
+            )
             return
         self._scan_positions[area] = rows[-1].place + b"\0"
         if area != MARKS:
@@ -220,7 +225,7 @@ class ExternalSource(MigrationSource):
 
     def freeze(self, since: int, absent: Sequence[int]) -> None:
         """Request a higher fence, so that the backend will reject writes routed under an older catalogue."""
-        self.space, self._freeze_version = Space(self.space.name, since), since
+        self.space, self._freeze_version = self.group.claim.at(since), since
 
     def unfreeze(self) -> None:
         """Cancel the freeze. The fence can stay, because nodes now write under a newer catalogue version."""
@@ -277,7 +282,13 @@ class NamespaceCleaner:
         self._next_attempt_ns[name] = self.context.now_ns + ERASE_RETRY_NS
 
 
-def _erase(name: str, engine: Engine) -> bool:
-    """Fence off all writes to a namespace, erase some of its rows, and return whether it is now empty."""
-    engine.fence(Space(name, ERASED))
-    return engine.erase(name)
+def _erase(space: str, engine: Engine) -> bool:
+    """Fence off all writes to a namespace and erase some of its rows. Return whether nothing is left to do,
+    because it is empty or has been attached since.
+    """
+    claim = Claim.parse(space)
+    if not is_attachable(engine):
+        engine.fence(Space(claim.name, ERASED))
+    elif not attachable(engine).retire(claim.latest):
+        return True
+    return engine.erase(claim.name)

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_NOTICES, WITH_PROCESS_RECEIPTS
+from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.command_support import needs_transaction
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -16,6 +17,7 @@ from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.awaited_keys import AwaitedKeys
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
+from comity.node.groups.external.describer import Describer
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
 from comity.node.groups.external.health import HealthCheck
@@ -29,7 +31,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, KEY_MOVED, MOVED, OVERLOADED
 from comity.node.runtime.messages import BackendTrouble
 from comity.protocols.engine.batches import Command as QueuedCommand
-from comity.protocols.engine.contract import ANSWER_BYTES, PLACE_BYTES, VALUES, Engine, EngineError, Space
+from comity.protocols.engine.contract import ANSWER_BYTES, PLACE_BYTES, VALUES, Claim, Engine, EngineError
 from comity.protocols.engine.core import FENCED, EngineCore
 from comity.protocols.engine.receipts import Receipts
 from comity.replica import KeyedProtocol, Outcome, Refused, Unknown
@@ -75,12 +77,15 @@ class ExternalGroup(KeyedReplica):
         limits: StoreLimits,
         *,
         space: str,
+        cluster: str,
         router: KeyRouter,
         peers: Peers,
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
         self.executor = BackendExecutor(context, limits, EarlierClients(router, self.keyspace_name))
-        core.attach(self.call_backend, Space(space, 0), self.executor)
+        self.claim = Claim.parse(space)
+        self.describer = Describer(context, core.options.url, self.claim, cluster)
+        core.attach(self.call_backend, self.claim.at(0), self.executor)
         core.receipts = Receipts(core.context.node, lambda: context.format >= WITH_PROCESS_RECEIPTS)
         self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
@@ -97,9 +102,7 @@ class ExternalGroup(KeyedReplica):
         failed: Callable[[EngineError], None],
     ) -> None:
         """Ask the I/O driver to call the backend, and schedule this group when the result arrives."""
-        self.context.call_engine(
-            self.core.options.url, call, self._with_turn_scheduled(done), self._with_turn_scheduled(failed)
-        )
+        self.describer.call(call, self._with_turn_scheduled(done), self._with_turn_scheduled(failed))
 
     def _with_turn_scheduled(self, callback: Callable[[Result], None]) -> Callable[[Result], None]:
         """Wrap a callback so that it also marks this group as having work for the event loop."""
@@ -114,13 +117,21 @@ class ExternalGroup(KeyedReplica):
         """Use the catalogue version as the fencing epoch of later backend calls. `leaving` says that a
         migration is moving the keys out of this group.
         """
-        self.core.space, self.core.marks_changed_keys = Space(self.core.space.name, version), leaving
+        self.core.space, self.core.marks_changed_keys = self.claim.at(version), leaving
+
+    def describe_rows(self, catalogue: Catalogue) -> None:
+        if (spec := catalogue.keyspaces.get(self.name)) is not None and spec.number == self.number:
+            self.describer.follow(catalogue, spec)
+        elif self.describer.is_live:  # Other rows may have been attached in place of these.
+            self.context.changes.invalidate_all()
 
     # -- commands
 
     def submit(self, request: ClientRequest) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
         self.clients.parked.keep_deadline(request)
+        if request.commands[0][0] == COMMIT:
+            self.describer.on_commit()
         if not request.validated:  # EXEC or WATCH, which the transaction's stages have checked.
             request.validated.append((request.info, request.commands[0], []))
         if request.info.name not in LISTING_OR_COUNTING_COMMANDS:
