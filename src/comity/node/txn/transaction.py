@@ -81,6 +81,8 @@ class Transaction(msgspec.Struct, eq=False):
     """The records that were fetched for the transaction from a slow disk."""
     stops: int = 0
     """The number of runs that were stopped for lack of data."""
+    may_use_stand_ins: bool = True
+    """False once a fetch has failed that may have included needless keys; see `StandIns`."""
     undos: list[Undo] = []
     """See `Overlay.undos`."""
     on_release: Callable[[], None] | None = None

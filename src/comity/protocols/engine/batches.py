@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -71,7 +71,9 @@ class CommandQueue:
                 self.ready_lanes.pop(command.lane, None)
         return command
 
-    def take(self, limits: BatchLimits) -> list[Command]:
+    def take(
+        self, limits: BatchLimits, is_paused: Callable[[Command], bool] = lambda _: False
+    ) -> list[Command]:
         """Return the commands of a new batch. It avoids the keys of other batches, which would conflict.
 
         The reads at the head of each lane come first, so that they need not wait for the commit.
@@ -87,6 +89,8 @@ class CommandQueue:
                 if (limits.only_reads and command.writes) or not (
                     limits.is_atomic or command.keys == first.keys
                 ):
+                    break
+                if is_paused(command):
                     break
                 if busy and not busy.isdisjoint(command.keys):
                     busy.update(command.keys)  # Later commands must not keep it waiting for ever.

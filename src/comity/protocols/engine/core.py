@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Protocol, cast
 
 from comity.protocols.engine.batches import BatchLimits, Command, CommandQueue
+from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ANY,
     PROBE,
@@ -30,6 +31,7 @@ from comity.protocols.engine.contract import (
     place_of,
 )
 from comity.protocols.engine.execution import Executor, Run, Snapshot
+from comity.protocols.engine.fairness import PAUSE_REQUEST, Fairness
 from comity.protocols.engine.options import EngineOptions
 from comity.protocols.engine.receipts import OwnReceipt, Receipt, Receipts
 from comity.replica import (
@@ -122,6 +124,7 @@ class EngineCore(KeyedCore):
         """The node replaces this with one that follows the cluster's format."""
         self._view = context.view
         self._queue = CommandQueue()
+        self._fairness = Fairness(context.wall_ms)
         self._batches: list[Batch] = []
         self._unsettled: list[Batch] = []
         """The batches whose commits have an unknown outcome, and whose receipts are read after a pause."""
@@ -182,16 +185,19 @@ class EngineCore(KeyedCore):
             for batch in batches:
                 self._settle(batch)
         self.deadline_ns = self._resume_ns if self._unsettled else NEVER
+        self._fairness.tick(now_ns)
         for _ in range(self.options.in_flight - len(self._batches)):
             if not self._queue.ready_lanes:
                 break
             start_ns = max(self._resume_ns, self._started_ns + GATHER_NS if self._batches else 0)
             if now_ns < start_ns:
                 self.deadline_ns = start_ns
-            elif commands := self._queue.take(self._limits()):
+            elif commands := self._queue.take(self._limits(), self._fairness.is_paused):
                 self._started_ns = now_ns
                 free = set(range(len(self._batches) + 1)) - {batch.slot for batch in self._batches}
                 self._start(Batch(commands, min(free)))
+            elif now_ns < self._fairness.resume_ns:
+                self.deadline_ns = min(self.deadline_ns, self._fairness.resume_ns)
         if self._queue.ready_lanes and not self._batches and self.deadline_ns == NEVER:
             self.deadline_ns = now_ns
         return super().take(now_ns)
@@ -217,10 +223,22 @@ class EngineCore(KeyedCore):
             self._refuse([each for each in batch.commands if each.needs_transaction], NO_TRANSACTIONS)
         # After a failure, read even before a blind write. A failed read leaves no outcome in doubt.
         batch.snapshot = self.executor.plan(self._unanswered(batch), abilities, not self.trouble)
-        if batch.snapshot.wanted_places:
-            self._read(batch, abilities)
-        else:
+        if not batch.snapshot.wanted_places:
             self._run(batch, abilities)
+        elif self.trouble or not self._write_without_reading(batch, abilities):
+            self._read(batch, abilities)
+
+    def _write_without_reading(self, batch: Batch, abilities: Abilities) -> bool:
+        """Run a batch on cached rows. Return False, and discard the run, unless a commit will check them."""
+        snapshot = self.executor.predict(batch.commands)
+        if snapshot is None or snapshot.get(self.receipts.guard_place(batch.slot)) is None:
+            return False
+        run = self.executor.run(batch.commands, snapshot, abilities, self.marks_changed_keys)
+        if run.commit is None or not run.writers:
+            return False
+        batch.snapshot = snapshot
+        self._write(batch, run, run.commit, abilities)
+        return True
 
     def _on_abilities(self, batch: Batch, abilities: Abilities) -> None:
         self.abilities = abilities
@@ -247,6 +265,9 @@ class EngineCore(KeyedCore):
         def on_rows(batch: Batch, rows: list[Row]) -> None:
             self.report_read("")
             snapshot.fill(places if limit else (), ranges, rows)
+            self.executor.on_read(snapshot)
+            if (request := snapshot.rows.get(PAUSE_REQUEST)) is not None:
+                self._fairness.on_read(request)
             self._run(batch, abilities)
 
         if not limit:
@@ -254,7 +275,7 @@ class EngineCore(KeyedCore):
         elif (room := limit - len(places) - len(ranges)) >= 0:
             extra = snapshot.likely_places
             if any(command.writes for command in batch.commands):
-                extra = [self.receipts.guard_place(batch.slot), *extra]
+                extra = [self.receipts.guard_place(batch.slot), PAUSE_REQUEST, *extra]
             places += extra[:room]
             self._call(batch, lambda engine: _transactional(engine).snapshot(space, places, ranges), on_rows)
         else:
@@ -267,6 +288,7 @@ class EngineCore(KeyedCore):
             run = self.executor.run(commands, batch.snapshot, abilities, self.marks_changed_keys)
             for command, reply in zip(commands, run.replies[: run.settled], strict=False):
                 self._answer(command, Answered(reply))
+            self._on_lost([each for each in run.outdated if each in commands[: run.settled]])
             del commands[: run.settled], run.replies[: run.settled]
             may_read = abilities.transaction_rows and not (
                 run.replies and batch.snapshot.rounds >= MAX_SHARED_ROUNDS
@@ -298,11 +320,22 @@ class EngineCore(KeyedCore):
         for command in run.writers:
             command.is_in_doubt = True
         whole = self._with_receipt(batch, commit, abilities) if run.writers else commit
+        if abilities.transaction_rows and self.executor.has_pause_requests:
+            fair = self._fairness.added_to(whole, _keys_of(run.writers), batch.snapshot.rounds > 0)
+            whole = fair if _fits(fair, abilities) else whole
 
-        def commit_all(engine: Engine) -> bool:
-            return not _transactional(engine).commit(space, whole)
+        def commit_all(engine: Engine) -> list[bytes]:
+            return _transactional(engine).commit(space, whole)
 
-        def on_committed(batch: Batch, is_done: bool) -> None:
+        def on_committed(batch: Batch, stale: list[bytes]) -> None:
+            if isinstance(stale, Committed):
+                self.executor.on_committed(whole, stale.version)
+                self._fairness.on_stored(whole, stale.version)
+            if is_done := not stale:
+                self._fairness.on_won(_keys_of(run.writers))
+            self._on_lost(
+                [each for each in batch.commands if each in run.outdated] if is_done else run.writers
+            )
             self.receipts.release(batch.receipt, is_done=is_done)
             self._on_written(batch, run, commit.rows if is_done else [], lambda _: is_done)
 
@@ -325,7 +358,7 @@ class EngineCore(KeyedCore):
             return commit
         receipt = self.receipts.issue(row, token, self.context.wall_ms())
         whole = receipt.added_to(commit)
-        if whole.row_count > abilities.transaction_rows or whole.size_bytes > abilities.transaction_bytes:
+        if not _fits(whole, abilities):
             self.receipts.release(receipt, is_done=False)
             return commit
         batch.receipt = receipt
@@ -348,11 +381,21 @@ class EngineCore(KeyedCore):
         self._grow_batches()
         self._end(batch)
 
+    def _on_lost(self, commands: list[Command]) -> None:
+        """Count a conflict with another node, and ask for a pause after several. That request may fail."""
+        if not commands or not self.executor.has_pause_requests:
+            return
+        if (row := self._fairness.on_lost(_keys_of(commands))) is not None:
+            space, rows = self.space, [row]
+            self.counts["calls"] += 1
+            self.ask(lambda engine: engine.write(space, rows), lambda _: None, lambda _: None)
+
     # -- failures
 
     def _on_call_failed(self, batch: Batch, error: EngineError) -> None:
         """End a batch whose call has failed. The commands that get no answer here run again."""
         commands, run = self._unanswered(batch), batch.run
+        self.executor.on_failed()
         if not isinstance(error, Fenced | TooLarge):
             self.counts["failures"] += 1
             self._needs_backoff |= not isinstance(error, Rejected)
@@ -533,6 +576,14 @@ def too_many_rows(limit: int) -> str:
         f"the command needs more than the {limit} rows that the backend reads or changes atomically: "
         "nothing was done; use fewer keys at once"
     )
+
+
+def _fits(commit: Commit, abilities: Abilities) -> bool:
+    return commit.row_count <= abilities.transaction_rows and commit.size_bytes <= abilities.transaction_bytes
+
+
+def _keys_of(commands: list[Command]) -> list[bytes]:
+    return [key for command in commands for key in command.keys]
 
 
 def _transactional(engine: Engine) -> TransactionalEngine:

@@ -19,6 +19,9 @@ class Snapshot:
     If a run lacks a row, all are read again with it. So no command ever sees rows of different moments.
     """
 
+    is_predicted = False
+    """Whether the rows come from a cache instead. Then no reply counts before a commit has checked them."""
+
     def __init__(self) -> None:
         self.wanted_places: dict[bytes, None] = {}
         self.wanted_ranges: dict[Range, None] = {}
@@ -62,6 +65,8 @@ class Run(msgspec.Struct):
     """How many of the `replies` precede the first change, and so do not depend on the commit."""
     writers: list[Command] = []
     """The commands that have changed what clients can see."""
+    outdated: list[Command] = []
+    """The commits of transactions that were refused because a key has changed since they read it."""
     commit: Commit | None = None
     """None if nothing has changed, or if the next command lacks rows or has an error."""
     lacks_rows: bool = False
@@ -75,6 +80,22 @@ class Executor(Protocol):
 
     def new_token(self) -> bytes:
         """Return a value for a receipt that no other commit has, or b"" if the cluster format has none."""
+
+    @property
+    def has_pause_requests(self) -> bool:
+        """Whether the cluster format has the row that `fairness` describes."""
+
+    def predict(self, commands: Sequence[Command]) -> Snapshot | None:
+        """Return cached rows to run the commands on, if they are likely to be current."""
+
+    def on_read(self, snapshot: Snapshot) -> None:
+        """Note the rows that a read has returned."""
+
+    def on_committed(self, commit: Commit, version: int) -> None:
+        """Note the rows that a commit has written, and their version, which never repeats."""
+
+    def on_failed(self) -> None:
+        """Note that a call has failed, after which any row may be different."""
 
     def plan(self, commands: Sequence[Command], abilities: Abilities, may_skip_reads: bool) -> Snapshot:
         """Return an empty snapshot that wants the rows which the commands are known to need. With

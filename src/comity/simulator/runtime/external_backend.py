@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from comity.node.runtime.turn import EngineCall
+from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ABSENT,
     ANY,
@@ -144,7 +145,7 @@ class SimulatedEngine:
                 held.pop(row.place, None)
             else:
                 held[row.place] = Row(row.place, row.value, self.version)
-        return []
+        return Committed(self.version) if self.abilities.collection_bytes else []  # As the real drivers do.
 
     def changes(self, space: Space) -> list[bytes] | None:
         """Return None, because this backend does not support watches."""

@@ -23,6 +23,7 @@ from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Out
 from comity.store.scripts.listings import listing_of
 from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.partial_rows import NOT_FETCHED
+from comity.store.scripts.stand_ins import StandIns
 
 ParseIndex = Callable[[bytes], int | bytes]
 """Returns the database that an argument names, or an error reply."""
@@ -96,6 +97,7 @@ class DatabaseOverlay(Overlay):
         "_selected",
         "command_database",
         "flushed_groups",
+        "stand_ins",
     )
 
     def __init__(
@@ -111,6 +113,7 @@ class DatabaseOverlay(Overlay):
         self.rows.on_progress = fetched.on_progress
         self._fetched = fetched
         self._guesses = 0
+        self.stand_ins: StandIns | None = None
         self._ordered_groups = ordered_groups
         self._parse_index = parse_index
         self._groups_of_flush = groups_of_flush
@@ -171,6 +174,10 @@ class DatabaseOverlay(Overlay):
         if reply == _NOT_FETCHED_REPLY and self._guesses < MAX_GUESSED_REPLIES:
             self._guesses += 1
             return replies.ZERO
+        if self.stand_ins is not None and len(args) > 1:
+            if not self._fetched[self._selected].missing_keys.keys().isdisjoint(args):
+                return self.stand_ins.replace(args, reply)
+            self.stand_ins.record(args, reply)
         return reply
 
     def execute_in_transaction(self, args: list[bytes]) -> bytes:

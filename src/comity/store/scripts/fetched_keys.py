@@ -62,8 +62,8 @@ class FetchedKeys(CommandContext):
     """
 
     __slots__ = (
-        "_borrowed",
         "_shown",
+        "borrowed",
         "excerpts",
         "lender_of",
         "listings",
@@ -99,7 +99,7 @@ class FetchedKeys(CommandContext):
         """The keys with large collections of which only some B-tree nodes have been fetched."""
         self.lender_of: Callable[[bytes], CommandContext | None] | None = None
         """Returns the state of the local replica from which a key may be borrowed, if there is one."""
-        self._borrowed: list[bytes] = []
+        self.borrowed: list[bytes] = []
 
     def _borrow(self, key: bytes) -> None:
         """Take a key from a local replica if possible. One whose expiry is in doubt is left to `add`."""
@@ -121,18 +121,18 @@ class FetchedKeys(CommandContext):
                     self.excerpts[key] = _PartialValue(value.rows.collection_id, value.weight, 0, [])
             self.dirty[key] = value, self.index, expires_ms
         self.versions[key] = lender.version(key)
-        self._borrowed.append(key)
+        self.borrowed.append(key)
 
     def return_borrowed(self, max_bytes: int) -> None:
         """Forget the borrowed keys, and let the next run borrow `max_bytes`."""
-        for key in self._borrowed:
+        for key in self.borrowed:
             del self.versions[key]
             self.dirty.pop(key, None)
             self.excerpts.pop(key, None)
         rows = self.partial_rows
         for number in rows.lenders:
             rows.drop_value(number)
-        self._borrowed, rows.lenders, rows.borrowable_bytes = [], {}, max_bytes
+        self.borrowed, rows.lenders, rows.borrowable_bytes = [], {}, max_bytes
 
     def add(self, keys: Sequence[bytes], answer: bytes | memoryview) -> None:
         """Store the keys and values in a reply to COMITY.SEE or COMITY.FETCH, replacing earlier excerpts of

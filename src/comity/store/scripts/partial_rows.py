@@ -67,6 +67,10 @@ class PartialRows(Rows):
         node = self.dirty.get(number)
         if node is None and self.borrowable_bytes > 0 and (lender := self.lenders.get(number >> ROW_BITS)):
             node = lender.rows.load(lender.collection_id << ROW_BITS | number & LAST_ROW)
+            if isinstance(node, _Placeholder):  # A cache has only some nodes. The run is now invalid.
+                self.borrowable_bytes = 0
+                self.missing_rows.add(number)
+                return node
             node = self.dirty[number] = unpack_node(pack_node(node), number >> ROW_BITS)
             self.borrowable_bytes -= node.size + ENTRY_BYTES * node.own_entry_count
         if node is None:

@@ -296,6 +296,9 @@ class Draft(RegisterContext):
         try:
             return unpack_node(decode(row.value or b""), number >> ROW_BITS)
         except _FORMAT_ERRORS:
+            if self.snapshot.is_predicted:  # Only a read shows whether the damage is still there.
+                self.lacks_rows = True
+                return None
             raise self._on_damage("a part of the collection is missing or malformed") from None
 
     def _read_client(self, client: bytes) -> None:

@@ -6,7 +6,12 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
-from comity.formats.versions import WITH_BACKEND_TRANSACTIONS, WITH_ENTRY_FORMATS
+from comity.formats.versions import (
+    WITH_BACKEND_TRANSACTIONS,
+    WITH_ENTRY_FORMATS,
+    WITH_PAUSE_REQUESTS,
+    WITH_ROW_CACHE,
+)
 from comity.node.groups.external.draft import Draft, Surroundings
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import (
@@ -19,6 +24,7 @@ from comity.node.groups.external.layout import (
     nodes_of,
     watch_place,
 )
+from comity.node.groups.external.row_cache import CachedSnapshot, RowCache
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.batches import Command
 from comity.protocols.engine.contract import (
@@ -35,6 +41,8 @@ from comity.protocols.engine.contract import (
 from comity.protocols.engine.core import too_many_rows
 from comity.protocols.engine.execution import Run, Snapshot, covers
 from comity.store.commands.migration import EXPORT_KEY
+from comity.store.commands.one_phase import COMMIT
+from comity.store.commands.two_phase import CHANGED
 from comity.store.leaderless.registers import RegisterContext, encode_register, first_deadline, has_rows
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.footprint import Footprint
@@ -58,11 +66,12 @@ ENTRY_FRAMING_BYTES = 4
 
 
 class BackendExecutor:
-    """The `Executor` of one group. It remembers what helps to plan reads, but never a row's content."""
+    """The `Executor` of one group. It remembers what helps to plan reads, or to do without them."""
 
     def __init__(self, context: NodeContext, limits: StoreLimits, earlier_clients: EarlierClients) -> None:
         self.context, self.limits, self.encodings = context, limits.replicated, limits.encodings
         self._earlier_clients = earlier_clients
+        self.cache = RowCache()
         self._no_keys = RegisterContext(self.encodings, self.limits)
         self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
         """The size of each value that exceeded `LARGE_VALUE_BYTES` when this node last read or wrote it."""
@@ -104,6 +113,31 @@ class BackendExecutor:
     def new_token(self) -> bytes:
         return self.context.random_bytes(12) if self.context.format >= WITH_BACKEND_TRANSACTIONS else b""
 
+    @property
+    def has_pause_requests(self) -> bool:
+        return self.context.format >= WITH_PAUSE_REQUESTS
+
+    def predict(self, commands: Sequence[Command]) -> Snapshot | None:
+        cache = self.cache
+        for command in commands:
+            if command.conflicts or not command.writes or not cache.is_enabled:
+                return None
+            has_just_read = command.payload[1][0][0] == COMMIT
+            for place in map(place_of, command.keys):
+                if cache.get(place) is None or (cache.is_contended(place) and not has_just_read):
+                    return None
+        return CachedSnapshot(cache)
+
+    def on_read(self, snapshot: Snapshot) -> None:
+        self.cache.on_read(snapshot.rows.values())
+
+    def on_committed(self, commit: Commit, version: int) -> None:
+        if self.context.format >= WITH_ROW_CACHE:  # Earlier releases write versions that can repeat.
+            self.cache.on_committed(commit, version)
+
+    def on_failed(self) -> None:
+        self.cache.clear()
+
     def plan(self, commands: Sequence[Command], abilities: Abilities, may_skip_reads: bool) -> Snapshot:
         snapshot, keys = Snapshot(), dict[bytes, None]()
         for command in commands:
@@ -137,7 +171,9 @@ class BackendExecutor:
                 run.replies.append(reply)
                 if draft.has_written:
                     run.writers.append(command)
-                if not draft.is_changed:
+                elif reply == CHANGED:
+                    run.outdated.append(command)
+                if not (draft.is_changed or snapshot.is_predicted):
                     run.settled = len(run.replies)
                     draft.forget_reads()
             if work_bytes > ANSWER_BYTES:  # The other commands wait for a later turn.

@@ -1,0 +1,165 @@
+"""Cached rows save calls to an external backend, and never show. A distant node gets its turn."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from tests.support.backend_cluster import ENGINE, BackendCluster
+
+from comity.node.groups.external import row_cache
+
+pytestmark = pytest.mark.slow
+
+ADD = """local id = redis.call('INCR', KEYS[1])
+redis.call('HSET', KEYS[1] .. id, 'data', id)
+return id"""
+CALL = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+LOOPS = {
+    "members": "for _, i in ipairs(redis.call('SMEMBERS', KEYS[1])) do n = n + price(i) end",
+    "until one is missing": "while redis.call('EXISTS', 'far:i' .. n) == 1 do n = n + price(n) end",
+}
+PRICE = "local n = 0 local function price(i) return cjson.decode(redis.call('GET', 'far:i' .. i)).price end"
+
+
+def started() -> BackendCluster:
+    cluster = BackendCluster()
+    cluster.elect()
+    cluster.migrate(f"CREATE far {ENGINE}")
+    for node in (*cluster.hosts, *cluster.hosts):
+        assert cluster.pipe("INCR far:warm", node=node)[:1] == b":"
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def cluster() -> BackendCluster:
+    return started()
+
+
+def group_at(cluster, node):
+    return cluster.hosts[node].router.tables[0].route_key(b"far:")
+
+
+def counted(cluster, command, node=1):
+    """Return the reply to a command, and the number of its calls to the backend."""
+    counts = group_at(cluster, node).core.counts
+    before = counts["calls"]
+    return cluster.pipe(command, node=node), counts["calls"] - before
+
+
+@pytest.mark.parametrize("command", ["INCR far:n", ("EVAL", ADD, 1, "far:id")], ids=["command", "script"])
+def test_write_to_recently_used_keys_takes_one_call(cluster, command):
+    assert cluster.pipe(command) == b":1\r\n"
+    assert counted(cluster, command) == (b":2\r\n", 1)
+
+
+def test_script_sees_an_undeclared_key_that_was_taken_to_be_new(cluster):
+    cluster.pipe("SET far:other 5", node=2)
+    assert cluster.pipe(("EVAL", "return redis.call('INCR', 'far:other')", 1, "far:warm2")) == b":6\r\n"
+
+
+def test_function_never_runs_on_cached_rows(cluster):
+    # The table is too large for a discarded run to be undone.
+    library = """#!lua name=memo
+        local seen = {} for i = 1, 3000 do seen[i] = i end
+        redis.register_function('first', function(keys)
+            seen[keys[1]] = seen[keys[1]] or redis.call('GET', keys[1]) return seen[keys[1]] end)"""
+    assert cluster.pipe(("FUNCTION", "LOAD", library)) == b"$4\r\nmemo\r\n"
+    for key, commands in (
+        ("far:f", ["FCALL first 1 far:f"]),
+        ("far:g", ["MULTI", "fcall first 1 far:g", "EXEC"]),
+    ):
+        cluster.pipe(f"APPEND {key} old")
+        cluster.pipe(f"SET {key} new", node=2)
+        assert cluster.pipe(*commands).endswith(b"new\r\n")
+
+
+@pytest.mark.parametrize("seed", [0, *[pytest.param(each, marks=pytest.mark.soak) for each in range(1, 6)]])
+def test_replies_equal_those_of_raft_whichever_node_wrote_last(cluster, monkeypatch, seed):
+    monkeypatch.setattr(row_cache, "READS_UNTIL_TRUSTED", 0)
+    monkeypatch.setattr(row_cache, "MAX_NODES_PER_KEY", 32 if seed % 2 else 6)
+    rng, node = random.Random(seed), 1
+
+    def draw(step):
+        key, other = rng.sample(["@a", "@b"], 2)
+        index = rng.choice([0, 150, -1])
+        words = rng.choice(
+            [
+                ("RPUSH", key, *[f"{step:060}"] * 200),
+                *[("LSET", key, index, step), ("LINDEX", key, index), ("RPOPLPUSH", key, other)] * 2,
+                rng.choice([("RENAME", key, other), ("LTRIM", key, 0, 400), ("LPOS", key, "none")]),
+                *[("SETNX", "@lock", step), ("DEL", "@lock")] * 2,
+            ]
+        )
+        return ("EVAL", CALL, 1, words[1], words[0], *words[2:]) if rng.random() < 0.4 else words
+
+    for step in range(150):
+        node = 3 - node if rng.random() < 0.4 else node
+        commands = [draw(step) for _ in range(rng.choice([1, 2]))]
+        found, expected = (
+            cluster.pipe(
+                *[tuple(str(word).replace("@", at) for word in each) for each in commands], node=node
+            )
+            for at in ("far:", "near:")
+        )
+        assert found == expected, step
+
+
+def test_cache_is_bounded(cluster, monkeypatch):
+    monkeypatch.setattr(row_cache, "MAX_BYTES", 5000)
+    cluster.pipe(*[f"INCR far:many{number}" for number in range(50)])
+    assert [counted(cluster, f"INCR far:many{number}")[1] for number in (0, 49, 1)] == [2, 1, 2]
+
+
+@pytest.mark.parametrize("is_function", [False, True])
+@pytest.mark.parametrize("loop", LOOPS)
+def test_loop_over_undeclared_keys_takes_few_calls(cluster, loop, is_function):
+    items = [word for number in range(150) for word in (f"far:i{number}", '{"price":1}')]
+    cluster.pipe(("SADD", "far:cart", *range(150)), ("MSET", *items), node=2)
+    group_at(cluster, 1).executor.cache.clear()
+    body = f"{PRICE} {LOOPS[loop]} return n"
+    library = f"#!lua name=cart\nredis.register_function('total', function(KEYS) {body} end)"
+    cluster.pipe(("FUNCTION", "LOAD", "REPLACE", library))
+    reply, calls = counted(
+        cluster, "FCALL total 1 far:cart" if is_function else ("EVAL", body, 1, "far:cart")
+    )
+    assert reply == b":150\r\n"
+    assert calls < 25
+
+
+def test_script_follows_a_chain_of_more_than_100_keys(cluster):
+    cluster.pipe(("MSET", *[f"far:c{number + step}" for number in range(105) for step in (0, 1)]), node=2)
+    follow = "local n, key = -1, KEYS[1] while key do n, key = n + 1, redis.call('GET', key) end return n"
+    assert cluster.pipe(("EVAL", follow, 1, "far:c0")) == b":105\r\n"
+
+
+@pytest.mark.parametrize(
+    ("near", "far"),
+    [
+        (("INCR", "far:hot"), ("INCR", "far:hot")),
+        (("SET", "far:hot", "1"), ("EVAL", ADD, "1", "far:hot")),
+    ],
+    ids=["commands", "script against SET"],
+)
+def test_distant_node_gets_its_turn_at_a_busy_key(near, far):
+    cluster, commands, replies = started(), {1: near, 3: far}, {1: [], 3: []}
+    connections, cluster.delayed = {node: cluster.connect(node) for node in commands}, []
+    for node, command in commands.items():
+        cluster.send(node, connections[node], command)
+    for step in range(400):
+        if step % 5 == 0:
+            cluster.step_calls()
+        cluster.run(4)
+        for node, command in commands.items():
+            if reply := cluster.received(node, connections[node]):
+                replies[node].append(reply)
+                cluster.send(node, connections[node], command)
+    assert not [reply for each in replies.values() for reply in each if reply[:1] == b"-"]
+    assert min(map(len, replies.values())) >= 10
+    cluster.release_calls()
+    cluster.run(3000)
+    for _ in range(10):  # The distant client has stopped, so nothing waits.
+        cluster.received(1, connections[1])
+        cluster.send(1, connections[1], near)
+        cluster.run(2)
+        assert cluster.received(1, connections[1])
