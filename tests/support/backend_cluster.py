@@ -12,6 +12,7 @@ from tests.support.queue_cluster import Queues
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import DESCRIPTION, Claim, Row, Unavailable
+from comity.protocols.engine.fairness import PAUSE_REQUEST
 from comity.protocols.engine.receipts import RECEIPTS
 
 ENGINE = "REPLICATION engine URL simulated://engine"
@@ -90,8 +91,8 @@ class BackendCluster(Cluster):
 
     @property
     def places(self) -> set[bytes]:
-        """The keys of all rows but the description and the receipts, which stay."""
-        return {place for place in self.rows if not place.startswith((DESCRIPTION, RECEIPTS))}
+        """The keys of all rows but those that stay when all keys are deleted."""
+        return {place for place in self.rows if not place.startswith((DESCRIPTION, RECEIPTS, PAUSE_REQUEST))}
 
     @property
     def rows(self) -> dict[bytes, Row]:

@@ -8,6 +8,7 @@
     n  xxh3_64 + client ID   a client whose row has changed during a migration
     o                        the receipts of recent commits; see `protocols.engine.receipts`
     p                        written only to find out whether writes work
+    q                        from format 13 on, a request for a pause; see `protocols.engine.fairness`
     r  collection + number   a B-tree node of a large collection, in the form of `store.values.rows`
     t  xxh3_64 + key         exists while the key's value has such nodes
 
