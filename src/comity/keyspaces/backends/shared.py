@@ -1,0 +1,50 @@
+"""The databases that disposable processes share in a backend, and the catalogue with which they start."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from comity.formats.keyspace_names import database_keyspace
+from comity.formats.versions import SUPPORTED
+from comity.keyspaces import catalogue
+from comity.keyspaces.backends.descriptions import Description, join_shared
+from comity.keyspaces.creation import KeyspaceSpec, desired_state_of
+from comity.keyspaces.options import AnyProtocol
+from comity.placement import WHOLE, Shards
+from comity.protocols.engine.contract import Engine
+
+
+def space_name(cluster: str, database: int) -> str:
+    """Return the namespace of a database. Stored rows depend on it, so it must never change."""
+    return f"shared-{sha256(cluster.encode()).hexdigest()[:20]}-{database}"
+
+
+def open_spaces(engine: Engine, cluster: str, databases: int) -> dict[str, Description]:
+    """Return the description of each database by its namespace, in order. All are created at once, because a
+    process would not notice that another has begun to use one. It blocks, and raises `EngineError`.
+    """
+    return {
+        name: join_shared(engine, name, cluster, database, SUPPORTED.newest)
+        for database in range(databases)
+        for name in [space_name(cluster, database)]
+    }
+
+
+def catalogue_of(
+    spaces: Mapping[str, Description], url: str, node: int, protocols: Mapping[str, AnyProtocol]
+) -> catalogue.Catalogue:
+    """Return a catalogue that routes every key to the result of `open_spaces`."""
+    spec = KeyspaceSpec(name="", replication=catalogue.ENGINE, options={"url": url})
+    wanted = desired_state_of(protocols, 1, spec)
+    # The stored format is the one that all other processes can read.
+    found = catalogue.Catalogue(format=min(each.format for each in spaces.values()))
+    for database, (space, description) in enumerate(spaces.items()):
+        name = database_keyspace(database)
+        found, groups = catalogue.with_groups(found, name, wanted, [(node,)])
+        found = replace(found, shards={**found.shards, name: Shards(WHOLE, (b"",), groups)})
+        group = catalogue.find(found, name).name
+        found = catalogue.with_group_fields(found, group, space=space, origin=description.origin)
+    return replace(found, version=1)
