@@ -136,7 +136,7 @@ def test_receipts_neither_stay_in_one_row_nor_pile_up(cluster: CrashingCluster, 
     seen = set()
     for _ in range(40):
         cluster.ask("INCR far:n", 3)
-        seen |= (receipts := cluster.rows.keys() - cluster.places)
+        seen |= (receipts := {place for place in cluster.rows if place.startswith(RECEIPTS)})
         assert len(receipts) <= 2
     assert len(seen) > 4
     monkeypatch.setattr("comity.protocols.engine.receipts.KEEP_MS", 100)

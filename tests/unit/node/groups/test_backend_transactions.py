@@ -10,7 +10,7 @@ from tests.support.backend_cluster import ENGINE, BackendCluster
 from comity.formats.versions import Formats
 from comity.node.groups.external.executor import BackendExecutor
 from comity.node.groups.external.layout import NODES
-from comity.protocols.engine.contract import Abilities, EngineError, Full, Rejected, Row, place_of
+from comity.protocols.engine.contract import DESCRIPTION, Abilities, EngineError, Full, Rejected, Row, place_of
 from comity.store.leaderless.registers import Registers, payload_of
 
 OK = b"+OK\r\n"
@@ -221,7 +221,7 @@ def test_released_driver_keeps_its_features_and_refuses_transactions() -> None:
     cluster.change(f"CREATE far {ENGINE}")
     assert pipe(cluster, *[f"INCR far:{number % 9}" for number in range(18)]) == b":1\r\n" * 9 + b":2\r\n" * 9
     assert pipe(cluster, "RPUSH far:q " + "x " * 500) == b":500\r\n"
-    assert len(cluster.rows) == 10
+    assert len(cluster.rows.keys() - {DESCRIPTION}) == 10
     for commands in (
         ["MSET far:a 1 far:b 2"],
         ["MULTI", "INCR far:a", "EXEC"],

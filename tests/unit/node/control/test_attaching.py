@@ -1,0 +1,269 @@
+"""A backend describes its rows, and another cluster can take them over."""
+
+import json
+from copy import deepcopy
+
+import pytest
+from tests.support.backend_cluster import ENGINE, BackendCluster
+
+from comity.backup.bootstrap import restored_catalogue
+from comity.backup.salvage import salvage
+from comity.formats.versions import SUPPORTED, Formats
+from comity.keyspaces.backends import takeover
+from comity.keyspaces.backends.choice import Request, choose
+from comity.keyspaces.backends.datasets import survey
+from comity.keyspaces.backends.descriptions import join_shared
+from comity.protocols.engine.contract import (
+    DESCRIPTION,
+    Claim,
+    EngineError,
+    Rejected,
+    TakenOver,
+    Unavailable,
+    place_of,
+)
+from comity.simulator.runtime.external_backend import URL, SimulatedEngine, execute_call
+from comity.store.engines.memory import MemoryEngine
+
+pytestmark = pytest.mark.slow
+
+OK, KEYS = b"+OK\r\n", [f"far:{number}" for number in range(12)]
+ATTACH = f"KEYSPACE ATTACH far URL {URL}"
+
+
+class Owner(BackendCluster):
+    """A cluster on a given backend. Clusters that share one need different numbers."""
+
+    def __init__(self, backend, number=0, nodes=1, **options):
+        self.after_call, self.elsewhere = lambda: None, SimulatedEngine()
+        super().__init__(nodes, **options)
+        self.foreign = backend
+        for host in self.hosts.values():
+            for _ in range(1000 * number):
+                host.context.random_bytes(8)
+        self.elect()
+        self.run(500)
+
+    def call_backend(self, node, engine_call):
+        then, result = execute_call(self.foreign if engine_call.url == URL else self.elsewhere, engine_call)
+        self.after_call()
+        then(result)
+
+    def has_keys(self, node=1):
+        return self.pipe(*(f"GET {key}" for key in KEYS), node=node) == b"$1\r\n1\r\n" * len(KEYS)
+
+
+def filled(backend, shards=1, **options):
+    cluster = Owner(backend, **options)
+    cluster.migrate(f"CREATE far {ENGINE} SHARDS {shards}")
+    cluster.pipe(*(f"SET {key} 1" for key in KEYS))
+    return cluster
+
+
+@pytest.fixture
+def backend():
+    return SimulatedEngine()
+
+
+def test_rows_pass_back_and_forth_and_only_the_last_owner_uses_them(backend):
+    old, new = filled(backend, 3), Owner(backend, 1, nodes=3)
+    (first,) = survey(backend)
+    for count, (owner, other) in enumerate([(new, old), (new, old), (old, new), (new, old)], 1):
+        assert owner.ask(ATTACH) == OK
+        assert all(map(owner.has_keys, owner.hosts))
+        assert b"attached elsewhere" in other.ask("INCR far:count")
+        assert owner.ask("INCR far:count") == b":%d\r\n" % count
+    new.migrate("ALTER far SHARDS 2 OPTION in_flight 3")
+    assert new.has_keys()
+    assert [(each.id, len(each.shards)) for each in survey(backend)] == [(first.id, 2)]
+    new.migrate("DROP far DELETE")
+    new.run(500)
+    assert not any(backend.rows.values())
+    assert b"has no rows" in old.ask(ATTACH)
+
+
+def test_previous_cluster_can_neither_move_nor_delete_the_rows(backend):
+    old, new = filled(backend), Owner(backend, 1)
+    assert new.ask(ATTACH) == OK
+    for change in ("ALTER far SHARDS 2 FORCE", "ALTER far REPLICATION raft", "DROP far KEEP"):
+        assert b"attached elsewhere" in old.ask(f"KEYSPACE {change}")
+    assert b"attached elsewhere" in old.ask("DEL far:0")
+    old.migrate("DROP far DELETE")
+    old.run(500)
+    assert not old.hosts[1].metadata_group.catalogue.leftovers
+    assert new.has_keys()
+    assert [each.state for each in survey(backend)] == ["live"]
+
+
+def test_dump_from_any_moment_of_a_migration_has_the_acknowledged_writes(backend):
+    cluster, count, seen = filled(backend, 2, nodes=3), 0, set()
+    cluster.ask("SET far:count 0000")
+
+    def check():
+        shards = choose(survey(backend), Request("far", 0)).shards.values()
+        rows = {place: row for shard in shards for place, row in backend.rows[shard.name].items()}
+        assert rows.keys() >= {place_of(key.encode()) for key in KEYS}
+        assert int(rows[place_of(b"far:count")].value[-4:]) >= count
+        seen.add(len(shards))
+
+    cluster.after_call = check
+    cluster.send(2, cluster.connect(2), ("KEYSPACE", "ALTER", "far", "SHARDS", "3"))
+    while count < 40:
+        assert cluster.ask(f"SET far:count {count + 1:04}", node=1 + count % 3) == OK
+        count += 1
+        cluster.run(20)
+    assert seen == {2, 3}
+
+
+def test_unfinished_copies_in_a_dump_are_erased(backend):
+    old, dumps = filled(backend), []
+    old.after_call = lambda: dumps.append(deepcopy(backend))
+    old.migrate("ALTER far SHARDS 2")
+    dump = next(each for each in dumps if len(survey(each)[0].unused) == 2)
+    new = Owner(dump, 1)
+    assert new.ask(ATTACH) == OK
+    new.run(500)
+    assert new.has_keys()
+    assert len(dump.list_spaces()) == 1
+
+
+def test_rows_that_have_moved_away_need_force(backend):
+    old, dumps = filled(backend), []
+    old.after_call = lambda: dumps.append(deepcopy(backend))
+    old.migrate("ALTER far REPLICATION raft")
+    assert b"drop it" in old.ask(ATTACH)
+    new = Owner([each for each in dumps if survey(each)][-1], 1)
+    assert b"may be stale" in new.ask(ATTACH)
+    assert new.ask(f"{ATTACH} FORCE") == OK
+    assert new.has_keys()
+
+
+def test_attaching_a_restored_dump_leaves_the_original_alone(backend):
+    cluster = filled(backend)
+    cluster.elsewhere = deepcopy(backend)
+    cluster.ask("SET far:later 1")
+    assert cluster.ask("KEYSPACE ATTACH far URL simulated://restored") == OK
+    assert cluster.has_keys()
+    assert cluster.ask("INCRBY far:later 5") == b":5\r\n"
+    cluster.run(500)
+    assert cluster.ask(ATTACH) == OK
+    assert cluster.ask("INCR far:later") == b":2\r\n"
+
+
+def test_exec_aborts_if_other_rows_were_attached_after_watch(backend):
+    cluster = filled(backend)
+    cluster.elsewhere, watcher = deepcopy(backend), cluster.connect(1)
+    cluster.ask("SET far:0 2")
+    cluster.send(1, watcher, ("WATCH", "far:0"))
+    assert cluster.ask("KEYSPACE ATTACH far URL simulated://restored") == OK
+    cluster.send(1, watcher, ("MULTI",), ("INCR", "far:0"), ("EXEC",))
+    cluster.run(100)
+    assert cluster.received(1, watcher).endswith(b"*-1\r\n")
+
+
+def test_namesake_stays_apart_is_reported_and_must_be_picked(backend):
+    old, new = filled(backend), Owner(backend, 1)
+    (first,) = survey(backend)
+    assert first.id in new.change(f"CREATE far {ENGINE}")["decisions"][0]["reason"]
+    assert new.ask("INCRBY far:0 7") == b":7\r\n"
+    listed = json.loads(new.ask(f"KEYSPACE STORED {URL} far").split(b"\r\n")[1])
+    assert [each["id"] for each in listed] == [first.id]
+    assert b"several keyspaces" in new.ask(ATTACH)
+    assert b"has other keys" in new.ask(f"{ATTACH} ID {first.id}")
+    assert b"only be attached as 'far'" in new.ask(f"KEYSPACE ATTACH near URL {URL} ID {first.id}")
+    assert old.has_keys()
+    assert new.ask(f"{ATTACH} ID {first.id} FORCE") == OK
+    assert new.has_keys()
+    assert [each.has_keys for each in survey(backend)] == [True, True]
+
+
+def test_keys_with_the_prefix_are_not_hidden_silently(backend):
+    old, new = filled(backend), Owner(backend, 1)
+    new.ask("SET far:own 1")
+    assert b"has other keys" in new.ask(ATTACH)
+    assert new.ask("INCR far:own") == b":2\r\n"
+    assert old.has_keys()
+
+
+def test_database_is_found_by_its_number_after_swapdb(backend):
+    old, new = Owner(backend), Owner(backend, 1)
+    assert old.pipe("SELECT 1", "SET a 1", "SWAPDB 1 2") == OK * 3
+    old.migrate(f"ALTER :db1 {ENGINE}")
+    assert b"has no rows" in new.ask(f"KEYSPACE ATTACH :db1 URL {URL}")
+    assert new.ask(f"KEYSPACE ATTACH :db2 URL {URL}") == OK
+    assert b"uses these rows" in new.ask(f"KEYSPACE ATTACH :db3 URL {URL} ID {survey(backend)[0].id}")
+    assert new.pipe("SELECT 2", "INCR a", "FLUSHALL") == OK + b":2\r\n" + OK
+    assert [(each.state, each.has_keys) for each in survey(backend)] == [("live", False)]
+
+
+def test_released_rows_are_picked_by_id_or_described_at_finalize(backend):
+    old = filled(backend, 2, formats=Formats(1, 12))
+    old.pipe(*(f"SET far:more{number} 1" for number in range(80)))
+    assert b"upgrade finalize" in old.ask(ATTACH)
+    first, second = [each.id for each in survey(backend) if each.state == "undescribed"]
+    for ids in (f"{first},{second}", f"{second},{first}"):
+        new = Owner(deepcopy(backend), 1)
+        assert b"undescribed rows" in new.ask(ATTACH)
+        assert b"do not add up" in new.ask(f"{ATTACH} ID {first}")
+        assert new.ask(f"{ATTACH} ID {ids}") == OK
+        assert new.has_keys()
+    old.finalize()
+    old.run(100)
+    assert [(each.state, len(each.shards)) for each in survey(backend)] == [("live", 2)]
+
+
+@pytest.mark.parametrize("method", ["fence", "write"])
+def test_interrupted_attachment_can_be_repeated(backend, method, monkeypatch):
+    filled(backend, 3)
+    new, works, victim = Owner(backend, 1), getattr(backend, method), survey(backend)[0].shards[1].name
+
+    def breaks(space, *args):
+        result = works(space, *args)
+        if space.name == victim:
+            raise EngineError("the connection broke")
+        return result
+
+    monkeypatch.setattr(backend, method, breaks)
+    assert b"repeat the command" in new.ask(ATTACH)
+    monkeypatch.undo()
+    third = Owner(backend, 2)
+    assert third.ask(ATTACH) == OK
+    assert third.has_keys()
+
+
+def test_only_one_of_two_simultaneous_takeovers_succeeds(backend):
+    filled(backend, 2)
+    choice = choose(survey(backend), Request("far", 0))
+    planned = takeover.plan(choice, Request("far", 0), "other", SUPPORTED.newest, 0)
+    takeover.take_over(backend, choice, planned)
+    with pytest.raises(Unavailable):
+        takeover.take_over(backend, choice, planned)
+
+
+def test_rows_of_a_later_format_are_refused(backend):
+    old = filled(backend)
+    later = json.loads(old.rows[DESCRIPTION].value) | {"format": 999}
+    old.rows[DESCRIPTION] = old.rows[DESCRIPTION]._replace(value=json.dumps(later).encode())
+    assert b"upgrade comity first" in Owner(backend, 1).ask(ATTACH)
+    assert old.has_keys()
+
+
+def test_restored_cluster_keeps_its_generation(backend):
+    old, version = filled(backend), 1 << 43
+    assert old.ask(ATTACH) == OK
+    image, _ = salvage([old.hosts[1]], MemoryEngine())
+    claim = Claim.parse(restored_catalogue(image, 1, version).groups_of("far")[0].space)
+    assert backend.fences[claim.name] < claim.at(version).epoch < claim.at(version + 1).epoch
+    assert Owner(backend, 1).ask(ATTACH) == OK
+    with pytest.raises(TakenOver):
+        backend.read(claim.at(version), [DESCRIPTION])
+
+
+def test_shared_rows_are_joined_until_a_cluster_attaches_them(backend):
+    cluster = filled(backend)
+    with pytest.raises(Rejected, match="not created for sharing"):
+        join_shared(backend, survey(backend)[0].id, "app", 0, 13)
+    assert join_shared(backend, "app.0", "app", 0, 13) == join_shared(backend, "app.0", "app", 0, 14)
+    assert cluster.ask(f"KEYSPACE ATTACH :db1 URL {URL} ID app.0") == OK
+    with pytest.raises(TakenOver):
+        join_shared(backend, "app.0", "app", 0, 13)
