@@ -175,6 +175,8 @@ def _statuses(seen: Sequence[NodeStatus]) -> Statuses:
 def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None) -> None:
     """Print the verdict, and one row per node."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
+    if any(keyspace_of_group(name) == "default" and known[name]["protocol"] == "engine" for name in known):
+        del known["default"]  # The metadata group of a disposable process stores nothing.
     names = sorted(known, key=lambda name: (len(name), name))  # The shards of a keyspace in numeric order.
     databases = keyspaces_by_database(seen)
     numbers = {name: number for number, name in databases.items()}

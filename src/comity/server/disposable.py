@@ -23,7 +23,7 @@ from comity.keyspaces.creation import KeyspaceSpec, desired_state_of
 from comity.node import HostConfig
 from comity.node.runtime.dynamic_config import SETTINGS
 from comity.placement import WHOLE, Shards
-from comity.protocols.engine.contract import EngineError, Rejected
+from comity.protocols.engine.contract import VALUES, EngineError, Rejected, Space, end_of
 from comity.protocols.plugins import with_outside
 from comity.server.config import ServerConfig
 from comity.server.datadir import identity_of
@@ -53,7 +53,7 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
     deadline_s, reported = time.monotonic() + START_TIMEOUT_S, ""
     while True:
         try:
-            spaces = await asyncio.to_thread(_open_spaces, settings)
+            spaces, has_keys = await asyncio.to_thread(_open_spaces, settings)
             break
         except EngineError as error:
             if isinstance(error, Rejected) or time.monotonic() >= deadline_s:
@@ -61,23 +61,25 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
             if reported != (reported := str(error)):
                 log("waiting for the backend", reason=reported)
         await asyncio.sleep(RETRY_S)
-    log("backend opened", url=settings.backend, cluster=settings.cluster)
+    log("backend opened", url=settings.backend, cluster=settings.cluster, has_keys=has_keys)
     if settings.secrets and not settings.audit:
         log("no audit log", remedy="pass --audit with a directory that outlives this process, or with none")
     return replace(config, backend_catalogue=catalogue.encode(_catalogue_of(settings, spaces)))
 
 
-def _open_spaces(settings: ServerConfig) -> dict[str, Description]:
-    """Return the description of each database by its namespace, in order. All are created at once, because a
-    process would not notice that another has begun to use one.
+def _open_spaces(settings: ServerConfig) -> tuple[dict[str, Description], bool]:
+    """Return the description of each database by its namespace, in order, and whether any has keys.
+
+    All are created at once, because a process would not notice that another has begun to use one.
     """
     count = int(settings.set.get("databases", SETTINGS["databases"].default))
+    names = [space_name(settings.cluster, database) for database in range(count)]
     with closing(connect(settings.backend)) as engine:
-        return {
+        spaces = {
             name: join_shared(engine, name, settings.cluster, database, SUPPORTED.newest)
-            for database in range(count)
-            for name in [space_name(settings.cluster, database)]
+            for database, name in enumerate(names)
         }
+        return spaces, any(engine.scan(Space(name, 0), VALUES, end_of(VALUES), 1) for name in names)
 
 
 def _catalogue_of(settings: ServerConfig, spaces: Mapping[str, Description]) -> catalogue.Catalogue:

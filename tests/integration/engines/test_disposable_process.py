@@ -18,7 +18,7 @@ import comity
 from comity.chaos.cluster import Cluster, connect
 from comity.chaos.ports import free_ports
 from comity.chaos.targets.postgresql import PostgreSQL, find_bin_directory
-from comity.client import Lease
+from comity.client.leases import Lease
 from comity.node.dispatch.disposable import REJECTED
 from comity.ops.processes import ServerProcess
 from comity.store.command_table import TABLE, find_subcommand
@@ -69,7 +69,7 @@ def test_queued_celery_jobs_run_after_a_kill_and_a_restore_elsewhere(postgresql,
     ):
         queues.start_producers()
         queues.wait("20 jobs are queued", lambda: len(queues.jobs("sent")) == 20)
-    dump = subprocess.check_output([programs / "pg_dump", "--schema=public", "--clean", postgresql.url])
+    dump = subprocess.check_output([programs / "pg_dump", "--no-owner", postgresql.url])
     with PostgreSQL(1) as other:
         subprocess.run([programs / "psql", other.url], input=dump, check=True, capture_output=True)
         with (
@@ -91,6 +91,11 @@ def test_overlapping_processes_count_exactly(pair):
     for process, other in (pair, pair[::-1]):
         assert (process.client.get("count"), process.client.llen("large")) == (b"120", 60)
         assert process.client.lrange(f"own:{other.port}", 0, -1) == [b"%d" % other.port * 400] * 30
+
+
+def test_tools_show_database_0_in_the_backend(pair):
+    assert "keyspace default, engine" in output_of("status", "--url", pair[0].url)
+    assert [row[1] for row in pair[0].client.execute_command("KEYSPACE", "LIST")] == [b"engine"] * 16
 
 
 def test_every_database_is_shared_and_flushed(pair):

@@ -65,7 +65,7 @@ class KeyspaceInfo:
         names = [
             name
             for name in catalogue.shard_maps()
-            if catalogue.has_keyspace(name) and name != definition.DEFAULT
+            if catalogue.has_keyspace(name) and (name != definition.DEFAULT or self.context.is_disposable)
         ]
         known = {name: definition.find(catalogue, name) for name in names}
         rows = [
@@ -86,6 +86,7 @@ class KeyspaceInfo:
                 "signed" if handle.write_rejection() else "active",
             )
             for handle in here
+            if handle.name not in known
         ]
         rows.sort(key=lambda row: (row[0] != definition.DEFAULT, row[0]))
         return resp.array([resp.array([resp.bulk(word.encode()) for word in row]) for row in rows])

@@ -17,7 +17,7 @@ def _names(text: str) -> frozenset[str]:
 
 
 STATELESS = _names("""
-    acl|cat,dryrun,genpass,getuser,list,load,save,users,whoami asking auth bgrewriteaof bgsave
+    acl|cat,dryrun,genpass,getuser,list,load,save,users,whoami asking auth bgrewriteaof
     client|caching,getname,getredir,id,info,no-evict,no-touch,once,reply,setinfo,setname,tracking,trackinginfo
     cluster|countkeysinslot,getkeysinslot,info,keyslot,myid,myshardid,nodes,shards,slots
     comity.at comity.cluster comity.consistency comity.pin comity.quorum comity.routes comity.scope
@@ -25,7 +25,7 @@ STATELESS = _names("""
     command|count,docs,getkeys,getkeysandflags,info,list config|describe,get,history,rewrite discard echo exec
     ft._list ft.aggregate ft.cursor ft.info ft.search function|delete,dump,flush,kill,list,stats hello info
     keyspace|explain,info,list lastsave module|list multi ping quit readonly readwrite replconf replicaof
-    reset role save select sentinel|ckquorum,get-master-addr-by-name,get-primary-addr-by-name,master,masters
+    reset role select sentinel|ckquorum,get-master-addr-by-name,get-primary-addr-by-name,master,masters
     sentinel|myid,primaries,primary,replicas,sentinels,slaves slaveof time unwatch wait waitaof watch
 """)
 """The commands that leave nothing behind, except in their connection or in the backend."""
@@ -41,10 +41,10 @@ PER_PROCESS = _names("""
 
 RUN_A_CLUSTER = "run a cluster for that"
 _REJECTED_BY_ADVICE = {
-    "start it with --set NAME=VALUE": "config|reset,set,seton,undo",
+    "start it with --set NAME=VALUE, or with --secrets for passwords": "config|reset,set,seton,undo",
     "define users in the directory of --secrets": "acl|deluser,setuser comity.token|issue,revoke",
     f"use EVAL, or {RUN_A_CLUSTER}": "function|load,restore",
-    "use the backend's own tools, such as pg_dump": "comity.backup comity.digest psync sync",
+    "use the backend's own tools, such as pg_dump": "bgsave comity.backup comity.digest psync save sync",
     RUN_A_CLUSTER: """
         comity.changes comity.charter comity.finalize comity.signed comity.token|invite
         comity.writes|block,claim,follow,lift,promote,report ft.aliasadd ft.aliasdel ft.aliasupdate ft.alter

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from comity.keyspaces.catalogue import DEFAULT
 from comity.node.groups.external.executor import BackendExecutor
 from comity.node.groups.external.layout import BOOKKEEPING
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -19,6 +20,14 @@ PAGE_ROWS, PAGE_BYTES = 200, 128 << 10
 """
 SWEEP_INTERVAL_NS, FAST_SWEEP_INTERVAL_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
 POLL_INTERVAL_NS = 10 * MILLISECOND_NS
+
+
+def is_resting(group: KeyedReplica, core: EngineCore) -> bool:
+    """Return whether a group makes no background calls now. A disposable process has a group for every
+    database, and all but the first rest until their first command.
+    """
+    is_unused = group.context.is_disposable and core.abilities is None and group.keyspace_name != DEFAULT
+    return is_unused or bool(group.closed_reason) or not group.can_migrate
 
 
 class ExpirySweeper:
@@ -46,12 +55,7 @@ class ExpirySweeper:
             )
         else:
             is_needless = abilities is not None and abilities.expiry and not abilities.collection_bytes
-        if (
-            is_needless
-            or self.group.internal_operations
-            or self.group.closed_reason
-            or not self.group.can_migrate
-        ):
+        if is_needless or self.group.internal_operations or is_resting(self.group, core):
             self._pause()
             return
         self.deadline_ns = NEVER

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from comity.formats.versions import WITH_BACKEND_NOTICES
+from comity.node.groups.external.background import is_resting
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
@@ -38,7 +39,7 @@ class HealthCheck:
             self._announce()
         if self.context.now_ns < self.deadline_ns:
             return
-        if self.group.closed_reason or not self.group.can_migrate:
+        if is_resting(self.group, core):
             self._finish()
         else:
             self._checked_ns = None
