@@ -23,6 +23,19 @@ from comity.server.config import ALIASES, ServerConfig
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 MARKER = "<!-- make docs: everything below is made from the command line -->\n"
 GUIDES = {
+    "recover": "operating/disaster-recovery.md#recovering-from-a-survivor",
+    "rebuild": "reference/deploy.md#rebuilding-a-node-by-hand",
+    "certs": "operating/tls.md#certificate-management",
+    "charter": "operating/byzantine-keyspaces.md#deployment",
+    "user": "operating/access-control.md#creating-users",
+    "trace": "operating/monitoring.md#tracing",
+    "alerts": "operating/monitoring.md#alerts",
+    "doctor": "operating/troubleshooting.md",
+    "debug": "operating/troubleshooting.md#reporting-a-bug",
+    "kill": "getting-started/quick-start.md#3-kill-the-leader",
+    "down": "getting-started/quick-start.md#6-stop-the-cluster",
+    "explain": "concepts/replication-modes.md#check-a-mode-before-you-use-it",
+    "manual": "README.md",
     "config": "operating/runtime-configuration.md",
     "upgrade": "operating/upgrades.md",
     "scrub": "operating/scrubbing-and-repair.md",
@@ -48,15 +61,11 @@ GUIDES = {
     "new": "course/README.md",
     "grade": "course/grading.md",
 }
-"""The commands that have a page of their own. The reference only links to it."""
+"""The commands that another page describes. The reference only links to it."""
 EXAMPLES = {
     "up": "getting-started/quick-start.md",
     "serve": "operating/deployment.md",
     "member": "operating/replacing-a-node.md",
-    "recover": "operating/disaster-recovery.md",
-    "certs": "operating/tls.md",
-    "user": "operating/access-control.md",
-    "charter": "operating/byzantine-keyspaces.md",
     "keyspace": "operating/scaling.md",
     "backup": "operating/backup.md",
     "restore": "operating/backup.md",
