@@ -29,6 +29,14 @@ Set an option when you [create a keyspace](../concepts/replication-modes.md#keys
 [charter](../operating/byzantine-keyspaces.md).
 """
 LOG_MODES = ("chain", "primary-backup", "raft")
+TUNING = {
+    "gossip": "retry_ns max_message_bytes max_unheard_bytes max_buffer_bytes collect_keys scan_keys",
+    "paxos": "max_round_operations max_round_bytes max_cached max_message_bytes max_message_items learn_ns "
+    "reserve_ballots collect_ns collect_window max_tombstones sweep_ns sweep_keys move_window move_bytes",
+    "quorum": "max_repairs handoff_batch settle_ns round_attempts merkle_depth compare_nodes sync_keys "
+    "sync_bytes build_keys collect_ns collect_keys",
+}
+"""The options that only size or pace internal work. The page gives their defaults, but no description."""
 UNITS = {"ns": {"s": 10**9, "ms": 10**6}, "bytes": {"MiB": 1 << 20, "KiB": 1 << 10}}
 
 
@@ -55,19 +63,28 @@ def as_typed(name: str, value: object) -> str:
     return str(value).lower()
 
 
-def rows(options: type[msgspec.Struct]) -> list[str]:
-    """Return a table row for each option."""
-    found = []
-    for name, text in descriptions(options).items():
-        default = as_typed(name, getattr(options(), name))
-        found.append(f"| `{name}` | {f'`{default}`' if default else 'none'} | {text} |")
+def rows(options: type[msgspec.Struct], tuning: list[str]) -> list[str]:
+    """Return a table row for each option, and then a paragraph for those in `tuning`."""
+    defaults = {name: as_typed(name, value) for name, value in msgspec.structs.asdict(options()).items()}
+    found = [
+        f"| `{name}` | {f'`{defaults[name]}`' if defaults[name] else 'none'} | {text} |"
+        for name, text in descriptions(options).items()
+        if name not in tuning
+    ]
+    if tuning:
+        source = f"[`{options.__name__}`](../../src/{options.__module__.replace('.', '/')}.py)"
+        listed = ", ".join(f"`{name}={defaults[name]}`" for name in tuning)
+        found += [
+            "",
+            f"{source} describes the options for batches and background work. Their defaults are {listed}.",
+        ]
     return found
 
 
 def page() -> str:
     """Return the page, with a table for each built-in mode and one for the rows that `LOG_MODES` share."""
     tables = {
-        mode: rows(protocol.options)
+        mode: rows(protocol.options, TUNING.get(mode, "").split())
         for mode, protocol in sorted(load().items())
         if protocol.options.__module__.startswith("comity.protocols.")
     }
