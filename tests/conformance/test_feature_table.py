@@ -28,22 +28,7 @@ PostgreSQL and etcd, and their keys must be in one shard.
 - The `volatile-*` eviction policies are supported in the same modes as `noeviction`. See \
 [how the limit applies](../developing/caching.md).
 
-## How the table is tested
-
-The conformance suite checks each cell on an in-memory cluster, with one shard and with two, \
-in these states: newly created, after `KEYSPACE ALTER` from each other mode, \
-after a change of the shard count, after a \
-restart of all nodes, at a node that was down, at a node that has just joined, \
-and at a node without a replica.
-`engine` and `byzantine` keyspaces are checked with one shard, \
-and `KEYSPACE ALTER` does not apply to `byzantine`.
-The table also holds for a numbered database, which the full suite checks in every mode but `byzantine`.
-
-```console
-$ pytest tests/conformance -m "not soak"    # every pair of feature, mode, shard count and state
-$ pytest tests/conformance -m soak          # every combination
-```
-
+The table also holds for numbered databases. The tests in `tests/conformance/` check each cell.
 This page is generated from `tests/conformance/tables.py` by \
 `pytest tests/conformance/test_feature_table.py --rewrite`.
 """
@@ -51,7 +36,10 @@ This page is generated from `tests/conformance/tables.py` by \
 
 def page():
     rows = [["Feature", *(f"`{mode}`" for mode in MODES)], ["---"] * (1 + len(MODES))]
-    rows += [[feature.title, *map(feature.outcome, MODES)] for feature in FEATURES.values()]
+    alike = {}
+    for feature in FEATURES.values():
+        alike.setdefault(tuple(map(feature.outcome, MODES)), []).append(feature.title)
+    rows += [["; ".join(titles), *outcomes] for outcomes, titles in alike.items()]
     parts = [INTRODUCTION, "".join(f"| {' | '.join(row)} |\n" for row in rows), NOTES]
     return "\n".join(parts)
 
