@@ -36,24 +36,8 @@ _EXTENSIONS = (
 )
 """The commands that comity adds to the groups of Redis."""
 
-_CHANGED = (
-    "CLIENT PAUSE",
-    "CLUSTER COUNTKEYSINSLOT",
-    "CLUSTER GETKEYSINSLOT",
-    "CONFIG SET",
-    "MONITOR",
-    "PSYNC",
-    "REPLICAOF",
-    "ROLE",
-    "SAVE",
-    "SCRIPT FLUSH",
-    "SCRIPT KILL",
-    "SCRIPT LOAD",
-    "SYNC",
-    "WAIT",
-    "WAITAOF",
-)
-"""The commands whose summary states a difference from Redis, besides those that `_INERT` finds."""
+_CHANGED = ("CLUSTER COUNTKEYSINSLOT", "CLUSTER GETKEYSINSLOT", "PSYNC", "REPLICAOF", "SAVE", "SYNC")
+"""The commands whose summary adds to redis-differences.md, besides those that `_INERT` finds."""
 
 _INERT = ("No effect", "Not supported")
 
@@ -73,13 +57,8 @@ reads use the connection's [consistency level](../concepts/consistency.md). Some
 _DIFFERENCES = """\
 ## Differences from Redis
 
-### Multi-key commands
-
-The keys of one command can be in different keyspaces or shards. `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`
-run separately on each shard, and other commands as a [cross-shard transaction](../concepts/transactions.md).
-The commands of a pipeline go to all shards in parallel, except for
-[transactions and scripts](execution.md#pipelines). Commands in the same shard
-[keep their order](../concepts/consistency.md#order-in-a-pipeline).
+These add to the [general differences](redis-differences.md) and the
+[exceptions to the guarantees](../concepts/guarantees.md#exceptions).
 
 ### Listing keys
 
@@ -91,13 +70,11 @@ The commands of a pipeline go to all shards in parallel, except for
   `ZSCAN` return a collection of up to 512 elements and 80 kB in one call, whatever the `COUNT`.
 - Such a collection is listed in Redis's order: by insertion, ascending for a set of integers, and by score in
   `ZSCAN`. `gossip` keyspaces have no order of insertion.
-- `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot. Inside `MULTI`, they
-  cover only `default`, unless the transaction spans shards.
 - A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
   the same pattern for every `SCAN` of an iteration.
 - `SCAN` can miss keys while their keyspace changes its replication mode. `DBSIZE` can count keys twice just
   after they migrate to a new keyspace.
-- In `paxos` and `quorum` keyspaces, these commands merge the keys of enough replicas to include every
+- In `paxos` and `quorum` keyspaces, listings merge the keys of enough replicas to include every
   acknowledged write, and return `-CLUSTERDOWN` if too few replicas respond. They can show a write that is
   still in progress. At the level `eventual`, they use the replicas that respond within 100 ms.
 - In `gossip` keyspaces, they show the keys that `GET` would find on that replica.
@@ -109,8 +86,7 @@ The commands of a pipeline go to all shards in parallel, except for
 
 ### Other differences
 
-- [Guarantees](../concepts/guarantees.md#exceptions) lists those of `WATCH`, `DBSIZE` and the flushes.
-- `INCRBYFLOAT` uses 80-bit extended precision on every platform, as Redis does on x86-64.
+`INCRBYFLOAT` uses 80-bit extended precision on every platform, as Redis does on x86-64.
 """
 
 _RANGE_SCANS = """\
