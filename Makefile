@@ -142,7 +142,6 @@ docs-generate: setup
 	$(BIN)/python tools/docs/cli_reference.py
 	$(BIN)/python tools/docs/dashboard_pictures.py
 	$(BIN)/python tools/docs/monitoring.py
-	$(BIN)/python tools/docs/guarantees.py
 	$(BIN)/python tools/docs/replication_modes.py
 	$(BIN)/python tools/docs/mode_options.py
 	$(BIN)/python tools/docs/byzantine_table.py

@@ -58,14 +58,8 @@ have four, one of them Byzantine. `engine` runs against a simulated external bac
 """
 
 MUTANT_HEAD = """
-Mutants are counted per protocol, so `primary-backup` and `quorum` include those of their variants. `raft`
-includes the mutants of shared code, such as storage, transactions and migrations.
-
-## Mutants
-
-A mutant is a deliberate bug that the simulator must detect. `comity simulate --mutants` runs each one
-and prints the rule that it violates. `make mutants` records a seed that catches each one in
-`src/comity/simulator/mutants/seeds.json`, from which the tests start.
+[Mutants](../verifying/simulator.md#mutation-testing) are deliberate bugs. They are counted per protocol, so
+`primary-backup` and `quorum` include those of their variants. `raft` includes the mutants of shared code.
 """
 
 

@@ -55,7 +55,7 @@ def test_every_runtime_setting_is_described_with_its_default() -> None:
             assert f"| `{name}`{star} | {setting.default or '(empty)'} | {setting.summary} |" in page
 
 
-@pytest.mark.parametrize("what", ["cli_reference", "guarantees", "monitoring"])
+@pytest.mark.parametrize("what", ["cli_reference", "monitoring"])
 def test_generated_page_is_up_to_date(what: str) -> None:
     build = PAGES.parents[1] / "tools" / "docs" / f"{what}.py"
     done = subprocess.run([sys.executable, build, "--check"], capture_output=True, text=True, check=False)
