@@ -32,8 +32,6 @@ GUIDES = {
     "alerts": "operating/monitoring.md#alerts",
     "doctor": "operating/troubleshooting.md",
     "debug": "operating/troubleshooting.md#reporting-a-bug",
-    "kill": "getting-started/quick-start.md#3-kill-the-leader",
-    "down": "getting-started/quick-start.md#6-stop-the-cluster",
     "explain": "concepts/replication-modes.md#check-a-mode-before-you-use-it",
     "manual": "README.md",
     "config": "operating/runtime-configuration.md",
