@@ -37,7 +37,7 @@ EXCEPTIONS = {
     "node/assemble.py:Components._peer_handlers": 101,
     "node/commands/keyspaces.py:KeyspaceCommands._alter": 77,
     "node/control/migration/worker.py:MigrationWorker.__init__": 75,
-    "node/control/reconciler.py:CatalogueReconciler.adopt_catalogue": 101,
+    "node/control/reconciler.py:CatalogueReconciler.adopt_catalogue": 94,
     "node/dispatch/proxy_server.py:ProxyServer._execute": 87,
     "node/groups/peers.py:Peers.__post_init__": 74,
     "node/runtime/context.py:NodeContext.__init__": 136,

@@ -374,15 +374,7 @@ class CatalogueReconciler:
             self._update_routing(changed)
         elif before.format != catalogue.format:
             self._notify_replica_watchers()
-        stages = {
-            source: migration.stage
-            for migration in catalogue.migrations.values()
-            for source in migration.sources
-        }
-        for number, replica in self.router.replicas.items():
-            if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
-                replica.set_catalogue_version(version, leaving=number in stages)
-            replica.describe_rows(catalogue)
+        self._inform_backend_groups(leaving)
         self._reroute_requests(before)
         for log in serving:
             if log.is_catching_up:  # It has left the view, and may get no entries for a long time.
@@ -419,6 +411,19 @@ class CatalogueReconciler:
         )
         self._next_report_ns = self.context.now_ns + (0 if urgent else REPORT_INTERVAL_NS)
         self.controller.on_catalogue_changed()
+
+    def _inform_backend_groups(self, leaving: Sequence[GroupSpec]) -> None:
+        """Pass on the new epoch, except to frozen and removed groups, and the new descriptions."""
+        catalogue, version = self.metadata.catalogue, self.metadata.version
+        stages = {
+            source: migration.stage
+            for migration in catalogue.migrations.values()
+            for source in migration.sources
+        }
+        for number, replica in self.router.replicas.items():
+            if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
+                replica.set_catalogue_version(version, leaving=number in stages)
+            replica.describe_rows(catalogue)
 
     def _track_handovers(self, before: Catalogue, next_version: int, leaving: Iterable[GroupSpec]) -> None:
         """Record which freeze ends the writes of each log replica that gives up keys, and report those in

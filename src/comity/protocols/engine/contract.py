@@ -23,7 +23,7 @@ ANY = -1
 ERASED = (1 << 63) - 1
 """The fence of an erased space, which rejects every epoch."""
 FIRST_GENERATION, VERSION_BITS = 1 << 30, 30
-"""An epoch of an attached space has a generation, from this one on, and a version of so many bits."""
+"""The lowest generation of an attached space, and the number of bits below the generation in an epoch."""
 ANSWER_BYTES = 4 << 20
 """The soft size limit of a response. Its last row may exceed the limit."""
 PATIENCE_S = 3.0
