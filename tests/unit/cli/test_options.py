@@ -158,6 +158,7 @@ def test_help_lists_every_command_once_under_six_headings(capsys: pytest.Capture
     ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", sorted({*COMMANDS, *dict(every_command())}))
 def test_every_command_has_an_example_in_its_help(capsys: pytest.CaptureFixture[str], name: str) -> None:
     code, out, _ = run_cli(capsys, *name.split(), "--help")

@@ -74,6 +74,7 @@ def test_each_reduction_lowers_state_count(run: Run) -> None:
     assert one["commuted"] > none["commuted"] == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("limit", ["depth 6", "states 100", "seconds 0", "memory 1"])
 def test_search_stopped_by_a_limit_is_undecided_and_names_it(run: Run, limit: str) -> None:
     code, out = run(f"--mutant forgets-vote --{limit}")
@@ -106,6 +107,7 @@ def test_example_in_guide_fails_as_documented_and_is_drawn(run: Run, tmp_path: P
         assert text in guide
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("body", "code", "message"),
     [
@@ -200,6 +202,7 @@ def test_surviving_mutant_suggests_larger_bounds(run: Run) -> None:
     assert "larger bounds" in run("election --mutants --crashes 0")[1]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("body", "code", "message"),
     [("while True: pass", 3, "--seconds stopped"), ("raise SystemExit(0)", 2, "called exit")],

@@ -55,6 +55,7 @@ def test_a_frozen_error_is_reworded_alone_in_a_transaction_and_from_a_script() -
         assert b"ERR a pattern can have at most 4096 bytes" in cluster.received(1, connection)
 
 
+@pytest.mark.slow
 def test_errors_and_status_name_the_keyspace_of_a_shard() -> None:
     cluster = Cluster()
     cluster.elect()

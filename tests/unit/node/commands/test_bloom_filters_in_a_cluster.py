@@ -22,6 +22,7 @@ def client():
     return client
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", WORKING)
 def test_filter_works_in_a_mode_with_an_order_of_writes(client, mode):
     key = f"{mode}:k"

@@ -190,6 +190,7 @@ def test_only_one_node_reports_keys_for_keyless_commands(cluster: Cluster) -> No
     assert [client.replies(1) for client in clients] == [[b"OK"]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flush", ["FLUSHALL", "FLUSHDB"])
 def test_every_owner_of_slots_flushes_all_keys(cluster: Cluster, flush: str) -> None:
     for node in (1, 2, 3):

@@ -82,6 +82,7 @@ def test_concurrent_changes_are_recorded_in_order(cluster: Cluster) -> None:
     assert [each["before"] for each in history(cluster, other)] == [{"timeout": None}, {"timeout": "10"}]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("args", "reason"),
     [

@@ -25,6 +25,7 @@ def create(cluster, *options):
     cluster.run(300)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "options", [("SHARDS", 2), *[("REPLICATION", mode) for mode in ("paxos", "quorum", "gossip")]]
 )

@@ -35,6 +35,7 @@ def client():
     return client
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("keyspace", [*WORKING, "registers"])
 def test_document_works_in_a_mode_with_an_order_of_writes(client, keyspace):
     key, other = f"{keyspace}:k", Client(client.cluster, node=3)

@@ -138,6 +138,7 @@ def test_cross_shard_write_notifies_without_internal_command_names() -> None:
     assert sorted(message.partition(b"\r\n")[0] for message in messages) == [b"del", b"restore"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "name", "count"),
     [

@@ -215,6 +215,7 @@ def test_single_node_confirms_and_counts_at_once():
     assert TextClient(cluster, 1).call("PUBLISH news m") == 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "command", ["CHANNELS", "CHANNELS *[13]", "NUMSUB c4 absent c1 c4 c0", "CHANNELS *[cd]*1"]
 )

@@ -61,6 +61,7 @@ def separate(cluster: Cluster, node: int, others: tuple[int, ...]) -> None:
     cluster.cut |= {(node, other) for other in others} | {(other, node) for other in others}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", ASYNC, "gossip"])
 def test_healthy_replicas_are_all_counted_on_every_node(mode: str) -> None:
     cluster = cluster_with(mode, 4)
@@ -100,6 +101,7 @@ def test_gossip_write_is_awaited_until_it_has_spread() -> None:
     assert client(run_ms=1500) == b":2\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos", "quorum"])
 def test_write_that_is_on_a_majority_does_not_wait_for_a_dead_replica(mode: str) -> None:
     cluster = cluster_with(mode)
@@ -281,6 +283,7 @@ class MixedCluster(Cluster):
                     envelopes[position] = (number, kind, messages.encode(old))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "proxied_reply"), [("raft", b":1\r\n"), (ASYNC, b":0\r\n")])
 def test_replicas_of_the_last_release_are_not_queried_or_awaited(mode: str, proxied_reply: bytes) -> None:
     cluster = MixedCluster(4, formats=Formats(1, 9))

@@ -30,6 +30,7 @@ def reply(*args: str) -> bytes:
     return encode(args)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize(
     ("command", "write", "expected", "read_back"),

@@ -71,6 +71,7 @@ def test_earlier_keys_have_priority(sharded, node):
     assert [reply and reply[1] for reply in worker.receive(5)] == [b"1", b"2", b"3", b"4", None]
 
 
+@pytest.mark.slow_after_first
 @at_any_node
 @pytest.mark.parametrize(
     ("command", "error"),

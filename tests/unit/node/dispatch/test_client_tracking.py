@@ -37,6 +37,7 @@ def exchange(cluster: Cluster, node: int, client: int, *commands: tuple[str | in
     return cluster.received(node, client)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize(
     "change",
@@ -122,6 +123,7 @@ def test_noloop_does_not_hide_another_clients_write_after_an_own_no_op(cluster: 
 LONG = "x" * (512 << 10)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("options", "commands", "kept"),
     [

@@ -65,6 +65,7 @@ def repeated(text, times=12):
     return [command for number in range(times) for command in text.replace("#", str(number)).split(";")]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("shards", "limit"), [(1, 3), (4, 5)])
 @pytest.mark.parametrize("text", [*PIPELINES, ACROSS_SHARDS])
 def test_pipeline_takes_few_round_trips(text, shards, limit):

@@ -65,6 +65,7 @@ REPLIES = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("words", REPLIES)
 def test_reply_is_that_of_redis_on_any_number_of_shards(shop, words):
     assert text_of(shop(f"FT.AGGREGATE i * {words}")) == f"({REPLIES[words]})"

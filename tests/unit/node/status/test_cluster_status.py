@@ -45,6 +45,7 @@ def test_repeated_poll_returns_all_nodes_and_only_new_events(cluster: Cluster) -
     assert len(whole["events"]) == second["heard"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("name", "fields", "is_routine"),
     [
@@ -92,6 +93,7 @@ def test_failed_verdict_is_visible_on_other_nodes_and_logged_as_an_event(cluster
     assert (event["node"], event["level"]) == (2, "warning")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "args",
     [
@@ -132,6 +134,7 @@ def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) 
     assert host.cluster_status.recent_statuses().keys() == {1}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("replication", ["raft", "primary-backup", "chain"])
 def test_dead_leader_lags_by_the_entries_since_the_failover(cluster: Cluster, replication: str) -> None:
     create = ("KEYSPACE", "CREATE", "carts", "REPLICATION", replication)

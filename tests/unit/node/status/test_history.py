@@ -122,6 +122,7 @@ def test_node_of_the_previous_release_gets_no_history_message(
     assert cluster.samples(1, 2) == cluster.samples(2, 2) != []
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "data",
     [b"", b"{}", b"[-10,10]", b'[10,10,[1],1,1,1,1,1,1,1,1,{},{"\xff":[]}]', b"[10,10" + b" " * 999 + b"]"],
@@ -133,6 +134,7 @@ def test_malformed_sample_is_refused(cluster: SampledCluster, data: bytes) -> No
     assert not host.history.timelines
 
 
+@pytest.mark.slow
 def test_number_of_nodes_is_limited_and_leaves_room_for_this_one(cluster: SampledCluster) -> None:
     history = cluster.hosts[1].history
     data = timeline.encode(Sample(cluster.wall_ms // 10_000 * 10, FINE_S))

@@ -214,6 +214,7 @@ def test_condition_that_may_pass_is_a_warning_until_its_alert_fires(reports, ale
     assert (judge(reports).state, doctor_fails(reports)) == ("degraded", True)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("alert", "doctor", "code"),
     [

@@ -282,6 +282,7 @@ def repeated(monkeypatch):
     return found
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("database", [0, SHARDED, REMOTE])
 @pytest.mark.parametrize("ending", ["", "redis.call('DEL', 'key1')"])
 def test_listing_of_unchanged_keys_is_not_repeated(cluster, repeated, database, ending):

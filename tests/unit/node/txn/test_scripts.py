@@ -72,6 +72,7 @@ def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None
     assert {cluster.call(node, ("MGET", "a", "b")) for node in (1, 2, 3)} == {encode(("3", "7"))}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("text", "reply"),
     [
