@@ -58,10 +58,17 @@ def test_script_sees_an_undeclared_key_that_was_taken_to_be_new(cluster):
     assert cluster.pipe(("EVAL", "return redis.call('INCR', 'far:other')", 1, "far:warm2")) == b":6\r\n"
 
 
-def test_function_never_runs_on_cached_rows(cluster):
-    # The table is too large for a discarded run to be undone.
+def test_reply_before_the_first_change_of_a_batch_is_not_stale(cluster):
+    cluster.pipe("SETNX far:held 1", "INCR far:tries")
+    cluster.pipe("DEL far:held", node=2)
+    assert cluster.pipe("SETNX far:held 1", "INCR far:tries") == b":1\r\n:2\r\n"
+
+
+def test_function_never_runs_on_cached_rows(cluster, monkeypatch):
+    # A discarded run is not undone if a later one has built on it.
+    monkeypatch.setattr("comity.node.txn.transaction.Transaction.discard_run", lambda _: None)
     library = """#!lua name=memo
-        local seen = {} for i = 1, 3000 do seen[i] = i end
+        local seen = {}
         redis.register_function('first', function(keys)
             seen[keys[1]] = seen[keys[1]] or redis.call('GET', keys[1]) return seen[keys[1]] end)"""
     assert cluster.pipe(("FUNCTION", "LOAD", library)) == b"$4\r\nmemo\r\n"
