@@ -59,6 +59,9 @@ _CHANGE_FEED = typer.Option(
 _SENTINELS = _workload_option(
     "sentinels", "workload that checks Sentinel's answers and events", "each seed of raft runs it"
 )
+_ATTACHMENTS = _workload_option(
+    "attachments", "workload that attaches a backend's rows to new clusters", "each seed of engine runs it"
+)
 _QUEUES = _workload_option(
     "queues", "workload that restarts the nodes of job workers gracefully", "each seed of raft runs it"
 )
@@ -159,6 +162,7 @@ def simulate(
     lookalikes: Annotated[bool | None, _LOOKALIKES] = None,
     queues: Annotated[bool | None, _QUEUES] = None,
     sentinels: Annotated[bool | None, _SENTINELS] = None,
+    attachments: Annotated[bool | None, _ATTACHMENTS] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -179,12 +183,8 @@ def simulate(
     if transactions and replication not in ("", "raft"):
         simulations.usage_error("--transactions uses several replication modes; omit --replication")
     workloads = {"generated": change_feed or search or generated, "load": load, "crowd": crowd}
-    workloads |= {
-        "bystanders": bystanders,
-        "lookalikes": lookalikes,
-        "queues": queues,
-        "sentinels": sentinels,
-    }
+    workloads |= {"bystanders": bystanders, "lookalikes": lookalikes, "queues": queues}
+    workloads |= {"sentinels": sentinels, "attachments": attachments}
     given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
     given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}
     given |= {"--replication": mode, TWO_PHASE: mode in TWO_PHASE_MODES, "byzantine": mode == "byzantine"}

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 TWO_PHASE = "two-phase"
 _NO_CAMPAIGN = ("--mutants", "--replay", TWO_PHASE)
-_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes", "--queues", "--sentinels")
+_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes", "--queues", "--sentinels", "--attachments")
 """Those besides --generated, which --change-feed and --search imply."""
 
 CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
@@ -18,7 +18,8 @@ CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("--bystanders",): ("--generated", "--load", "--crowd", "--mixed"),
     ("--lookalikes",): ("--generated", "--load", "--crowd", "--bystanders", "--mixed", "--history"),
     ("--sentinels",): ("--queues",),
-    ("--queues", "--sentinels"): (
+    ("--attachments",): ("--queues", "--sentinels"),
+    ("--queues", "--sentinels", "--attachments"): (
         "--generated",
         "--load",
         "--crowd",

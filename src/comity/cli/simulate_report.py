@@ -597,6 +597,8 @@ def _format_workload(case: Case) -> str:
         return f"the load {case.load.theme!r} from {pluralize(clients, 'client')}"
     if case.sentinels:
         return f"Sentinel clients during: {', '.join(case.sentinels)}"
+    if case.attachments:
+        return f"clients of a backend during: {', '.join(case.attachments)}"
     if case.queues:
         return f"the jobs of {pluralize(len(case.queues), 'worker')}"
     if case.lookalikes:

@@ -84,6 +84,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The same for the queue workload, which only Raft has; see `queues`."""
     sentinels: Literal["no", "also", "only"] = "no"
     """The same for the Sentinel workload, which only Raft has; see `sentinels`."""
+    attachments: Literal["no", "also", "only"] = "no"
+    """The same for the attachment workload, which only `engine` has; see `attachments`."""
 
     @property
     def can_generate(self) -> bool:

@@ -40,6 +40,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
       Or a key that no client wrote has changed.
     - bystander: a client of a healthy shard got an error, or waited too long.
     - grouping: a request has another reply or effect beside a similar one than alone.
+    - fence: a cluster has served rows of a backend that another cluster had attached.
     - verdict: the report of the cluster's health is wrong, see `health_drill`.
     - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
@@ -72,6 +73,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its queue part found it."""
     is_sentinel: bool = False
     """Whether its Sentinel part found it."""
+    is_attachment: bool = False
+    """Whether its attachment part found it."""
 
 
 class ViolationFound(Exception):

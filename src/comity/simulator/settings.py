@@ -353,6 +353,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     lookalikes: tuple[LookalikePair, ...] = ()
     sentinels: tuple[str, ...] = ()
     queues: tuple[QueueWorker, ...] = ()
+    attachments: tuple[str, ...] = ()
     format: int = FORMAT
 
     @property

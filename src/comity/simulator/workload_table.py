@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from comity.keyspaces.catalogue import ENGINE
+from comity.simulator.attachments.plan import attachment_case, fewer_owners
+from comity.simulator.attachments.simulation import AttachmentSimulation
 from comity.simulator.bystanders.plan import bystander_case
 from comity.simulator.bystanders.reductions import fewer_operations
 from comity.simulator.bystanders.simulation import BystanderSimulation
@@ -190,6 +192,17 @@ _TABLE = (
         reductions=(fewer_changes,),
     ),
     Workload(
+        name="attachments",
+        option="attachments",
+        protocols=(ENGINE,),
+        case=lambda seed, _: attachment_case(seed),
+        mutant_case=lambda seed, _: attachment_case(seed),
+        owns=lambda case: case.attachments,
+        simulation=AttachmentSimulation,
+        violation_flags=("is_attachment",),
+        reductions=(fewer_owners, "faults"),
+    ),
+    Workload(
         name="load",
         option="load",
         protocols=PROTOCOLS,
@@ -204,7 +217,7 @@ _TABLE = (
 )
 WORKLOADS = {workload.name: workload for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
-OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "queues", "sentinels", "generated")
+OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "queues", "sentinels", "attachments", "generated")
 """Their options. If several ask for their workload alone, the first one wins."""
 
 

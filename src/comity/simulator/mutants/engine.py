@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from comity.keyspaces.backends import takeover
+from comity.node.groups.external import describer
 from comity.node.groups.external.draft import Draft
 from comity.protocols.engine.contract import (
     ERASED,
     MARKS,
+    Abilities,
     Commit,
     EngineError,
     Range,
@@ -17,7 +20,8 @@ from comity.protocols.engine.contract import (
     Unavailable,
 )
 from comity.protocols.engine.core import Batch, EngineCore
-from comity.replica import SeededRng
+from comity.protocols.engine.receipts import Receipts, receipt_place
+from comity.replica import Answered, SeededRng
 from comity.simulator.faults.injector import random_fault
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.simulator.mutants.plans import FaultSeries, Plan, world
@@ -74,6 +78,26 @@ def failed_for_certain(self: EngineCore, batch: Batch, error: EngineError) -> No
     _failed(self, batch, Unavailable(str(error)) if type(error) is EngineError else error)
 
 
+def retire_unconditionally(self: SimulatedEngine, space: Space) -> bool:
+    """Set the final fence even if the rows have a later owner."""
+    self.fences[space.name] = ERASED
+    return True
+
+
+def receipt_of_node(self: Receipts, slot: int) -> bytes:
+    """Use the rows that are named after the node, as format 12 does."""
+    return receipt_place(self._node, slot)
+
+
+def answer_from_cache(self: EngineCore, batch: Batch, abilities: Abilities) -> bool:
+    """Accept a run on cached rows although it has no commit that would check them."""
+    if (snapshot := self.executor.predict(batch.commands)) is not None:
+        run = self.executor.run(batch.commands, snapshot, abilities, self.marks_changed_keys)
+        for command, reply in zip(batch.commands, () if run.writers else run.replies, strict=False):
+            self._answer(command, Answered(reply))
+    return False
+
+
 def _migrate_while_isolated(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     yield Fault(at_ms=at_ms, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=2000)
     yield random_fault(stream, "reshape", nodes, at_ms + stream.between(1, 400))
@@ -113,6 +137,11 @@ def _generated(name: str, wrong: str, rule: str, replacement: Replacement) -> Mu
         generated=True,
         duration_ms=4000,
     )
+
+
+def _attachment(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
+    usual: dict[str, Any] = {"protocol": "engine", "attachments": True}
+    return Mutant(name=f"engine-{name}", wrong=wrong, rule=rule, replacements=(replacement,), **usual)
 
 
 MUTANTS = (
@@ -170,5 +199,41 @@ MUTANTS = (
         "deleting a divided collection leaves its B-tree nodes",
         "a deleted key takes no space",
         (SimulatedEngine, "commit", write_without_clearing),
+    ),
+    _attachment(
+        "doubles-a-commit",
+        "an error after a successful commit counts as a failure",
+        "a write never runs twice",
+        (EngineCore, "_on_call_failed", failed_for_certain),
+    ),
+    _attachment(
+        "attaches-unfenced",
+        "attaching does not raise the fence",
+        "only the cluster that has attached the rows last can use them",
+        (takeover, "_fence_all", always(None)),
+    ),
+    _attachment(
+        "erases-attached-rows",
+        "a drop erases rows that another cluster has attached",
+        "only the cluster that has attached the rows last can use them",
+        (SimulatedEngine, "retire", retire_unconditionally),
+    ),
+    _attachment(
+        "leaves-rows-undescribed",
+        "only the catalogue knows which rows a keyspace has",
+        "the keys outlive all nodes",
+        (describer, "_store", always(True)),
+    ),
+    _attachment(
+        "shares-receipts",
+        "two processes with one node ID overwrite each other's receipts",
+        "a receipt decides a commit whose reply was lost",
+        (Receipts, "guard_place", receipt_of_node),
+    ),
+    _attachment(
+        "trusts-cached-rows",
+        "a reply comes from cached rows that were not checked",
+        "a command sees all writes that were acknowledged before it",
+        (EngineCore, "_write_without_reading", answer_from_cache),
     ),
 )

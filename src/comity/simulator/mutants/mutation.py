@@ -67,6 +67,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The same for their queue part."""
     sentinels: bool = False
     """The same for their Sentinel part."""
+    attachments: bool = False
+    """The same for their attachment part."""
 
 
 def always(value: Any) -> Callable[..., Any]:

@@ -11,6 +11,7 @@ from comity.node import Host
 from comity.node.groups.log.replica import LogReplica
 from comity.replica import Protocol
 from comity.simulator.runtime.environment import CLIENT_DELAY_NS, Environment, Protocols
+from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.limited_process import LimitedProcess
 from comity.simulator.runtime.process import Process
 from comity.simulator.settings import Case
@@ -20,8 +21,10 @@ from comity.simulator.sim_profiles import NAME
 class Cluster(Environment):
     """A simulation environment together with its node processes and client histories."""
 
-    def __init__(self, case: Case, protocols: Protocols | None = None) -> None:
-        super().__init__(case, protocols)
+    def __init__(
+        self, case: Case, protocols: Protocols | None = None, world: EventLoop | None = None
+    ) -> None:
+        super().__init__(case, protocols, world)
         process_type = Process if case.settings.hardware is None else LimitedProcess
         self.processes = {number: process_type(self, number) for number in range(1, case.nodes + 1)}
         for process in self.processes.values():

@@ -53,7 +53,7 @@ COLLECTION_ENTRIES_PER_RECORD = 4
 class Environment(ABC):
     """The state and services shared by all processes of one simulation."""
 
-    def __init__(self, case: Case, protocols: Protocols | None) -> None:
+    def __init__(self, case: Case, protocols: Protocols | None, world: EventLoop | None = None) -> None:
         self.case = case
         self.protocols = protocols or load()
         self.trial = trial_of(case.protocol, self.protocols)
@@ -77,8 +77,12 @@ class Environment(ABC):
         """The non-Byzantine nodes, the only ones that ordinary clients connect to."""
         self.added_charter: Charter | None = None
         """The Byzantine keyspace that nodes serve from their next start, in a case that tests none."""
-        self.world = EventLoop()
-        """The event loop, which keeps virtual time."""
+        self.world = world or EventLoop()
+        """The event loop, which keeps virtual time. Several clusters may share it."""
+        self.entropy = b""
+        """If set, it makes the nodes' random bytes differ from those of another cluster."""
+        self.backend_catalogue = b""
+        """If set, the only node is a disposable process that starts with this catalogue."""
         self.oracle = Oracle()
         self.backend_link = BackendLink(self.world, case.seed, case.settings.backend)
         """The link to the simulated external backend, for keyspaces stored there."""

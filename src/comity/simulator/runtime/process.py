@@ -190,7 +190,7 @@ class Process:
             self._on_engine_error(error)
 
     def _start_host(self, journal: WriteAheadLog) -> None:
-        case = self.case
+        case, environment = self.case, self.environment
         own = case.settings.options if not self.environment.trial.prefix else {}
         options = {**SMALL_OPTIONS, **own, "lease_reads": case.settings.lease}
         if case.settings.lease:
@@ -221,9 +221,10 @@ class Process:
             signing_key=signing_key_of(self.number),
             charters_only=self.byzantine_only,
             repair=self.repair.order,
+            entropy=environment.entropy and b"%b %d" % (environment.entropy, environment.boot_count),
+            backend_catalogue=environment.backend_catalogue,
         )
         check_readable(self.engine, self.formats, self.number)
-        environment = self.environment
         environment.formats[self.number] = self.formats
         environment.boot_count += 1
         processor = self.processor
