@@ -7,6 +7,7 @@ therefore let the mutant survive.
 from __future__ import annotations
 
 import inspect
+import warnings
 from typing import Any
 
 import pytest
@@ -24,9 +25,9 @@ RULES = {
     "term of a request": ("confirms-deposed-leader", 0, 0),
     "log matching": ("appends-at-any-index", 0, 0),
     "WAL framing": ("frames-lose-indexes", 0, 0),
-    "deduplication": ("retry-applied-twice", 1, 5),
+    "deduplication": ("retry-applied-twice", 8, 7),
     "fencing": ("move-takes-by-old-map", 1, 7),
-    "acknowledgement after fsync": ("gate-open", 1, 67),
+    "acknowledgement after fsync": ("gate-open", 2, 72),
     "own copy after fsync": ("own-ack-before-fsync", 0, 0),
     "confirmed reads": ("deposed-leader-reads", 5, 11),
     "reads that a follower's request confirms": ("any-follower-confirms", 0, 11),
@@ -75,4 +76,7 @@ def catching_seed(name: str, first: int, is_fast: bool) -> int | None:
 def test_bug_in_the_one_owner_of_a_rule_is_caught(rule: str, is_fast: bool) -> None:
     name, *seeds = RULES[rule]
     assert len(mutant_named(name).replacements) == 1
-    assert catching_seed(name, seeds[is_fast], is_fast) is not None
+    seed = catching_seed(name, seeds[is_fast], is_fast)
+    assert seed is not None
+    if seed != seeds[is_fast]:
+        warnings.warn(f"seed {seeds[is_fast]} no longer catches {name}: record {seed} in RULES", stacklevel=1)
