@@ -37,7 +37,6 @@ def attachment_case(seed: int) -> Case:
         protocol=ENGINE,
         nodes=1 if steps[0] == SERVE else stream.pick((1, 1, 2, 3)),
         duration_ms=1000,
-        recovery_ms=90_000,  # A failed erasure is repeated after a minute.
         settings=settings,
         faults=(Fault(at_ms=0, kind="backend-errors"),),
         attachments=tuple(steps),

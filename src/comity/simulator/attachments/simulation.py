@@ -15,6 +15,7 @@ from comity.formats.keyspace_names import database_keyspace
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue
 from comity.keyspaces.backends import shared
+from comity.node.control.migration import external_source
 from comity.replica import SeededRng
 from comity.simulator.attachments.backends import RoutingLink, dump
 from comity.simulator.attachments.client import Application, Pair, new_pairs
@@ -23,6 +24,7 @@ from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.harness.observer import Observer
 from comity.simulator.harness.operator import Operator
 from comity.simulator.harness.request_client import Request, RequestClient
+from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.external_backend import POSTGRESQL, URL, SimulatedEngine
 from comity.simulator.settings import Case
@@ -50,6 +52,11 @@ class AttachmentSimulation(Simulation):
         """The oldest comes first."""
         self._outcomes: Counter[str] = Counter()
         self._step = ""
+
+    def run(self) -> Result:
+        """Run the case. A failed erasure is repeated soon enough to meet the next owner."""
+        with patched_attributes(((external_source, "ERASE_RETRY_NS", 2 * RETRY_NS),)):
+            return super().run()
 
     def _start(self) -> None:
         steps: dict[str, Callable[[], None]] = {
