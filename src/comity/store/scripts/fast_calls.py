@@ -22,7 +22,7 @@ from comity.store.scripts.lua import Call
 from comity.store.scripts.overlay import Overlay
 
 _ORDINARY_FLAGS = frozenset(
-    {"write", "readonly", "fast", "denyoom", "unpredictable", "removes", "basic", "per_key"}
+    {"write", "readonly", "fast", "denyoom", "unpredictable", "removes", "basic", "per_key", "takes_work"}
 )
 """The flags that need no special handling in a script."""
 
