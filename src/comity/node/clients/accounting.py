@@ -60,7 +60,7 @@ class Accounting:
             return
         count = len(replies)
         commands = (request.as_sent or request.commands)[:count]
-        if commands and self.stats.index.by_spelling.get(commands[0][0]) is not info:
+        if commands and commands[0][0].lower() != info.label.encode():
             # The request is the rest of a pipeline, or its command is wrapped or in an internal form.
             info = self.stats.index.find(without_once(commands[0])[0]) or info
         is_mixed = count > 1 and not request.is_uniform

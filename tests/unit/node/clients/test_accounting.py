@@ -3,10 +3,10 @@
 from collections import Counter
 from typing import NamedTuple
 
-import hiredis
 import pytest
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster, encode
+from tests.support.replies import INCOMPLETE, ReplyParser
 from tests.support.slow_coordinator import delay
 
 from comity.node.txn.lua import long_scripts
@@ -120,9 +120,9 @@ class Timed(Cluster):
             self.turn(NODE)
         deadline_ms = self.wall_ms + 5000
         for client, own in commands.items():
-            reader = hiredis.Reader()
+            reader = ReplyParser()
             for _ in own:
-                while (reply := reader.gets()) is False:
+                while (reply := reader.take()) is INCOMPLETE:
                     assert self.wall_ms < deadline_ms, own
                     if (NODE, client) not in self.replies:
                         self.run(2)
