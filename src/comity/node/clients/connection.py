@@ -656,7 +656,9 @@ class Connection(msgspec.Struct, eq=False):
 
     def flush(self, sent: list[tuple[int, bytes]], now_ns: int) -> bool:
         """Add the output to `sent`, unless it is diverted. Return whether the socket must now be closed."""
-        self.flush_scheduled, self.last_served_ns = False, now_ns
+        self.flush_scheduled = False
+        if not self.closing:
+            self.last_served_ns = now_ns
         if self.closed:
             return False
         if self.on_output is not None:
