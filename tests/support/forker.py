@@ -19,6 +19,7 @@ SERVERS = 3
 PROGRAMS = (
     ["-m", "comity"],
     ["-m", "comity.console.main"],
+    ["-m", "tests.support.replicated_objects"],
     ["-P", str(Path(__file__).parents[2] / "tools" / "fixtures" / "embedded_driver.py")],
 )
 READ_AT_START = re.compile(r"PYTHON(?!UNBUFFERED).*|(LD|LC|MALLOC|GLIBC|OPENSSL|COVERAGE)_.*|LANG|TZ")
