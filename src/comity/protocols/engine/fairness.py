@@ -37,6 +37,12 @@ class Request(msgspec.Struct, array_like=True):
     key_hashes: list[int] = []
     sent_ms: int = 0
     """Only tells requests apart, because clocks may differ."""
+    has_won: bool = False
+    """Whether it was written by a commit on those keys."""
+
+
+def _row_of(request: Request) -> Row:
+    return Row(PAUSE_REQUEST, msgspec.msgpack.encode(request), ANY)
 
 
 class _Losses(NamedTuple):
@@ -80,10 +86,7 @@ class Fairness:
         if pause_ms < MIN_PAUSE_MS or 0 <= now_ms - self._sent.sent_ms < self._sent.pause_ms // 2:
             return None
         self._sent, self._renewals = Request(pause_ms, list(starved), now_ms), MAX_RENEWALS
-        return self._row()
-
-    def _row(self) -> Row:
-        return Row(PAUSE_REQUEST, msgspec.msgpack.encode(self._sent), ANY)
+        return _row_of(self._sent)
 
     def added_to(self, commit: Commit, keys: Collection[bytes], has_read: bool) -> Commit:
         """Return a commit that renews this node's request, if it still uses the keys without a break. Unless
@@ -95,15 +98,16 @@ class Fairness:
         if not self._renewals or set(map(crc32, keys)).isdisjoint(sent.key_hashes):
             return commit
         if not self._losses.keys().isdisjoint(keys) and self._renewals == MAX_RENEWALS:
-            return commit  # A single write needs only one pause.
+            # A single write needs no further pause.
+            return commit._replace(rows=[*commit.rows, _row_of(Request(has_won=True))])
         now_ms = self._wall_ms()
         if not 0 <= (interval_ms := now_ms - sent.sent_ms) <= 2 * sent.pause_ms:
             self._renewals = 0
             return commit
         self._renewals -= 1
         pause_ms = min((sent.pause_ms + COMMITS_BETWEEN_PAUSES * interval_ms) // 2, MAX_PAUSE_MS)
-        self._sent = Request(min(pause_ms, sent.pause_ms), sent.key_hashes, now_ms)
-        return commit._replace(rows=[*commit.rows, self._row()])
+        self._sent = Request(min(pause_ms, sent.pause_ms), sent.key_hashes, now_ms, has_won=True)
+        return commit._replace(rows=[*commit.rows, _row_of(self._sent)])
 
     def on_stored(self, commit: Commit, version: int) -> None:
         """Note the version that a commit has given to its rows."""
@@ -121,6 +125,8 @@ class Fairness:
             if (request := msgspec.msgpack.decode(row.value, type=Request)) != self._sent:
                 self._asked_keys, self._asked_at_ms = set(request.key_hashes), self._wall_ms()
                 self._asked_pause_ms = min(request.pause_ms, MAX_PAUSE_MS)
+                if request.has_won:  # Nodes that take turns anyway need no pause.
+                    self._commits = 0
 
     def on_won(self, keys: Collection[bytes]) -> None:
         """Count a commit."""

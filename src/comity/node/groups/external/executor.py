@@ -171,7 +171,7 @@ class BackendExecutor:
                 run.replies.append(reply)
                 if draft.has_written:
                     run.writers.append(command)
-                elif reply == CHANGED:
+                elif reply == CHANGED and not command.conflicts:  # Otherwise it has been counted.
                     run.outdated.append(command)
                 if not (draft.is_changed or snapshot.is_predicted):
                     run.settled = len(run.replies)
