@@ -9,10 +9,10 @@ from contextlib import ExitStack, closing
 
 import pytest
 import redis
-from tests.support.job_queues import PATIENCE_S, JobQueues
+from tests.support.job_queues import PATIENCE_S, JobQueues, gateway_to
 from tests.support.waiting import until
 
-from comity.chaos.cluster import Cluster, Node, serve_command
+from comity.chaos.cluster import Cluster, Node
 from comity.chaos.network import Loopback
 
 MEMBERS = 5
@@ -28,13 +28,11 @@ def cluster(tmp_path):
 
 @pytest.fixture
 def gateway(cluster):
-    endpoint, data = cluster.network.endpoint(MEMBERS + 1), cluster.directory / "gateway"
-    command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
-    node = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
+    node = gateway_to(cluster)
     with ExitStack() as stack:
         stack.callback(node.kill)
         node.start()
-        client = stack.enter_context(redis.Redis(port=endpoint.redis_port, db=1))
+        client = stack.enter_context(redis.Redis(port=node.endpoint.redis_port, db=1))
         until("database 1", lambda: client.set("ready", 1), PATIENCE_S, retry_on=redis.RedisError)
         yield node
 
@@ -42,7 +40,7 @@ def gateway(cluster):
 @pytest.fixture
 def queues(gateway, tmp_path):
     url = f"redis://{gateway.endpoint.redis_address}/1"
-    with closing(JobQueues(tmp_path, LIBRARIES, url, [url])) as queues:
+    with closing(JobQueues(tmp_path, LIBRARIES, [url], [url])) as queues:
         yield queues
 
 
@@ -65,7 +63,7 @@ def test_each_job_runs_once_and_no_library_sees_an_error(queues, cluster, gatewa
     def bring_back(node):
         node.resume()
         node.start()
-        cluster.wait_ready(PATIENCE_S)
+        queues.wait_healthy(cluster.nodes)
         queues.run_more(jobs)
 
     queues.start_producers()
@@ -97,7 +95,7 @@ def test_each_job_runs_once_and_no_library_sees_an_error(queues, cluster, gatewa
         node.pause()
     time.sleep(outage_s)
     cluster.restore_paused()
-    cluster.wait_ready(PATIENCE_S)
+    queues.wait_healthy(cluster.nodes)
     queues.start_producers()
     queues.run_more(jobs)
     queues.drain()

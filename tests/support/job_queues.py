@@ -9,13 +9,18 @@ import pytest
 from tests.support.frameworks import INSTALLED, PROGRAMS, install_once
 from tests.support.waiting import until
 
+from comity.chaos.cluster import Node, serve_command
 from comity.ops.processes import ServerProcess
 
 COMPLAINT = re.compile(r"Traceback|Error|ERROR|CRITICAL|WARNING|Could not connect")
 PATIENCE_S = 120
 PYTHON_LIBRARIES = {
-    "celery": ("steady_jobs", "celery[redis]", "celery -A steady_jobs worker -n worker{number}"),
-    "rq": ("steady_jobs", "celery[redis]", "rq.cli worker -u {url}"),
+    "celery": (
+        "steady_celery",
+        "celery[redis] --no-compile",
+        "celery -A steady_celery worker -n worker{number}",
+    ),
+    "rq": ("steady_rq", "", "rq.cli worker -c steady_rq"),
     "dramatiq": ("steady_other_jobs", "dramatiq huey", "dramatiq steady_other_jobs"),
     "huey": ("steady_other_jobs", "dramatiq huey", "huey.bin.huey_consumer steady_other_jobs.huey"),
     "django": ("steady_cache", "django --no-compile", ""),
@@ -26,6 +31,8 @@ PYTHON_LIBRARIES = {
 def python_path(library):
     """Install what a library's program needs, and return its PYTHONPATH."""
     module, requirements, _ = PYTHON_LIBRARIES[library]
+    if not requirements:
+        return str(PROGRAMS)
     folder = INSTALLED / module
     pip = (sys.executable, "-m", "pip", "install", "--quiet", "--target", folder)
     install_once(folder, *pip, *requirements.split())
@@ -40,20 +47,27 @@ def bullmq_folder():
     return folder
 
 
-class JobQueues:
-    """For each library, a producer, and a worker for each of `worker_urls`. See `steady_flow.py`."""
+def gateway_to(cluster):
+    """Return a gateway that has not been started. The cluster's network needs a spare endpoint for it."""
+    endpoint, data = cluster.network.endpoint(len(cluster.nodes) + 1), cluster.directory / "gateway"
+    command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
+    return Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
 
-    def __init__(self, directory, libraries, producer_url, worker_urls, backlog=0):
-        self.directory, self.libraries, self.backlog = directory, libraries, backlog
+
+class JobQueues:
+    """For each library, a producer or a worker for each of the URLs. See `steady_flow.py`."""
+
+    def __init__(self, directory, libraries, producer_urls, worker_urls, backlog=0, job_s=0):
+        self.directory, self.libraries, self.backlog, self.job_s = directory, libraries, backlog, job_s
         self.workers, self.producers = [], []
         for library in libraries:
             (directory / f"{library}.sent").touch()
             (directory / f"{library}.ran").touch()
-            self._add(library, producer_url, worker_urls)
+            self._add(library, producer_urls, worker_urls)
         for worker in self.workers:
             worker.start()
 
-    def _add(self, library, producer_url, worker_urls):
+    def _add(self, library, producer_urls, worker_urls):
         if library == "bullmq":
             # Tests that run side by side must not write the same file.
             (self.directory / "node_modules").symlink_to(bullmq_folder() / "node_modules")
@@ -63,13 +77,15 @@ class JobQueues:
             module, _, words = PYTHON_LIBRARIES[library]
             producer = [sys.executable, "-c", f"import {module}; {module}.produce('{library}')"]
             worker = words and [sys.executable, "-m", *words.split()]
-        self.producers.append(self.process(library, "producer", producer_url, producer))
+        for number, url in enumerate(producer_urls):
+            self.producers.append(self.process(library, f"producer{number}", url, producer))
         for number, url in enumerate(worker_urls if worker else ()):
-            command = [str(word).format(url=url, number=number) for word in worker]
+            command = [str(word).format(number=number) for word in worker]
             self.workers.append(self.process(library, f"worker{number}", url, command))
 
     def process(self, library, role, url, command):
-        name, environment = f"{library}-{role}", {"REDIS_URL": url, "BACKLOG": str(self.backlog)}
+        name = f"{library}-{role}"
+        environment = {"NAME": name, "REDIS_URL": url, "BACKLOG": str(self.backlog), "JOB_S": str(self.job_s)}
         if library in PYTHON_LIBRARIES:
             environment["PYTHONPATH"] = python_path(library)
         log = self.directory / f"{name}.log"
@@ -79,37 +95,63 @@ class JobQueues:
         files = {library: self.directory / f"{library}.{state}" for library in self.libraries}
         return Counter((library, job) for library, file in files.items() for job in file.read_text().split())
 
+    def check_worker(self, worker):
+        worker.expect_running()
+
     def wait(self, what, condition):
         def holds():
             for worker in self.workers:
-                worker.expect_running()
+                self.check_worker(worker)
             for producer in self.producers:
                 assert not producer.exit_code, producer.tail()
             return condition()
 
         try:
-            until(what, holds, PATIENCE_S, pause_s=0.2)
+            return until(what, holds, PATIENCE_S, pause_s=0.2)
         except AssertionError as error:
             error.add_note(f"not run: {list(self.jobs('sent') - self.jobs('ran'))}\n{self.complaints()}")
             raise
 
+    def wait_healthy(self, nodes):
+        for node in nodes:
+            self.wait(f"{node.name} is healthy", lambda node=node: node.expect_running() or node.healthy())
+
+    def _pause_only(self, libraries):
+        for library in self.libraries:
+            file = self.directory / f"{library}.pause"
+            if library in libraries:
+                file.touch()
+            else:
+                file.unlink(missing_ok=True)
+
     def start_producers(self):
-        (self.directory / "stop").unlink(missing_ok=True)
+        self._pause_only(())
         for producer in self.producers:
             producer.start()
 
     def run_more(self, count):
+        """A library that is done waits for the others, to save CPU time. On return, all are sending again."""
         before = self.jobs("ran")
 
         def have_run():
             new = Counter(library for library, _ in self.jobs("ran") - before)
-            return all(new[library] >= count for library in self.libraries)
+            self._pause_only(done := [library for library in self.libraries if new[library] >= count])
+            return len(done) == len(self.libraries)
 
         self.wait(f"{count} more jobs of each library", have_run)
+        sent = self.jobs("sent")
+        self._pause_only(())
+        self.wait("new jobs", lambda: {each for each, _ in self.jobs("sent") - sent} == set(self.libraries))
+
+    def pause_producers(self):
+        confirmations = [self.directory / f"{each.name}.paused" for each in self.producers]
+        for file in confirmations:
+            file.unlink(missing_ok=True)
+        self._pause_only(self.libraries)
+        self.wait("the producers pause", lambda: all(file.exists() for file in confirmations))
 
     def drain(self):
-        (self.directory / "stop").touch()
-        self.wait("the producers end", lambda: all(each.exit_code == 0 for each in self.producers))
+        self.pause_producers()
         self.wait("every job has run", lambda: self.jobs("ran") >= self.jobs("sent"))
 
     def complaints(self):

@@ -1,4 +1,4 @@
-"""A steady flow of writes to Django's cache, which is used like `steady_jobs.py`.
+"""A steady flow of writes to Django's cache, which is used like `steady_celery.py`.
 
 A job writes three keys and a counter. It needs no worker.
 """

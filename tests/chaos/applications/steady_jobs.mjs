@@ -4,9 +4,12 @@ import { appendFileSync, existsSync, readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "bullmq";
 
-const connection = { url: process.env.REDIS_URL };
+const url = process.env.REDIS_URL;
+const sentinels = [...url.matchAll(/sentinel:\/\/([^:]+):(\d+)/g)].map(([, host, port]) => ({ host, port: Number(port) }));
+const connection = sentinels.length ? { sentinels, name: "mymaster" } : { url };
 const backlog = Number(process.env.BACKLOG);
-const [jobMs, pauseMs] = backlog ? [100, 50] : [0, 300];
+const jobMs = 1000 * process.env.JOB_S;
+const pauseMs = backlog ? 50 : 300;
 const report = (...details) => console.error("ERROR", ...details);
 const count = (name) => readFileSync(name, "utf8").split("\n").length;
 
@@ -20,8 +23,13 @@ if (process.argv[2] === "work") {
   for (const event of ["error", "failed", "stalled"]) worker.on(event, report);
 } else {
   const queue = new Queue("steady", { connection }).on("error", report);
-  while (!existsSync("stop")) {
-    if (count("bullmq.sent") - count("bullmq.ran") > Math.max(1, backlog)) {
+  while (true) {
+    while (existsSync("bullmq.pause")) {
+      appendFileSync(`${process.env.NAME}.paused`, "");
+      await sleep(100);
+    }
+    const waiting = count("bullmq.sent") - count("bullmq.ran");
+    if (waiting > Math.max(1, backlog) && !existsSync(`${process.env.NAME}.unlimited`)) {
       await sleep(50);
       continue;
     }
@@ -35,5 +43,4 @@ if (process.argv[2] === "work") {
     }
     await sleep(pauseMs);
   }
-  await queue.close();
 }

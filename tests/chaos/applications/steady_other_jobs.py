@@ -1,4 +1,4 @@
-"""A steady flow of Dramatiq or Huey jobs, which is used like `steady_jobs.py`."""
+"""A steady flow of Dramatiq or Huey jobs, which is used like `steady_celery.py`."""
 
 from functools import partial
 

@@ -104,7 +104,7 @@ def test_no_acknowledged_job_or_cache_write_is_lost(
     """Without `comity-outage wait`, workers exit if PostgreSQL is away for 5 s, as on a busy machine."""
     cluster.change("CONFIG", "SET", "comity-outage", outage)
     node, worker_urls = cluster.node(1), urls[1 : 1 + worker_nodes]
-    with closing(JobQueues(tmp_path, libraries, urls[0], worker_urls, BACKLOG)) as queues:
+    with closing(JobQueues(tmp_path, libraries, urls[:1], worker_urls, BACKLOG, job_s=0.1)) as queues:
         queues.start_producers()
         queues.run_more(3)
         for shutdown, down_s in rounds:
