@@ -13,7 +13,7 @@ from typing import Any
 from tests.support.replies import INCOMPLETE, ReplyParser
 from tests.support.waiting import until
 
-from comity.chaos.cluster import ENTRY_POINT, Cluster, Node, change, settle
+from comity.chaos.cluster import ENTRY_POINT, Cluster, Node, change, connect, settle
 from comity.chaos.network import Endpoint
 from comity.chaos.ports import free_ports
 from comity.ops.login import Login
@@ -236,3 +236,19 @@ def running_node(directory: Path, **flags: Any) -> Iterator[NodeProcess]:
         yield node
     finally:
         node.kill()
+
+
+class DisposableProcess(ServerProcess):
+    """A `comity serve --backend` process in an empty directory, `home`."""
+
+    def __init__(self, directory, backend, *flags):
+        self.port, self.admin_port = free_ports(2)
+        self.url, self.home = f"redis://127.0.0.1:{self.port}", directory / str(self.port)
+        self.home.mkdir()
+        command = [sys.executable, "-m", "comity", "serve", "--backend", backend, *map(str, flags)]
+        command += ["--redis", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{self.admin_port}"]
+        super().__init__("serve", command, self.home.with_suffix(".log"), self.home)
+        self.client = connect("127.0.0.1", self.port, TIMEOUT_S)
+
+    def wait_for(self, text):
+        until(text, lambda: text in self.log.read_text() or self.expect_running(), TIMEOUT_S)

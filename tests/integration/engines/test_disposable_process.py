@@ -2,7 +2,6 @@
 
 import socket
 import subprocess
-import sys
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -12,36 +11,22 @@ import pytest
 import redis
 from tests.support.cli_output import output_of
 from tests.support.job_queues import PATIENCE_S, JobQueues
+from tests.support.real_nodes import DisposableProcess
 from tests.support.waiting import until
 
 import comity
-from comity.chaos.cluster import Cluster, connect
+from comity.chaos.cluster import Cluster
 from comity.chaos.ports import free_ports
 from comity.chaos.targets.postgresql import PostgreSQL, find_bin_directory
 from comity.client.leases import Lease
 from comity.node.dispatch.disposable import REJECTED
-from comity.ops.processes import ServerProcess
 from comity.store.command_table import TABLE, find_subcommand
-
-
-class Process(ServerProcess):
-    def __init__(self, directory, backend, *flags):
-        self.port, self.admin_port = free_ports(2)
-        self.url, self.home = f"redis://127.0.0.1:{self.port}", directory / str(self.port)
-        self.home.mkdir()
-        command = [sys.executable, "-m", "comity", "serve", "--backend", backend, *map(str, flags)]
-        command += ["--redis", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{self.admin_port}"]
-        super().__init__("serve", command, self.home.with_suffix(".log"), self.home)
-        self.client = connect("127.0.0.1", self.port, PATIENCE_S)
-
-    def wait_for(self, text):
-        until(text, lambda: text in self.log.read_text() or self.expect_running(), PATIENCE_S)
 
 
 @contextmanager
 def serving(directory, backend, *flags, awaited="ready node"):
     """Run a process, end it with SIGKILL, and check that it has left no file."""
-    process = Process(directory, backend, *flags)
+    process = DisposableProcess(directory, backend, *flags)
     process.start()
     try:
         process.wait_for(awaited)
@@ -209,5 +194,5 @@ def test_cluster_that_attaches_the_rows_fences_the_process_and_its_replacement(p
         with cluster.node(1).client() as client:
             client.select(1)
             assert client.get("key") == b"kept"
-    with serving(tmp_path, url, awaited="cannot use the backend"):
+    with serving(tmp_path, url, awaited="a cluster has attached"):
         pass

@@ -2,9 +2,9 @@
 
 import pytest
 
+from comity.keyspaces.backends.shared import space_name
 from comity.server.backend_config import REJECTED_SETTINGS
 from comity.server.config import ServerConfig, load
-from comity.server.disposable import space_name
 from comity.server.errors import SettingsError
 
 URL = "postgresql://app@localhost/shop"
