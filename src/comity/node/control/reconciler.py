@@ -67,8 +67,8 @@ FULL_CHECK_INTERVAL_NS = 5000 * MILLISECOND_NS
 """How often all locally led groups are compared with their views, even without a catalogue change."""
 READ_RETRY_NS = 100 * MILLISECOND_NS
 CATALOGUE_WAIT_NS = 20 * READ_RETRY_NS
-"""Once a starting node knows a leader, it serves some keys. Commands on the others then wait this long for
-the catalogue, which allows for one lost read.
+"""Commands wait this long for the catalogue after a node starts, and once it knows a leader. That allows
+for one lost read. Clients resend commands as soon as the node is back, and some do not retry after LOADING.
 """
 STABLE_PEER_NS = 10_000 * MILLISECOND_NS
 """A peer must have been connected for this long before leadership is transferred to it."""
@@ -161,9 +161,14 @@ class CatalogueReconciler:
             # Users are stored in the catalogue, and this node has none.
             self.access.set_users({b"default": b"off"})
             return
+        self._hold_commands(True)
         self.adopt_catalogue()
         self.stored.start()
         self._request_read_index()
+
+    def _hold_commands(self, expects_catalogue: bool) -> None:
+        waits = expects_catalogue and self.config.minds_waiting_clients
+        self.admission.catalogue_due_ns = self.context.now_ns + CATALOGUE_WAIT_NS if waits else 0
 
     def _request_read_index(self) -> None:
         """Request a read index from the metadata group. The node is ready once it has applied that index."""
@@ -204,8 +209,7 @@ class CatalogueReconciler:
             self._update_routing(self.metadata.catalogue.keyspaces.values())
         if not self.metadata.ready and (leader := self.router.default.leader) != self._startup_leader:
             self._startup_leader = leader
-            waits = leader and self.config.minds_waiting_clients
-            self.admission.catalogue_due_ns = self.context.now_ns + CATALOGUE_WAIT_NS if waits else 0
+            self._hold_commands(bool(leader))
         if not self.metadata.ready and self.stored.stop_waiting_if_due():
             self.context.log_event("serving from the stored catalogue", version=self.metadata.version)
             self._update_routing(self.metadata.catalogue.keyspaces.values())

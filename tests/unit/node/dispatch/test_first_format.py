@@ -62,3 +62,23 @@ def test_restarted_node_that_has_served_one_key_serves_all(command, monkeypatch)
         assert client("GET k") is None
     assert not cluster.hosts[3].router.ready
     assert not isinstance(client(command), str)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["INCR jobs:done", "EVAL return(redis.call('INCR',KEYS[1])) 1 jobs:done"])
+@pytest.mark.parametrize("finds_leader", [True, False])
+def test_command_resent_to_a_restarted_node_waits_briefly_for_a_leader(command, finds_leader):
+    """BullMQ does not repeat a completion that gets LOADING, so the job would run again."""
+    cluster = started()
+    cluster.kill(3)
+    cluster.elect()
+    cluster.cut = {(1, 3), (2, 3)}
+    cluster.start(3)
+    cluster.run(10)
+    client = Client(cluster, 3)
+    client.send(command)
+    cluster.run(300)
+    if finds_leader:
+        cluster.cut = set()
+    (reply,) = client.receive(within_ms=3000)
+    assert reply == 1 if finds_leader else reply.startswith("LOADING")

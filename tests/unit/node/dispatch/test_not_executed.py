@@ -7,10 +7,12 @@ from msgspec.structs import replace
 from tests.support.memory_client import OK, Client, started
 
 from comity.formats.versions import FIRST, WITH_TICKETS, Formats
+from comity.node.control.reconciler import CATALOGUE_WAIT_NS
 from comity.node.groups.log.writes import WritePipeline
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, OVERLOADED
+from comity.units import MILLISECOND_NS
 
 DEADLINE_MS = 7000
 
@@ -124,7 +126,7 @@ def test_starting_node_executes_no_write_behind_one_that_got_loading(first, rest
     cluster.elect()
     cluster.cut = {(1, 3), (2, 3)}
     cluster.start(3)
-    cluster.run(10)
+    cluster.run(CATALOGUE_WAIT_NS // MILLISECOND_NS + 10)
     client = Client(cluster, 3)
     client.send(first, *rest, "PING")
     cluster.cut = set()
