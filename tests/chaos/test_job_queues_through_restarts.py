@@ -23,7 +23,7 @@ JOB_S = 0.01
 
 
 class SupervisedQueues(JobQueues):
-    """Restarts a worker that exits, as systemd would, so that the test can go on and count the exits."""
+    """Restarts a worker that exits, as systemd would, so that the test can count the exits."""
 
     def check_worker(self, worker):
         worker.start()
