@@ -6,10 +6,17 @@ from collections.abc import Collection
 
 from comity.store.command import Command
 
+KEYSPACE_WRITES = (b"DROP", b"ATTACH")
+"""The subcommands of KEYSPACE that remove or replace all keys of a keyspace."""
 _ALL_DATABASE_COMMANDS = frozenset({b"FLUSHALL", b"COMITY.BACKUP", b"SYNC", b"PSYNC"})
 _INDEX_ARGUMENTS = {b"SELECT": slice(1, 2), b"SWAPDB": slice(1, 3), b"MOVE": slice(2, 3)}
 """The arguments of each command that are database numbers."""
 _MAX_INDEX_DIGITS = 10
+
+
+def writes_keyspace(command: Command, args: list[bytes]) -> bool:
+    """Return whether a call is one of `KEYSPACE_WRITES`."""
+    return command.name == b"KEYSPACE" and len(args) > 2 and args[1].upper() in KEYSPACE_WRITES
 
 
 def denied_database(
@@ -22,8 +29,7 @@ def denied_database(
         # Any other argument is rejected by the command itself.
         if word.isdigit() and len(word) <= _MAX_INDEX_DIGITS and int(word) not in allowed:
             return word
-    drops_keyspace = command.name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP"
-    if command.name in _ALL_DATABASE_COMMANDS or drops_keyspace:
+    if command.name in _ALL_DATABASE_COMMANDS or writes_keyspace(command, args):
         return command.name.lower()
     accesses_keys = command.first_key > 0 or "connection" not in command.flags or command.group == "search"
     if command.name in (b"SELECT", b"SWAPDB") or "pubsub" in command.flags or not accesses_keys:

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from comity.formats.keyspace_names import is_database_keyspace
-from comity.security.databases import denied_database
+from comity.security.databases import denied_database, writes_keyspace
 from comity.security.names import SUBCOMMANDS, name_of
 from comity.security.users import READ_WRITE, READS, WRITES, Selector, User
 from comity.store.command import Command
@@ -119,7 +119,7 @@ class _CompiledSelector:
         name = command.name
         if name in _ALL_KEY_COMMANDS and not self.allows_all_keys(_ALL_KEY_COMMANDS[name]):
             return Denial(KEY, b"*")
-        if name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP":
+        if writes_keyspace(command, args):
             dropped = b"*" if is_database_keyspace(args[2].decode("latin-1")) else args[2] + b":*"
             return None if self._covers_pattern(dropped, WRITES) else Denial(KEY, dropped)
         if name == b"COMITY.CHANGES" and not self._covers_pattern(_feed_pattern(args), READS):

@@ -15,11 +15,20 @@ from contextlib import closing
 from msgspec.structs import replace
 
 from comity.keyspaces import catalogue
+from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import Description
 from comity.keyspaces.backends.shared import catalogue_of, open_spaces
 from comity.node import HostConfig
 from comity.node.runtime.dynamic_config import SETTINGS
-from comity.protocols.engine.contract import VALUES, EngineError, Rejected, Space, TakenOver, end_of
+from comity.protocols.engine.contract import (
+    VALUES,
+    EngineError,
+    Rejected,
+    Space,
+    TakenOver,
+    end_of,
+    is_attachable,
+)
 from comity.protocols.plugins import with_outside
 from comity.server.config import ServerConfig
 from comity.server.datadir import identity_of
@@ -44,7 +53,7 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
     deadline_s, reported = time.monotonic() + START_TIMEOUT_S, ""
     while True:
         try:
-            spaces, has_keys = await asyncio.to_thread(_open_spaces, settings)
+            spaces, has_keys, is_beside_keys = await asyncio.to_thread(_open_spaces, settings)
             break
         except TakenOver as error:
             raise StartError(
@@ -58,15 +67,23 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
                 log("waiting for the backend", reason=reported)
         await asyncio.sleep(RETRY_S)
     log("backend opened", url=settings.backend, cluster=settings.cluster, has_keys=has_keys)
+    if is_beside_keys:
+        log(
+            "backend has other keys",
+            reason=f"the databases of {settings.cluster!r} are empty, but the backend has other keys",
+            remedy="if you expected keys, compare --cluster with the list of `comity keyspace stored`",
+        )
     if settings.secrets and not settings.audit:
         log("no audit log", remedy="pass --audit with a directory that outlives this process, or with none")
     first = catalogue_of(spaces, settings.backend, settings.node, with_outside(())[0])
     return replace(config, backend_catalogue=catalogue.encode(replace(first, settings=settings.set)))
 
 
-def _open_spaces(settings: ServerConfig) -> tuple[dict[str, Description], bool]:
-    """Return the result of `open_spaces`, and whether any database has keys."""
+def _open_spaces(settings: ServerConfig) -> tuple[dict[str, Description], bool, bool]:
+    """Return the result of `open_spaces`, whether any database has keys, and whether only other rows do."""
     count = int(settings.set.get("databases", SETTINGS["databases"].default))
     with closing(connect(settings.backend)) as engine:
         spaces = open_spaces(engine, settings.cluster, count)
-        return spaces, any(engine.scan(Space(name, 0), VALUES, end_of(VALUES), 1) for name in spaces)
+        if any(engine.scan(Space(name, 0), VALUES, end_of(VALUES), 1) for name in spaces):
+            return spaces, True, False
+        return spaces, False, is_attachable(engine) and any(each.has_keys for each in survey(engine))

@@ -161,12 +161,14 @@ def test_no_write_is_acknowledged_without_the_backend(postgresql, pair, tmp_path
         assert not write()
         postgresql.primary.start()
         assert until("the first write", write, PATIENCE_S, pause_s=0.002) == 1
+        assert "backend has other keys" in process.log.read_text()
         postgresql.primary.kill()
         assert not write()
     postgresql.primary.start()
     postgresql.wait_ready()
     with serving(*words) as replacement:
         assert replacement.client.get("early") == b"1"
+        assert "backend has other keys" not in replacement.log.read_text()
 
 
 def test_users_and_tls_come_from_the_secrets(postgresql, tmp_path, monkeypatch):

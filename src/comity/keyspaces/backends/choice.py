@@ -17,8 +17,8 @@ NEEDS_FORCE = {
     RETIRED: "were dropped or have moved elsewhere, and may be stale",
     DAMAGED: "have a description that cannot be read",
 }
-TELLING_SLOTS = 24
-"""If this many slots of a sample all lie within half of a shard's range, the range is too wide."""
+UNLIKELY = 1e-4
+"""A shard's range is too wide if the chance that a sample spans so little of it is below this."""
 
 
 class Request(NamedTuple):
@@ -29,6 +29,11 @@ class Request(NamedTuple):
     ids: Sequence[str] = ()
     """Nothing, the ID of a dataset, or that of each shard with an optional ":" and its first slot."""
     force: bool = False
+
+    @property
+    def redefined(self) -> list[str]:
+        """The shards whose stored name and slots do not count, so that a mistaken choice can be corrected."""
+        return [each.partition(":")[0] for each in self.ids if self.force and ":" in each]
 
 
 class Choice(NamedTuple):
@@ -84,6 +89,8 @@ def _find_by_name(datasets: Sequence[Dataset], request: Request) -> str:
     """
     name = request.keyspace
     found = [each for each in datasets if each.belongs_to(name, request.database)]
+    # A disposable process creates all its databases, and cannot start once any of them is attached.
+    found = [each for each in found if each.has_keys or not each.is_shared]
     with_keys = [each for each in found if each.has_keys]
     if not with_keys and any(each.has_keys and not each.shards[0].description for each in datasets):
         raise KeyspaceError(
@@ -134,5 +141,9 @@ def _fits(shard: Namespace, slots: tuple[int, int], force: bool) -> bool:
     if shard.description is not None:
         return shard.description.slots == slots
     (first, last), seen = slots, set(map(slot_of, shard.keys))
-    is_too_wide = len(seen) >= TELLING_SLOTS and 2 * (max(seen) - min(seen)) <= last - first
-    return all(first <= slot <= last for slot in seen) and (force or not is_too_wide)
+    if not all(first <= slot <= last for slot in seen):
+        return False
+    if force or not seen:
+        return True
+    share = (max(seen) - min(seen) + 1) / (last - first + 1)
+    return len(seen) * share ** (len(seen) - 1) >= UNLIKELY

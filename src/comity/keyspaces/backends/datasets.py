@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -10,7 +10,7 @@ from comity.formats.keyspace_names import key_prefix
 from comity.keyspaces.backends.descriptions import COPYING, LIVE, RETIRED, Description, decode
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.databases import database_of
-from comity.placement import SLOTS
+from comity.placement import SLOTS, slot_of
 from comity.protocols.engine.contract import (
     DESCRIPTION,
     ERASED,
@@ -42,6 +42,8 @@ class Namespace(NamedTuple):
     description: Description | None
     keys: list[bytes]
     """Some keys, unless there are none."""
+    disregarded: Description | None = None
+    """The stored description, if the operator is correcting it. `description` is then None."""
 
 
 class Dataset(NamedTuple):
@@ -58,6 +60,12 @@ class Dataset(NamedTuple):
     def has_keys(self) -> bool:
         """Whether any shard has a key, which may have expired."""
         return any(shard.keys for shard in self.shards)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the rows are a database of disposable processes."""
+        found = self.shards[0].description
+        return found is not None and found.origin.is_shared
 
     def belongs_to(self, keyspace: str, database: int) -> bool:
         """Return whether the rows are of a named keyspace with this name, or else of this database."""
@@ -85,8 +93,11 @@ class Dataset(NamedTuple):
         }
 
 
-def survey(engine: Engine) -> list[Dataset]:
-    """Return a backend's datasets. It blocks, writes nothing, and raises `EngineError`."""
+def survey(engine: Engine, redefined: Collection[str] = ()) -> list[Dataset]:
+    """Return a backend's datasets. It blocks, writes nothing, and raises `EngineError`.
+
+    A dataset counts as undescribed if all its namespaces are among `redefined`. All its keys are then read.
+    """
     described: dict[str, list[tuple[Description, Namespace]]] = {}
     others = []
     for name, fence in sorted(attachable(engine).list_spaces().items()):
@@ -96,6 +107,9 @@ def survey(engine: Engine) -> list[Dataset]:
                 others.append(Dataset(name, UNDESCRIBED if found.row.value is None else DAMAGED, [found]))
             else:
                 described.setdefault(found.description.origin.dataset, []).append((found.description, found))
+    for name, members in list(described.items()):
+        if all(each.name in redefined for _, each in members):
+            others += [_as_undescribed(engine, each) for _, each in described.pop(name)]
     return [*(_assemble(name, members) for name, members in described.items()), *others]
 
 
@@ -110,6 +124,18 @@ def _read_namespace(engine: Engine, name: str, fence: int) -> Namespace:
         keys += [each.place[PLACE_BYTES:] for each in rows]
         start = rows[-1].place + b"\0"
     return Namespace(name, fence, row, description, keys)
+
+
+def _as_undescribed(engine: Engine, found: Namespace) -> Dataset:
+    """Sample the first and last keys by name and by slot. A prefix or range that fits those fits all."""
+    space, start = Space(found.name, ERASED - 1), VALUES
+    keys: list[bytes] = []
+    while rows := engine.scan(space, start, end_of(VALUES), engine.abilities.keys_at_once):
+        keys += [each.place[PLACE_BYTES:] for each in rows]
+        keys = [min(keys), max(keys), min(keys, key=slot_of), max(keys, key=slot_of)]
+        start = rows[-1].place + b"\0"
+    shard = found._replace(description=None, keys=keys, disregarded=found.description)
+    return Dataset(found.name, UNDESCRIBED, [shard])
 
 
 def _assemble(name: str, members: list[tuple[Description, Namespace]]) -> Dataset:

@@ -44,12 +44,16 @@ def plan(choice: Choice, request: Request, cluster: str, cluster_format: int, wa
 
     The generation follows the clock if it can, so that it also exceeds those that a restore has undone.
     """
-    stored = [each.description for each in choice.namespaces if each.description]
+    stored = [found for each in choice.namespaces if (found := each.description or each.disregarded)]
     for description in stored:
         check_format(description, cluster_format)
     used = [*(generation_of(each.fence) for each in choice.namespaces), *(each.generation for each in stored)]
     generation = max(FIRST_GENERATION, wall_ms // 1000, max(used) + 1)
-    first_origin = Origin(dataset=choice.dataset, batch=choice.dataset)
+    dataset, first_shard = choice.dataset, choice.namespaces[0]
+    if stored and not any(each.description for each in choice.namespaces):
+        # After an interruption, the corrected and the mistaken descriptions must not form one dataset.
+        dataset = f"{first_shard.name}-{generation}"
+    first_origin = Origin(dataset=dataset, batch=dataset)
     shards = {
         shard.name: Description(
             format=cluster_format,
@@ -74,8 +78,9 @@ def take_over(engine: Engine, choice: Choice, takeover: Takeover) -> None:
     # A migration may have cut over before the fence. None can complete a copy from now on.
     some = next(iter(takeover.shards.values()))
     ids = [f"{shard.name}:{first}" for (first, _), shard in choice.shards.items()]
+    redefined = [each.name for each in choice.namespaces if each.disregarded]
     try:
-        again = choose(survey(engine), Request(some.keyspace, some.database, ids, force=True))
+        again = choose(survey(engine, redefined), Request(some.keyspace, some.database, ids, force=True))
     except KeyspaceError:
         raise Unavailable(CONTENDED) from None
     if [each.name for each in again.namespaces] != [each.name for each in choice.namespaces]:
@@ -130,6 +135,5 @@ def erase_if_empty(engine: Engine, claims: Sequence[Claim]) -> None:
     if any(engine.scan(claim.latest, VALUES, end_of(VALUES), 1) for claim in claims):
         return
     for claim in claims:
-        attachable(engine).retire(claim.latest)
-        while not engine.erase(claim.name):
+        while attachable(engine).retire(claim.latest) and not engine.erase(claim.name):
             pass

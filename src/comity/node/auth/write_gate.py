@@ -12,6 +12,7 @@ from comity.keyspaces.catalogue import WriteState
 from comity.keyspaces.write_state import OPEN, advanced
 from comity.node.clients.command_info import LOCAL, without_once
 from comity.node.clients.connection import Connection
+from comity.security.databases import KEYSPACE_WRITES
 from comity.store.command_table import find
 
 BLOCKED = (
@@ -22,7 +23,7 @@ FENCED = "READONLY this follower was replaced, or its standby was promoted: noth
 
 _WRITING_SUBCOMMANDS = {
     b"FUNCTION": (b"LOAD", b"DELETE", b"FLUSH", b"RESTORE"),
-    b"KEYSPACE": (b"DROP",),
+    b"KEYSPACE": KEYSPACE_WRITES,
 }
 """The node commands that change data although they lack the flag `write`."""
 

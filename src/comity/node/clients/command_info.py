@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import TypeVar, cast
 
 from comity.formats.versions import FIRST, REQUIRES_FINALIZE
+from comity.security.databases import KEYSPACE_WRITES
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
 from comity.store.commands.objects import NODE_MEMORY_SUBCOMMANDS
@@ -26,7 +27,7 @@ REMOVES = 4
 `comity.node.dispatch.removals`.
 """
 INDEX_CHANGES = ("ft.create", "ft.alter", "ft.dropindex", "ft.aliasadd", "ft.aliasupdate", "ft.aliasdel")
-_WRITING_SUBCOMMANDS = {"function": (b"LOAD", b"DELETE", b"FLUSH", b"RESTORE"), "keyspace": (b"DROP",)}
+_WRITING_SUBCOMMANDS = {"function": (b"LOAD", b"DELETE", b"FLUSH", b"RESTORE"), "keyspace": KEYSPACE_WRITES}
 
 
 def without_once(args: Words) -> Words:

@@ -34,8 +34,6 @@ class Attachment:
     wanted: DesiredState
     create: Edit
     """Starts the creation of the keyspace, which takes any keys with its prefix out of `default`."""
-    denial: Callable[[int], bytes | None]
-    """Returns the error if the client may not access a database."""
     reply: Callable[[bytes], None]
 
     def __post_init__(self) -> None:
@@ -47,7 +45,8 @@ class Attachment:
 
     def start(self) -> None:
         """List the backend's rows, and continue from there."""
-        self.context.call_engine(self.url, survey, self._on_survey, self._refuse)
+        find = partial(survey, redefined=self.request.redefined)
+        self.context.call_engine(self.url, find, self._on_survey, self._refuse)
 
     def _refuse(self, reason: object) -> None:
         self.reply(resp.error(f"ERR nothing was attached: {reason}"))
@@ -66,10 +65,7 @@ class Attachment:
         except (KeyspaceError, Rejected) as error:
             self._refuse(error)
             return
-        found = choice.namespaces[0].description
-        if found is not None and (denial := self.denial(found.database)):
-            self.reply(denial)
-        elif self._has_own_keys(catalogue):
+        if self._has_own_keys(catalogue):
             self.context.call_engine(
                 self.url,
                 lambda engine: takeover.take_over(engine, choice, planned),

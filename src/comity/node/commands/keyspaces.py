@@ -278,8 +278,7 @@ class KeyspaceCommands(Commands):
         request = Request(name, databases.database_of(catalogue, name), ids, "FORCE" in words)
         nodes = self.reconciler.controller.candidate_nodes
         create = creation_edit(self.protocols, voters, nodes, self.metadata.local_migration_worker, spec)
-        denial = partial(self.admission.access.keyspace_rejection, connection, args)
-        attachment = partial(Attachment, self.metadata, nodes, self.cluster, request, wanted, create, denial)
+        attachment = partial(Attachment, self.metadata, nodes, self.cluster, request, wanted, create)
         return self.updates.answer_later(connection, lambda done: attachment(done).start())
 
     def _with_migration(self, catalogue: Catalogue, name: str, after: DesiredState) -> Catalogue:

@@ -2,6 +2,7 @@
 
 import json
 from copy import deepcopy
+from itertools import combinations
 
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
@@ -13,6 +14,8 @@ from comity.keyspaces.backends import takeover
 from comity.keyspaces.backends.choice import Request, choose
 from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import join_shared
+from comity.keyspaces.catalogue import KeyspaceError
+from comity.placement import slot_of
 from comity.protocols.engine.contract import (
     DESCRIPTION,
     Claim,
@@ -267,3 +270,68 @@ def test_shared_rows_are_joined_until_a_cluster_attaches_them(backend):
     assert cluster.ask(f"KEYSPACE ATTACH :db1 URL {URL} ID app.0") == OK
     with pytest.raises(TakenOver):
         join_shared(backend, "app.0", "app", 0, 13)
+
+
+def test_empty_shared_database_is_not_picked_by_name(backend):
+    join_shared(backend, "app.1", "app", 1, 13)
+    assert b"has no rows" in Owner(backend).ask(f"KEYSPACE ATTACH :db1 URL {URL}")
+    assert join_shared(backend, "app.1", "app", 1, 13)
+
+
+@pytest.mark.parametrize(
+    ("restriction", "error"),
+    [
+        ("COMITY.WRITES BLOCK", b"-READONLY"),
+        ("ACL SETUSER default resetkeys ~near:* %R~far:*", b"-NOPERM"),
+        ("ACL SETUSER default db=0", b"-NOPERM"),
+    ],
+)
+def test_whoever_may_not_drop_a_keyspace_may_not_replace_its_keys(backend, restriction, error):
+    cluster = filled(backend)
+    assert cluster.ask(restriction) == OK
+    assert cluster.ask("KEYSPACE DROP far DELETE").startswith(error)
+    assert cluster.ask(ATTACH).startswith(error)
+
+
+def test_empty_rows_are_not_erased_if_another_cluster_attaches_them_meanwhile(backend, monkeypatch):
+    Owner(backend).migrate(f"CREATE far {ENGINE} SHARDS 1")
+    (name,), new = backend.list_spaces(), Owner(backend, 1)
+
+    def retire_late(space):
+        monkeypatch.undo()
+        assert new.ask(ATTACH) == new.ask("SET far:0 1") == OK
+        return backend.retire(space)
+
+    monkeypatch.setattr(backend, "retire", retire_late)
+    takeover.erase_if_empty(backend, [Claim(name)])
+    assert new.ask("INCR far:0") == b":2\r\n"
+
+
+def test_every_incomplete_choice_of_released_shards_is_refused(backend):
+    old = filled(backend, 3, formats=Formats(1, 12))
+    old.pipe(*(f"SET far:more{number} 1" for number in range(200)))
+    found = survey(backend)
+    ids = [each.id for each in found]
+    assert len(choose(found, Request("far", 0, ids)).shards) == 3
+    for some in (*combinations(ids, 1), *combinations(ids, 2)):
+        with pytest.raises(KeyspaceError, match="do not add up"):
+            choose(found, Request("far", 0, some))
+
+
+@pytest.mark.parametrize("name", ["far", ":db1"])
+def test_mistaken_choice_of_released_rows_can_be_corrected(backend, name):
+    filled(backend, 2, formats=Formats(1, 12))
+    low, high = [each.id for each in sorted(survey(backend), key=lambda it: slot_of(it.shards[0].keys[0]))]
+    mistaken = Owner(backend, 1)
+    assert mistaken.ask(f"KEYSPACE ATTACH {name} URL {URL} ID {high}") == OK
+    new, correction = mistaken if name == "far" else Owner(backend, 2), f"{ATTACH} ID {low}:0,{high}:8192"
+    assert b"nothing was attached" in new.ask(correction)
+    database = f"SELECT {int(name != 'far')}"
+    for stray in [key for key in KEYS if slot_of(key.encode()) < 8192]:
+        assert mistaken.pipe(database, f"SET {stray} 2") == OK * 2
+        assert b"do not add up" in new.ask(f"{correction} FORCE")
+        mistaken.pipe(database, f"DEL {stray}")
+    assert new.ask(f"{correction} FORCE") == OK
+    new.run(500)
+    assert new.has_keys()
+    assert [(each.state, len(each.shards)) for each in survey(backend)] == [("live", 2)]
