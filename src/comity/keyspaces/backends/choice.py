@@ -71,13 +71,16 @@ def choose(datasets: Sequence[Dataset], request: Request) -> Choice:
     if len(described) > 1:
         raise KeyspaceError(f"the rows {' and '.join(described)} belong to different keyspaces")
     ranges = _slot_ranges(shards, list(starts.values()))
+    is_certain = starts.keys() <= set(request.redefined)
     if not covers_all_slots(ranges) or not all(
-        _fits(shard, slots, request.force) for shard, slots in zip(shards, ranges, strict=True)
+        _fits(shard, slots, is_certain) for shard, slots in zip(shards, ranges, strict=True)
     ):
         raise KeyspaceError(
             "the slots of these rows do not add up to one keyspace; give the ID of each of its shards, as "
             f"ID:FIRST-SLOT if they differ in size; {SEE_LIST}"
         )
+    if not described and not is_certain:
+        _check_none_omitted(datasets, shards, request)
     owner = next(iter(described.values()), owners[0])
     return Choice(owner.id, dict(sorted(zip(ranges, shards, strict=True))), owner.unused)
 
@@ -111,12 +114,34 @@ def _find_by_name(datasets: Sequence[Dataset], request: Request) -> str:
 def _check_shard(owner: Dataset, shard: Namespace, request: Request) -> None:
     if owner.state in NEEDS_FORCE and not request.force:
         raise KeyspaceError(f"the rows {owner.id} {NEEDS_FORCE[owner.state]}; FORCE attaches them anyway")
+    if shard.is_erasable and not request.force:
+        raise KeyspaceError(
+            f"the rows {owner.id} are of an earlier release, which could still erase them in this backend; "
+            "stop their cluster for good, and then use FORCE"
+        )
     prefix, found = key_prefix(request.keyspace), shard.description
     if found is not None and key_prefix(found.keyspace) != prefix:
         name = repr(found.keyspace) if key_prefix(found.keyspace) else "a database, such as :db1"
         raise KeyspaceError(f"the rows {owner.id} can only be attached as {name}")
     if not all(key.startswith(prefix) for key in shard.keys):
         raise KeyspaceError(f"the rows {owner.id} have keys that do not begin with '{request.keyspace}:'")
+
+
+def _check_none_omitted(datasets: Sequence[Dataset], shards: Sequence[Namespace], request: Request) -> None:
+    """Refuse undescribed shards if the keys of another one would fit between or beside theirs."""
+    prefix, chosen = key_prefix(request.keyspace), [_span(each) for each in shards if each.keys]
+    for other in [each.shards[0] for each in datasets if each.has_keys and not each.shards[0].description]:
+        first, last = _span(other)
+        is_apart = all(last < start or end < first for start, end in chosen)
+        if is_apart and all(key.startswith(prefix) for key in other.keys):
+            raise KeyspaceError(
+                f"the rows {other.name} may be another shard of this keyspace; add their ID, or else use "
+                "FORCE and give each shard as ID:FIRST-SLOT, such as ID:0 for the only one"
+            )
+
+
+def _span(shard: Namespace) -> tuple[int, int]:
+    return min(map(slot_of, shard.keys)), max(map(slot_of, shard.keys))
 
 
 def _slot_ranges(shards: Sequence[Namespace], starts: Sequence[str]) -> list[tuple[int, int]]:
@@ -137,13 +162,13 @@ def _slot_ranges(shards: Sequence[Namespace], starts: Sequence[str]) -> list[tup
     return [(first, min([each for each in firsts if each > first], default=SLOTS) - 1) for first in firsts]
 
 
-def _fits(shard: Namespace, slots: tuple[int, int], force: bool) -> bool:
+def _fits(shard: Namespace, slots: tuple[int, int], is_certain: bool) -> bool:
     if shard.description is not None:
         return shard.description.slots == slots
     (first, last), seen = slots, set(map(slot_of, shard.keys))
     if not all(first <= slot <= last for slot in seen):
         return False
-    if force or not seen:
+    if is_certain or not seen:
         return True
     share = (max(seen) - min(seen) + 1) / (last - first + 1)
     return len(seen) * share ** (len(seen) - 1) >= UNLIKELY

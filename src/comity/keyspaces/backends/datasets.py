@@ -44,6 +44,8 @@ class Namespace(NamedTuple):
     """Some keys, unless there are none."""
     disregarded: Description | None = None
     """The stored description, if the operator is correcting it. `description` is then None."""
+    is_erasable: bool = False
+    """Whether it is of a release that could erase it even after it has been attached."""
 
 
 class Dataset(NamedTuple):
@@ -123,7 +125,8 @@ def _read_namespace(engine: Engine, name: str, fence: int) -> Namespace:
     while len(keys) < wanted and (rows := engine.scan(space, start, end_of(VALUES), wanted - len(keys))):
         keys += [each.place[PLACE_BYTES:] for each in rows]
         start = rows[-1].place + b"\0"
-    return Namespace(name, fence, row, description, keys)
+    is_erasable = row.value is None and not getattr(engine, "has_guard", False)
+    return Namespace(name, fence, row, description, keys, is_erasable=is_erasable)
 
 
 def _as_undescribed(engine: Engine, found: Namespace) -> Dataset:

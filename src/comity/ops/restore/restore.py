@@ -227,6 +227,8 @@ def _cluster_notes(image: Image, request: RestoreRequest, *, encrypted: bool) ->
     """Return the warnings that apply only to a restore of the whole cluster."""
     outcome = "attached with its current data" if request.engines else "not restored; see --engines"
     notes = [f"{name} is in {backend}: {outcome}" for name, backend in image.external_keyspaces.items()]
+    if notes and request.engines:
+        notes.append("the old cluster can still change or erase those keys until `comity keyspace attach`")
     if image.catalogue.users:
         notes.append("users have the passwords that they had at the recovery point")
     elif request.node is not None and request.node.secrets:

@@ -320,7 +320,7 @@ class AttachableEngine(Engine, Protocol):
 
     def guard_fences(self) -> None:
         """If the backend can, make `fence` with `ERASED` fail for spaces with a generation above 0. Releases
-        before format 13 call that in place of `retire`.
+        before format 13 call that in place of `retire`. A driver that can do so sets `has_guard` to True.
         """
 
 

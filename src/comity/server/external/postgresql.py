@@ -183,6 +183,7 @@ class PostgreSQL:
     any counter in the database can go back in a restore or a failover.
     """
 
+    has_guard = True
     abilities = Abilities(
         linearizable_reads=True,
         compare_and_set=True,

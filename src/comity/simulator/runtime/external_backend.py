@@ -56,6 +56,7 @@ class SimulatedEngine:
         transaction_bytes=1 << 20,
         collection_bytes=1 << 22,
     )
+    has_guard = True
     answer_rows = 2
     """The most rows that one read or scan returns."""
 
@@ -85,7 +86,7 @@ class SimulatedEngine:
         return self.fences[space.name] == ERASED
 
     def guard_fences(self) -> None:
-        """Do nothing, like etcd."""
+        """Do nothing, because no earlier release runs in a simulation."""
 
     def _rows(self, space: Space) -> dict[bytes, Row]:
         """Check the fencing epoch of `space`, and return its rows."""

@@ -307,15 +307,27 @@ def test_empty_rows_are_not_erased_if_another_cluster_attaches_them_meanwhile(ba
     assert new.ask("INCR far:0") == b":2\r\n"
 
 
-def test_every_incomplete_choice_of_released_shards_is_refused(backend):
+def test_released_rows_need_force_where_their_cluster_could_still_erase_them(backend):
+    backend.has_guard = False
+    old, new = filled(backend, formats=Formats(1, 12)), Owner(backend, 1)
+    command = f"{ATTACH} ID {survey(backend)[0].id}"
+    assert b"could still erase" in new.ask(command)
+    assert old.has_keys()
+    assert new.ask(f"{command} FORCE") == new.ask(ATTACH) == OK
+
+
+@pytest.mark.parametrize("more_keys", [0, 200])
+def test_every_incomplete_choice_of_released_shards_is_refused(backend, more_keys):
     old = filled(backend, 3, formats=Formats(1, 12))
-    old.pipe(*(f"SET far:more{number} 1" for number in range(200)))
+    old.pipe(*(f"SET far:more{number} 1" for number in range(1 + more_keys)))
     found = survey(backend)
     ids = [each.id for each in found]
     assert len(choose(found, Request("far", 0, ids)).shards) == 3
     for some in (*combinations(ids, 1), *combinations(ids, 2)):
-        with pytest.raises(KeyspaceError, match="do not add up"):
-            choose(found, Request("far", 0, some))
+        # Many keys reveal a gap even if the backend has lost the other shards.
+        listed = [each for each in found if each.id in some or not more_keys]
+        with pytest.raises(KeyspaceError, match=r"do not add up|another shard"):
+            choose(listed, Request("far", 0, some, force=True))
 
 
 @pytest.mark.parametrize("name", ["far", ":db1"])
@@ -323,7 +335,7 @@ def test_mistaken_choice_of_released_rows_can_be_corrected(backend, name):
     filled(backend, 2, formats=Formats(1, 12))
     low, high = [each.id for each in sorted(survey(backend), key=lambda it: slot_of(it.shards[0].keys[0]))]
     mistaken = Owner(backend, 1)
-    assert mistaken.ask(f"KEYSPACE ATTACH {name} URL {URL} ID {high}") == OK
+    assert mistaken.ask(f"KEYSPACE ATTACH {name} URL {URL} ID {high}:0 FORCE") == OK
     new, correction = mistaken if name == "far" else Owner(backend, 2), f"{ATTACH} ID {low}:0,{high}:8192"
     assert b"nothing was attached" in new.ask(correction)
     database = f"SELECT {int(name != 'far')}"
