@@ -15,6 +15,7 @@ from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ANY,
     PROBE,
+    VALUES,
     Abilities,
     Ask,
     Commit,
@@ -30,8 +31,8 @@ from comity.protocols.engine.contract import (
     Unavailable,
     place_of,
 )
-from comity.protocols.engine.execution import Executor, Run, Snapshot
-from comity.protocols.engine.fairness import PAUSE_REQUEST, Fairness
+from comity.protocols.engine.execution import Executor, Run, Snapshot, covers
+from comity.protocols.engine.fairness import EVERY_KEY, PAUSE_REQUEST, Fairness
 from comity.protocols.engine.options import EngineOptions
 from comity.protocols.engine.receipts import OwnReceipt, Receipt, Receipts
 from comity.replica import (
@@ -91,6 +92,11 @@ class Batch:
         """The run whose commit is in flight. Its replies are those of the first `commands`."""
         self.receipt: Receipt | OwnReceipt | None = None
         """The receipt of that commit, if it has one. Batches in flight have it in different `slot`s."""
+
+    def keys_of(self, commands: list[Command]) -> list[bytes]:
+        """Return the keys on which some of the batch's commands can conflict."""
+        keys = [key for command in commands for key in command.keys]
+        return [EVERY_KEY, *keys] if commands and covers(self.snapshot.ranges, VALUES) else keys
 
 
 class EngineCore(KeyedCore):
@@ -288,7 +294,10 @@ class EngineCore(KeyedCore):
             run = self.executor.run(commands, batch.snapshot, abilities, self.marks_changed_keys)
             for command, reply in zip(commands, run.replies[: run.settled], strict=False):
                 self._answer(command, Answered(reply))
-            self._on_lost([each for each in run.outdated if each in commands[: run.settled]])
+            self._on_lost(batch.keys_of([each for each in run.outdated if each in commands[: run.settled]]))
+            if run.resolved and not run.lacks_rows:
+                contended = batch.keys_of(run.writers + run.outdated)
+                self._fairness.forget_losses(set(batch.keys_of(run.resolved)).difference(contended))
             del commands[: run.settled], run.replies[: run.settled]
             may_read = abilities.transaction_rows and not (
                 run.replies and batch.snapshot.rounds >= MAX_SHARED_ROUNDS
@@ -321,7 +330,7 @@ class EngineCore(KeyedCore):
             command.is_in_doubt = True
         whole = self._with_receipt(batch, commit, abilities) if run.writers else commit
         if abilities.transaction_rows and self.executor.has_pause_requests:
-            fair = self._fairness.added_to(whole, _keys_of(run.writers), batch.snapshot.rounds > 0)
+            fair = self._fairness.added_to(whole, batch.keys_of(run.writers), batch.snapshot.rounds > 0)
             whole = fair if _fits(fair, abilities) else whole
 
         def commit_all(engine: Engine) -> list[bytes]:
@@ -332,10 +341,9 @@ class EngineCore(KeyedCore):
                 self.executor.on_committed(whole, stale.version)
                 self._fairness.on_stored(whole, stale.version)
             if is_done := not stale:
-                self._fairness.on_won(_keys_of(run.writers))
-            self._on_lost(
-                [each for each in batch.commands if each in run.outdated] if is_done else run.writers
-            )
+                self._fairness.on_won(batch.keys_of(run.writers))
+            losers = [each for each in batch.commands if each in run.outdated] if is_done else run.writers
+            self._on_lost(batch.keys_of(losers))
             self.receipts.release(batch.receipt, is_done=is_done)
             self._on_written(batch, run, commit.rows if is_done else [], lambda _: is_done)
 
@@ -381,11 +389,11 @@ class EngineCore(KeyedCore):
         self._grow_batches()
         self._end(batch)
 
-    def _on_lost(self, commands: list[Command]) -> None:
+    def _on_lost(self, keys: list[bytes]) -> None:
         """Count a conflict with another node, and ask for a pause after several. That request may fail."""
-        if not commands or not self.executor.has_pause_requests:
+        if not keys or not self.executor.has_pause_requests:
             return
-        if (row := self._fairness.on_lost(_keys_of(commands))) is not None:
+        if (row := self._fairness.on_lost(keys)) is not None:
             space, rows = self.space, [row]
             self.counts["calls"] += 1
             self.ask(lambda engine: engine.write(space, rows), lambda _: None, lambda _: None)
@@ -580,10 +588,6 @@ def too_many_rows(limit: int) -> str:
 
 def _fits(commit: Commit, abilities: Abilities) -> bool:
     return commit.row_count <= abilities.transaction_rows and commit.size_bytes <= abilities.transaction_bytes
-
-
-def _keys_of(commands: list[Command]) -> list[bytes]:
-    return [key for command in commands for key in command.keys]
 
 
 def _transactional(engine: Engine) -> TransactionalEngine:

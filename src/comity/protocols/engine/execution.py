@@ -67,6 +67,8 @@ class Run(msgspec.Struct):
     """The commands that have changed what clients can see."""
     outdated: list[Command] = []
     """The commits of transactions that were refused because a key has changed since they read it."""
+    resolved: list[Command] = []
+    """The writes and transactions that end without a change, after an earlier attempt has met a conflict."""
     commit: Commit | None = None
     """None if nothing has changed, or if the next command lacks rows or has an error."""
     lacks_rows: bool = False

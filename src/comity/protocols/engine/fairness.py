@@ -28,6 +28,8 @@ MAX_RENEWALS = 64
 MEMORY_MS = 3000
 """How long a loss, or another node's request, counts."""
 MAX_KEYS = 4096
+EVERY_KEY = b""
+"""Stands for all keys, on which a transaction depends if it lists them."""
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -45,8 +47,12 @@ def _row_of(request: Request) -> Row:
     return Row(PAUSE_REQUEST, msgspec.msgpack.encode(request), ANY)
 
 
+def _names_any(key_hashes: set[int], keys: Iterable[bytes]) -> bool:
+    return crc32(EVERY_KEY) in key_hashes or not key_hashes.isdisjoint(map(crc32, keys))
+
+
 class _Losses(NamedTuple):
-    """The conflicts on a key since this node's last commit there."""
+    """The conflicts on a key since this node's last success there."""
 
     number: int
     first_ms: int
@@ -83,10 +89,18 @@ class Fairness:
             if losses.number >= LOSSES_BEFORE_REQUEST:
                 starved[crc32(key)] = now_ms - losses.first_ms
         pause_ms = min(2 * max(starved.values(), default=0), MAX_PAUSE_MS)
-        if pause_ms < MIN_PAUSE_MS or 0 <= now_ms - self._sent.sent_ms < self._sent.pause_ms // 2:
+        # A renewal does not count, because its commit may be the one that has failed.
+        has_asked = not self._sent.has_won and 0 <= now_ms - self._sent.sent_ms < self._sent.pause_ms // 2
+        if pause_ms < MIN_PAUSE_MS or has_asked:
             return None
         self._sent, self._renewals = Request(pause_ms, list(starved), now_ms), MAX_RENEWALS
         return _row_of(self._sent)
+
+    def forget_losses(self, keys: Iterable[bytes]) -> None:
+        """Note that the commands which have lost on these keys no longer wait."""
+        if self._losses:
+            for key in keys:
+                self._losses.pop(key, None)
 
     def added_to(self, commit: Commit, keys: Collection[bytes], has_read: bool) -> Commit:
         """Return a commit that renews this node's request, if it still uses the keys without a break. Unless
@@ -130,12 +144,10 @@ class Fairness:
 
     def on_won(self, keys: Collection[bytes]) -> None:
         """Count a commit."""
-        if self._losses:
-            for key in keys:
-                self._losses.pop(key, None)
+        self.forget_losses(keys)
         if self._asked_keys and not 0 <= self._wall_ms() - self._asked_at_ms < MEMORY_MS:
             self._asked_keys = set()
-        if self._asked_keys and not self._asked_keys.isdisjoint(map(crc32, keys)):
+        if self._asked_keys and _names_any(self._asked_keys, keys):
             self._commits += 1
 
     def tick(self, now_ns: int) -> None:
@@ -151,4 +163,4 @@ class Fairness:
     def is_paused(self, command: Command) -> bool:
         """Return whether a command has to wait until `resume_ns`."""
         keys = self._paused_keys
-        return bool(keys) and command.writes and not keys.isdisjoint(map(crc32, command.keys))
+        return bool(keys) and command.writes and _names_any(keys, command.keys)

@@ -8,6 +8,8 @@ import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.node.groups.external import row_cache
+from comity.protocols.engine.contract import Commit
+from comity.protocols.engine.fairness import PAUSE_REQUEST, Fairness
 
 pytestmark = pytest.mark.slow
 
@@ -15,6 +17,7 @@ ADD = """local id = redis.call('INCR', KEYS[1])
 redis.call('HSET', KEYS[1] .. id, 'data', id)
 return id"""
 CALL = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+COUNT = "return redis.call('SET', KEYS[1], #redis.call('KEYS', 'far:*'))"
 LOOPS = {
     "members": "for _, i in ipairs(redis.call('SMEMBERS', KEYS[1])) do n = n + price(i) end",
     "until one is missing": "while redis.call('EXISTS', 'far:i' .. n) == 1 do n = n + price(n) end",
@@ -145,10 +148,14 @@ def test_script_follows_a_chain_of_more_than_100_keys(cluster):
     [
         (("INCR", "far:hot"), ("INCR", "far:hot")),
         (("SET", "far:hot", "1"), ("EVAL", ADD, "1", "far:hot")),
+        (("INCR", "far:hot"), ("EVAL_RO", CALL, "1", "far:hot", "GET")),
+        (("INCR", "far:hot"), ("EVAL", COUNT, "1", "far:count")),
     ],
-    ids=["commands", "script against SET"],
+    ids=["commands", "script against SET", "script that only reads", "script that lists keys"],
 )
-def test_distant_node_gets_its_turn_at_a_busy_key(near, far):
+def test_distant_node_gets_its_turn_at_a_busy_key(near, far, monkeypatch):
+    # Separate processes exchange no claims.
+    monkeypatch.setattr("comity.node.txn.commit.claims.Claims.claim", lambda *_: None)
     cluster, commands, replies = started(), {1: near, 3: far}, {1: [], 3: []}
     connections, cluster.delayed = {node: cluster.connect(node) for node in commands}, []
     for node, command in commands.items():
@@ -170,3 +177,55 @@ def test_distant_node_gets_its_turn_at_a_busy_key(near, far):
         cluster.send(1, connections[1], near)
         cluster.run(2)
         assert cluster.received(1, connections[1])
+
+
+@pytest.mark.parametrize("pop", [("LPOP", "far:jobs"), ("EVAL", CALL, "1", "far:jobs", "LPOP")])
+def test_node_that_loses_races_but_gets_its_replies_asks_for_no_pause(pop):
+    cluster = started()
+    connection = cluster.connect(3)
+    for _ in range(5):
+        cluster.pipe("RPUSH far:jobs job")
+        group_at(cluster, 3).executor.cache.clear()
+        cluster.delayed = []
+        cluster.send(3, connection, pop)
+        cluster.step_calls()
+        assert cluster.pipe("LPOP far:jobs") == b"$3\r\njob\r\n"
+        cluster.release_calls()
+        assert cluster.received(3, connection) == b"$-1\r\n"
+    assert PAUSE_REQUEST not in cluster.rows
+
+
+def test_script_that_only_reads_replaces_a_stale_row_while_writes_are_paused(cluster):
+    cluster.pipe("APPEND far:paused old")
+    cluster.pipe("SET far:paused new", node=2)
+    read = ("EVAL_RO", CALL, 1, "far:paused", "GET")
+    assert cluster.pipe("CLIENT PAUSE 60000 WRITE", read, "CLIENT UNPAUSE") == b"+OK\r\n$3\r\nnew\r\n+OK\r\n"
+
+
+def test_renewal_in_a_failed_commit_does_not_replace_a_request():
+    now_ms, keys = 0, [b"hot"]
+    fairness = Fairness(lambda: now_ms)
+
+    def attempt():
+        nonlocal now_ms
+        now_ms += 80
+        fairness.added_to(Commit({}, (), (), []), keys, has_read=True)
+        now_ms += 20
+
+    for _ in range(2):
+        requests = []
+        for _ in range(3):
+            attempt()
+            requests.append(fairness.on_lost(keys))
+        assert any(requests)
+        attempt()
+        fairness.on_won(keys)
+
+
+@pytest.mark.parametrize("command", ["GET", "INCR"])
+def test_script_that_exceeds_a_limit_only_on_stale_rows_succeeds(cluster, command):
+    key = f"far:limit{command}"
+    cluster.pipe(f"INCRBY {key} {group_at(cluster, 1).core.abilities.transaction_rows}")
+    cluster.pipe(f"SET {key} 1", node=2)
+    loop = "for i = 1, redis.call('GET', KEYS[1]) do redis.call(ARGV[1], KEYS[1] .. i) end return 7"
+    assert cluster.pipe(("EVAL", loop, 1, key, command)) == b":7\r\n"

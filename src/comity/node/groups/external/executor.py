@@ -173,6 +173,8 @@ class BackendExecutor:
                     run.writers.append(command)
                 elif reply == CHANGED and not command.conflicts:  # Otherwise it has been counted.
                     run.outdated.append(command)
+                elif reply != CHANGED and command.writes and (command.conflicts or args[0] == COMMIT):
+                    run.resolved.append(command)
                 if not (draft.is_changed or snapshot.is_predicted):
                     run.settled = len(run.replies)
                     draft.forget_reads()

@@ -487,8 +487,9 @@ class TxnCoordinator(Stage):
         self._narrow_until_ns = self.context.now_ns + NARROW_BATCHES_NS
         for plan in plans:
             vote = batch.abort_reason
-            if (len(batch.plans) > 1 or plan.followers) and vote not in ABORT_VOTES:
-                plan.unbatched, vote = True, two_phase.REFUSED  # The error may belong to another transaction.
+            is_shared = len(batch.plans) > 1 or plan.followers  # The error may belong to another transaction.
+            if (is_shared or plan.may_blame_cache(vote)) and vote not in ABORT_VOTES:
+                plan.unbatched, vote = True, two_phase.REFUSED
                 for txn in plan.unanswered:
                     txn.is_optimistic = False
             self.retry(plan, vote, batch.aborted_by)

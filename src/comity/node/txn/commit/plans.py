@@ -97,9 +97,15 @@ class CommitPlan(msgspec.Struct, eq=False):
     """If this attempt may share a batch with transactions on other shards, the `GroupHandle.replica_set` of
     all its groups.
     """
+    has_cached_rows: bool = False
+    """Whether the execution has used the cache of an external backend."""
 
     def __post_init__(self) -> None:
         self.parts = dict(sorted(self.parts.items()))
+
+    def may_blame_cache(self, error: bytes) -> bool:
+        """Return whether stale rows may have caused an error. A backend checks its limits before versions."""
+        return self.has_cached_rows and error.startswith(b"-ERR")
 
     @property
     def unanswered(self) -> list[Transaction]:

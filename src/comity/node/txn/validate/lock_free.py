@@ -115,7 +115,8 @@ class LockFreeReads(Stage):
         """
 
         def on_read(errors: list[bytes]) -> None:
-            if rejections := [error for error in errors if error not in TRANSIENT_ERRORS]:
+            rejections = [error for error in errors if error not in TRANSIENT_ERRORS]
+            if rejections and not plan.may_blame_cache(rejections[0]):
                 for txn in plan.unanswered:
                     self.retries.after_failed_read(txn, rejections[0])
             if plan.unanswered:
