@@ -36,7 +36,7 @@ class Application:
 
     def __init__(self, cluster: Cluster, name: str, database: int, outcomes: Counter[str]) -> None:
         self.cluster, self.name = cluster, name
-        self.pairs: Sequence[Pair] = ()
+        self.pairs: list[Pair] = []
         """The model of the rows that the cluster uses."""
         self.is_fenced = False
         """Whether another cluster has attached them, so that no new request may succeed."""
