@@ -175,5 +175,6 @@ def test_node_collects_changes_only_while_a_subscription_could_match_a_notificat
     cluster.run(20)
     assert cluster.received(2, client).count(b"message\r\n") == count
     cluster.hosts[2].client_input.on_disconnect(client)
+    cluster.turn(2)  # As on a server, a disconnect ends the fast path.
     assert not cluster.hosts[2].context.changes.enabled
     cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", ""))
