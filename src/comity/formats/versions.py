@@ -18,8 +18,8 @@ format what is new in it
 11     catch-up from a backlog on disk; failover of proxied commands; ranking, stemming and aggregation
 12     temporary search indexes; proxied reads end with their client; deferred indexing; stamps of key sets;
        transactions and divided collections in external backends; notices of their changes and errors
-13     external backends describe their rows, which can be attached;
-       sentinels probe their peers
+13     external backends describe their rows, which can be attached; receipts for each process;
+       cached rows; requests to pause writes to a key; sentinels probe their peers
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster

@@ -28,7 +28,7 @@ class Worker:
         self._has_quit = False
 
     def take(self) -> None:
-        """Ask for jobs, and go on doing so until `quit`."""
+        """Keep asking for jobs until `quit`."""
         if self._has_quit:
             return
         if self._taker.node_is_listening:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 STAND_INS_PER_REAL_REPLY = 8
-"""Ends a loop that goes on for as long as its keys exist, and bounds what is fetched in vain."""
+"""Ends a loop that continues as long as its keys exist, and bounds what is fetched in vain."""
 
 
 class StandIns:
