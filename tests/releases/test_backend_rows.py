@@ -23,9 +23,28 @@ def areas_of(name):
     return {bytes.fromhex(place)[:1] for place in FIXTURES[name]["rows"]}
 
 
-def test_fixtures_have_whole_values_and_every_area_of_format_12():
+def test_fixtures_have_whole_values_and_every_area_of_their_format():
     assert areas_of("109c340b") == {b"k"}
     assert areas_of("format-12") >= {bytes([area]) for area in b"ijkmnoprt"}
+    assert areas_of("format-13") >= {bytes([area]) for area in b"dijkmnopqrt"}
+
+
+def rows_of(fixture):
+    rows = [Row(bytes.fromhex(place), b64decode(value), 1) for place, value in fixture["rows"].items()]
+    return {row.place: row for row in rows}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", sorted(FIXTURES))
+def test_rows_are_attached_without_their_cluster(name):
+    fixture, cluster = FIXTURES[name], BackendCluster(1)
+    cluster.elect()
+    cluster.run(500)
+    cluster.hosts[1].context.random_bytes(10_000)  # It would draw the IDs of the fixture's cluster.
+    cluster.foreign.fences["old"], cluster.foreign.rows["old"] = 1, rows_of(fixture)
+    cluster.foreign.version += 1
+    cluster.migrate("ATTACH far URL simulated://engine" + (" ID old" if fixture["format"] < 13 else ""))
+    assert {command: cluster.pipe(command).decode() for command in fixture["replies"]} == fixture["replies"]
 
 
 @pytest.mark.slow
@@ -36,8 +55,7 @@ def test_rows_are_read_changed_and_migrated(name):
     cluster.elect()
     cluster.run(500)
     cluster.migrate(f"CREATE far {ENGINE}")
-    for place, value in fixture["rows"].items():
-        cluster.rows[bytes.fromhex(place)] = Row(bytes.fromhex(place), b64decode(value), 1)
+    cluster.rows.update(rows_of(fixture))
     cluster.foreign.version += 1
 
     def assert_replies():
