@@ -33,6 +33,8 @@ RULES = {
     "reads that a follower's request confirms": ("any-follower-confirms", 0, 11),
 }
 """For each rule: its mutant, and a seed that catches it without the fast path and one that does with it."""
+SAMPLE = ("quorum of an even number of voters", "log matching", "own copy after fsync")
+"""Every run of CI tries these rules with the fast path. The other cases are marked `all_mutants`."""
 SEARCHED_SEEDS = 200
 """A change of timing can move a catching seed, so the search goes on from the recorded one."""
 STEP_FILES = {leader.__file__, follower.__file__}
@@ -71,8 +73,20 @@ def catching_seed(name: str, first: int, is_fast: bool) -> int | None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_fast", [False, True], ids=["turns", "fast path"])
-@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.mutants
+@pytest.mark.parametrize(
+    ("rule", "is_fast"),
+    [
+        pytest.param(
+            rule,
+            is_fast,
+            id=f"{rule}-{path}",
+            marks=() if is_fast and rule in SAMPLE else pytest.mark.all_mutants,
+        )
+        for rule in RULES
+        for path, is_fast in (("turns", False), ("fast path", True))
+    ],
+)
 def test_bug_in_the_one_owner_of_a_rule_is_caught(rule: str, is_fast: bool) -> None:
     name, *seeds = RULES[rule]
     assert len(mutant_named(name).replacements) == 1
