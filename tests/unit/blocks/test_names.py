@@ -4,6 +4,7 @@ import importlib
 import inspect
 import os
 import pkgutil
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -73,9 +74,22 @@ def test_type_checker_accepts_every_first_program_and_sees_every_name(tmp_path):
         (tmp_path / f"page_{page.stem.replace('-', '_')}.py").write_text(examples(page)[0])
     (tmp_path / "names.py").write_text(f"from comity.blocks import {', '.join(blocks.__all__)}\n")
     # As for a user, comity is an installed package: it needs its py.typed, and has no settings of its own.
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file", os.devnull, "."]
+    command = [
+        sys.executable,
+        "-m",
+        "mypy",
+        "--strict",
+        "--warn-unreachable",
+        "--config-file",
+        os.devnull,
+        ".",
+    ]
     environment = os.environ | {"PYTHONPATH": str(ROOT / "src"), "MYPYPATH": ""}
-    environment["MYPY_CACHE_DIR"] = str(ROOT / ".mypy_cache" / "library")
+    # mypy reuses the results of `make lint` for the modules whose source and options are the same.
+    cache = tmp_path / ".mypy_cache"
+    if (ROOT / cache.name).exists():
+        shutil.copytree(ROOT / cache.name, cache)
+    environment["MYPY_CACHE_DIR"] = str(cache)
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
