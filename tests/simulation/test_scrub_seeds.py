@@ -9,6 +9,8 @@ from tests.support.migration_cases import case_with_migrations
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.rounds.plan import generated_case
 from comity.simulator.settings import Case
+from comity.simulator.simulation import Simulation
+from comity.units import MILLISECOND_NS
 
 PROFILES = ("raft", "chain", "raft-keyspace", "primary-backup", "raft-transactions", "quorum", "raft-quiet")
 
@@ -43,3 +45,19 @@ def test_scrubs_complete_without_a_false_alarm(seed: int) -> None:
 def test_replicas_agree_after_the_generated_workload(seed: int) -> None:
     result = run_case(with_scrubs(generated_case(seed, "raft")))
     assert result.violation is None, result.violation
+
+
+@pytest.mark.slow
+def test_recovery_awaits_a_node_that_gives_its_workers_time_before_it_stops() -> None:
+    case = msgspec.structs.replace(case_of(1, duration_ms=1000), faults=(), operations=())
+    simulation = Simulation(with_scrubs(case))
+    process = simulation.cluster.processes[2]
+    simulation.world.at(990 * MILLISECOND_NS, stop_after_a_pop, process)
+    assert simulation.run().violation is None
+    assert process.generation > 1
+    assert not process.host.context.stopping
+
+
+def stop_after_a_pop(process) -> None:
+    process.host.context.work_taken_ns = process.host.context.now_ns
+    process.stop()

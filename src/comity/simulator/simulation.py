@@ -237,7 +237,7 @@ class Simulation:
         deadline = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
         while True:
             self.world.run_until(self.world.now_ns + STEP_NS)
-            reason = self._pending_repair() or self._convergence_blocker()
+            reason = self._pending_repair() or self._pending_stop() or self._convergence_blocker()
             restoring = self._restore_members()
             if reason is None and not restoring:
                 break
@@ -279,6 +279,13 @@ class Simulation:
                 return f"node {process.number} has not restarted for its repair"
             if host is not None and (process.repair.is_due or host.config.is_stopped_for_repair):
                 return f"node {process.number} is not repaired: {host.repairs.status().own}"
+        return None
+
+    def _pending_stop(self) -> str | None:
+        """Describe a node that is in a graceful stop, during which it may still serve, or return None."""
+        for process in self.cluster.processes.values():
+            if process.host is not None and process.host.context.stopping:
+                return f"node {process.number} is still stopping"
         return None
 
     def _convergence_blocker(self) -> str | None:
