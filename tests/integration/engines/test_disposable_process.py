@@ -135,7 +135,7 @@ def test_what_only_the_process_could_keep_is_rejected(pair):
     for name in REJECTED:
         words = name.upper().encode().split(b"|")
         entry = find_subcommand(TABLE[words[0]], words[1]) if words[1:] else TABLE[words[0]]
-        padding = abs(entry.arity) - len(words) + (name == "comity.backup")
+        padding = abs(entry.arity) - len(words)
         with pytest.raises(redis.ResponseError, match="not available with --backend"):
             client.execute_command(*words, *["1"] * padding)
     with pytest.raises(redis.ResponseError):
@@ -147,6 +147,11 @@ def test_what_only_the_process_could_keep_is_rejected(pair):
         urllib.request.urlopen(urllib.request.Request(address, body, headers))
     with caught.value as response:
         assert b"not available with --backend" in response.read()
+
+
+def test_backup_and_export_recommend_the_tools_of_the_backend(pair, tmp_path):
+    for words in ("export", tmp_path / "dump.rdb"), ("backup", "run", (tmp_path / "backup").as_uri()):
+        assert "pg_dump" in output_of(*words, "--url", pair[0].url, code=2)
 
 
 def test_no_write_is_acknowledged_without_the_backend(postgresql, pair, tmp_path):

@@ -60,12 +60,12 @@ def rejection_text(what: str, advice: str = RUN_A_CLUSTER) -> str:
     return f"{what} is not available with --backend, because this process stores nothing itself; {advice}"
 
 
-def rejection(entry: Command, args: list[bytes]) -> bytes | None:
+def rejection(entry: Command) -> bytes | None:
     """Return the error for a call of the command or subcommand `entry`, or None if it may run."""
     name = entry.name.decode().lower()
     if name in STATELESS or name in PER_PROCESS or name.endswith("|help") or name.startswith("memory"):
         return None
-    # A container is the entry only of a call without a known subcommand. A bare COMITY.BACKUP is a query.
-    if entry.subcommands or (name == "comity.backup" and len(args) == 1):
+    # A container is the entry only of a call without a known subcommand.
+    if entry.subcommands:
         return None
     return resp.error(f"ERR {rejection_text(entry.title, REJECTED.get(name, RUN_A_CLUSTER))}")

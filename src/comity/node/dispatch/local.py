@@ -136,7 +136,7 @@ class LocalCommands:
         error reply.
         """
         connection.note_subcommand(args[1][:MAX_NAME_BYTES] if info.command.subcommands and args[1:] else b"")
-        if self._is_disposable and (rejection := disposable.rejection(entry_of(info, args), args)):
+        if self._is_disposable and (rejection := disposable.rejection(entry_of(info, args))):
             return rejection
         try:
             handler = self.handlers.get(info.name) or self._subcommand(info, args)

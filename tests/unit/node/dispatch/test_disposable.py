@@ -12,4 +12,4 @@ def test_every_node_command_is_in_exactly_one_list():
 
 
 def test_command_in_no_list_is_rejected():
-    assert b"not available with --backend" in rejection(TABLE[b"SET"], [b"SET", b"k", b"v"])
+    assert b"not available with --backend" in rejection(TABLE[b"SET"])
