@@ -141,7 +141,7 @@ class Site:
 
 
 def upgrade_the_library(site):
-    released = environment_of(SIXTH, site.directory)
+    released = environment_of(SIXTH)
     for node in NODES:
         site.start(node, FIRST, released)
     for node in NODES:

@@ -1,5 +1,6 @@
 """Files and documentation code blocks of a release, read from the git history."""
 
+import fcntl
 import functools
 import io
 import os
@@ -55,11 +56,25 @@ def write_examples(release, directory):
             (directory / path).write_bytes(data)
 
 
-def environment_of(release, directory):
-    """Write the source of a release to `directory`, and return the variables that make a node run it."""
-    archive = subprocess.run(["git", "archive", release, "src"], cwd=ROOT, capture_output=True, check=True)
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    variables = {"PYTHONPATH": str(directory / "src"), "PYTHONDONTWRITEBYTECODE": ""}
-    compile_once = [sys.executable, "-c", "import comity.server.driver"]
-    subprocess.run(compile_once, env=os.environ | variables, check=True)
-    return variables
+def environment_of(release):
+    """The variables that make a node run a release. All tests share its source, and must not change it."""
+    directory = ROOT / "build" / "releases" / release
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / "complete").exists():
+            archive = subprocess.check_output(["git", "archive", release, "src"], cwd=ROOT)
+            subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+            compile_node(directory / "src")
+            (directory / "complete").touch()
+    return _variables_for(directory / "src")
+
+
+def compile_node(source):
+    """Write the bytecode of a node's modules, which nodes that start together would each compile."""
+    program = "import comity.server.node, comity.protocols; comity.protocols.load()"
+    subprocess.run([sys.executable, "-c", program], env=os.environ | _variables_for(source), check=True)
+
+
+def _variables_for(source):
+    return {"PYTHONPATH": str(source), "PYTHONDONTWRITEBYTECODE": ""}

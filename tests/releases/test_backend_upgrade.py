@@ -35,7 +35,7 @@ def urls():
 
 @pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.soak)])
 def cluster(request, tmp_path):
-    released, nodes = environment_of(SIXTH, tmp_path), Nodes(tmp_path, request.param)
+    released, nodes = environment_of(SIXTH), Nodes(tmp_path, request.param)
     with ExitStack() as stack:
         for node in nodes.all:
             node.environment = released

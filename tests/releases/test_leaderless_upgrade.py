@@ -88,7 +88,7 @@ class Window:
 
 @pytest.mark.slow
 def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(tmp_path):
-    released = environment_of(FOURTH, tmp_path)
+    released = environment_of(FOURTH)
     cluster = Nodes(tmp_path, 3)
     nodes = one, two, three = cluster.all
     window = Window()

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import FIRST, LAST, LAST_WITH_OLDER_FORMAT
+from tests.releases.old_sources import FIRST, LAST, LAST_WITH_OLDER_FORMAT, compile_node
+from tests.support.cli_output import run_in_process
+
+from comity.chaos.upgrade import unpack_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 REPOSITORY = Path(__file__).parents[2]
 
 
+def unpack_and_compile(source: str, directory: Path) -> Path:
+    package = unpack_release(source, directory)
+    compile_node(package)
+    return package
+
+
 def chaos(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "comity.console.main", "chaos", *options]
-    command += ["--history", str(directory / "history.jsonl")]
-    environment = os.environ | {"TMPDIR": str(directory)}
-    return subprocess.run(
-        command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False, timeout=300
-    )
+    """Run the command in this process, so that the nodes of this version start as forks."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(REPOSITORY)
+        patch.setenv("TMPDIR", str(directory))
+        patch.setattr("tempfile.tempdir", str(directory))
+        patch.setattr("comity.cli.chaos.unpack_release", unpack_and_compile)
+        return run_in_process("chaos", *options, "--history", directory / "history.jsonl")
 
 
 @pytest.mark.parametrize("release", sorted({LAST, LAST_WITH_OLDER_FORMAT}))

@@ -20,7 +20,7 @@ OLD_FORMAT = FORMATS[LAST_WITH_OLDER_FORMAT]
 
 @pytest.mark.slow
 def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_path):
-    released, keyspaces = environment_of(LAST_WITH_OLDER_FORMAT, tmp_path), ["raft", "chain", "ranged"]
+    released, keyspaces = environment_of(LAST_WITH_OLDER_FORMAT), ["raft", "chain", "ranged"]
     cluster = Nodes(tmp_path, 3)
     nodes = cluster.all
 

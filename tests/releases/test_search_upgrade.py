@@ -73,7 +73,7 @@ class Documents:
 
 @pytest.mark.slow
 def test_indexes_of_a_mixed_cluster_find_every_write_through_upgrade_rollback_and_finalize(tmp_path):
-    released = environment_of(FOURTH, tmp_path)
+    released = environment_of(FOURTH)
     nodes = one, two, three = Nodes(tmp_path, 3).all
     documents, indexes = Documents(nodes), []
 

@@ -8,6 +8,7 @@ same way, `python3 -m venv` on a host links to the tests' pip instead of unpacki
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -72,11 +73,10 @@ class Wheels:
         return next(folder.glob("*.whl"))
 
     def _unpack(self, release: str) -> Path:
-        (self._shared / release).mkdir()
-        source = environment_of(release, self._shared / release)["PYTHONPATH"]
+        source = shutil.copytree(environment_of(release)["PYTHONPATH"], self._shared / release / "src")
         command = shlex.join(["env", f"PYTHONPATH={source}", sys.executable, "-m", "comity"])
         write(self._directory / f"bin/comity-{release}", f'#!/bin/sh\nexec {command} "$@"\n', 0o755)
-        return Path(source)
+        return source
 
 
 def _write_wheel(folder: Path, version: str, paths: str) -> None:
