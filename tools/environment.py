@@ -29,10 +29,12 @@ INDEX = os.environ.get("PIP_INDEX_URL", "https://pypi.org/simple").rstrip("/")
 
 
 def main(directory):
-    """Create or update the environment. Recreate it if it was made by another Python version."""
+    """Create or update the environment. Recreate it if it was made by another Python."""
     made_with = re.search(r"^version = (\d+\.\d+)", _text(directory / "pyvenv.cfg"), re.MULTILINE)
     now = "{}.{}".format(*sys.version_info[:2])
-    clear = made_with is not None and made_with[1] != now
+    # venv would keep the link to the old interpreter, and give it the standard library of this one.
+    is_same = (directory / "bin" / "python").resolve() == Path(sys.executable).resolve()
+    clear = made_with is not None and (made_with[1] != now or not is_same)
     try:
         from ensurepip import version  # noqa: F401
     except ImportError:
