@@ -10,7 +10,15 @@ from tests.support.backend_cluster import ENGINE, BackendCluster
 from comity.formats.versions import Formats
 from comity.node.groups.external.executor import BackendExecutor
 from comity.node.groups.external.layout import NODES
-from comity.protocols.engine.contract import DESCRIPTION, Abilities, EngineError, Full, Rejected, Row, place_of
+from comity.protocols.engine.contract import (
+    DESCRIPTION,
+    Abilities,
+    EngineError,
+    Full,
+    Rejected,
+    Row,
+    place_of,
+)
 from comity.store.leaderless.registers import Registers, payload_of
 
 OK = b"+OK\r\n"
