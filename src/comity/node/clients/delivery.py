@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from comity.formats.skipped_requests import SkippedRequest
-from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.accounting import Accounting
+from comity.node.clients.command_info import LOG, CommandIndex, CommandInfo
 from comity.node.clients.command_stats import has_error
 from comity.node.clients.connection import Connection
 from comity.node.clients.plain import answer_at_once, answer_plain
 from comity.node.clients.plain_replies import deliver_plain
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.requeueing import Clients, Requeueing
 from comity.node.clients.wording import naming_database, reworded, reworded_within
+from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
     INDETERMINATE,
     LOADING_REPLIES,
@@ -21,17 +24,31 @@ from comity.node.runtime.errors import (
     TIMEOUT_PREFIXES,
 )
 
-if TYPE_CHECKING:
-    from comity.node.clients.manager import ClientManager
-
 _is_plain = attrgetter("connection.is_plain")
+
+
+class Recipients(Clients, Protocol):
+    """What a reply needs of `ClientManager`."""
+
+    accounting: Accounting
+    command_index: CommandIndex
+    context: NodeContext
+    on_tracked_reply: Callable[[Connection, list[list[bytes]], int], None]
+    plain_replies: list[tuple[int, bytes]]
+
+    def send(self, connection: Connection, reply: bytes, /) -> None:
+        """Add a reply to a connection's output."""
+
+    def close(self, connection: Connection) -> None:
+        """Close a connection once its outstanding commands are answered."""
 
 
 class Delivery:
     """Ends the requests of a `ClientManager`, which offers these methods as its own."""
 
-    def __init__(self, clients: ClientManager) -> None:
+    def __init__(self, clients: Recipients, requeueing: Requeueing) -> None:
         self.clients = clients
+        self.requeueing = requeueing
         self.context = clients.context
         self.accounting = clients.accounting
         self.output_room = clients.output_room
@@ -159,7 +176,7 @@ class Delivery:
         """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
         connection, commands = request.connection, request.commands
         connection.move_to(group_id)
-        if self.output_room.is_full and self.clients.wait_for_room(connection, commands, replies):
+        if self.output_room.is_full and self.requeueing.wait_for_room(connection, commands, replies):
             return
         self.context.metrics.local_reads += len(commands)
         self.clients.read_bytes += sum(map(len, replies))
@@ -173,7 +190,7 @@ class Delivery:
             self.clients.on_tracked_reply(connection, commands[: len(replies)], 0)
         connection.schedule_flush(self.clients.connections_to_flush)
         if len(replies) < len(commands):
-            self.clients.defer_reads(connection, commands[len(replies) :])
+            self.requeueing.defer_reads(connection, commands[len(replies) :])
 
     def answer_direct_reads(self, requests: list[ClientRequest], group_id: int, replies: list[bytes]) -> None:
         """Deliver the replies to reads that `DirectDispatch` has submitted and that were served
@@ -221,7 +238,7 @@ class Delivery:
         for request in requests:
             own = replies[position : position + request.count] if len(requests) > 1 else replies
             position += request.count
-            if self.clients.may_wait_for_room(request) and self.clients.wait_for_room(
+            if self.requeueing.may_wait_for_room(request) and self.requeueing.wait_for_room(
                 request.connection, request.commands[: request.count], own
             ):
                 request.done = True

@@ -117,7 +117,8 @@ class ClientManager:
         self._departed: deque[tuple[int, Connection]] = deque()
         """The `indirect_writers` that have disconnected, each with the time at which it did."""
         self.accounting = Accounting(context, self.stats, self.monitor, self.sampler)
-        self._offer(Delivery(self), Requeueing(self))
+        requeueing = Requeueing(self)
+        self._offer(Delivery(self, requeueing), requeueing)
 
     def _offer(self, delivery: Delivery, requeueing: Requeueing) -> None:
         """Give executors both ways to end a request, without the cost of a further call."""

@@ -3,21 +3,55 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from comity.node.clients.command_info import READ
+from comity.node.clients.command_stats import CommandStats
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.monitor import Monitor
+from comity.node.clients.outage import Outage
+from comity.node.clients.output_room import OutputRoom
+from comity.node.clients.pacing import Pacing
+from comity.node.clients.parked import ParkedClients
 from comity.node.clients.request import ClientRequest
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NO_QUORUM
 
-if TYPE_CHECKING:
-    from comity.node.clients.manager import ClientManager
+
+class Clients(Protocol):
+    """What the end of a request needs of `ClientManager`."""
+
+    connections: dict[int, Connection]
+    connections_to_flush: list[Connection]
+    outage: Outage
+    output_room: OutputRoom
+    pacing: Pacing
+    read_bytes: int
+    stats: CommandStats
+    cover_epoch: int
+    monitor: Monitor
+    parked: ParkedClients
+    resumable: dict[int, Connection]
+
+    def answer(self, connection: Connection, reply: bytes) -> None:
+        """Reply to a command that is not outstanding."""
+
+    def deliver(self, requests: Sequence[ClientRequest], replies: list[bytes]) -> None:
+        """Reply to outstanding requests."""
+
+    def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
+        """Reply to all their commands with one error."""
+
+    def defer(self, connection: Connection) -> None:
+        """Suspend a connection until the next turn."""
+
+    def on_answered(self, connection: Connection) -> None:
+        """Schedule a connection's output, and let it continue."""
 
 
 class Requeueing:
     """Ends requests without a reply. `ClientManager` offers these methods as its own."""
 
-    def __init__(self, clients: ClientManager) -> None:
+    def __init__(self, clients: Clients) -> None:
         self._clients = clients
 
     def requeue(self, requests: Sequence[ClientRequest], first: bool = False) -> None:
