@@ -143,12 +143,12 @@ class EngineCore(KeyedCore):
 
     # -- commands
 
-    def attach(self, ask: Ask, space: Space, executor: Executor) -> None:
+    def attach(self, ask: Ask, space: Space, executor: Executor, receipts: Receipts) -> None:
         """Connect this core to its backend. The node calls this before `start`.
 
         These are not constructor arguments because all keyed protocols share one `build` signature.
         """
-        self.ask, self.space, self.executor = ask, space, executor
+        self.ask, self.space, self.executor, self.receipts = ask, space, executor, receipts
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
         """Queue an operation of the node itself, which has no order with others."""

@@ -184,6 +184,10 @@ class StateMachine:
         self._load()
         self._storage.delete_unused_generations()
 
+    def preset_catalogue(self, catalogue: bytes) -> None:
+        """Begin with a catalogue that no log entry holds. The replica must have no peer and no disk."""
+        self.context.catalogue_version, self.context.catalogue = 1, catalogue
+
     def _load(self) -> None:
         """Load the state from the engine, discarding all unflushed changes."""
         meta, context, origins = self._storage.load(self.ordered)

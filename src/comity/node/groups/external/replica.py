@@ -85,8 +85,8 @@ class ExternalGroup(KeyedReplica):
         self.executor = BackendExecutor(context, limits, EarlierClients(router, self.keyspace_name))
         self.claim = Claim.parse(space)
         self.describer = Describer(context, core.options.url, self.claim, cluster)
-        core.attach(self.call_backend, self.claim.at(0), self.executor)
-        core.receipts = Receipts(core.context.node, lambda: context.format >= WITH_PROCESS_RECEIPTS)
+        receipts = Receipts(core.context.node, lambda: context.format >= WITH_PROCESS_RECEIPTS)
+        core.attach(self.call_backend, self.claim.at(0), self.executor, receipts)
         self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
         """The KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress, as an ordered set."""
