@@ -100,12 +100,14 @@ def test_released_rows_outlive_a_rolling_upgrade_and_the_loss_of_all_nodes(urls,
     expected = in_both(first, READS)
     counts.append(in_both(first, ["INCR far:count"]))
 
-    for node in cluster.all:
+    upgrade_and_rollback = [(first, {}), (first, first.environment)]
+    for node, environment in [*upgrade_and_rollback, *((each, {}) for each in cluster.all)]:
         with counting_at([each for each in cluster.all if each is not node], counts):
             assert node.stop() == 0
-            node.environment = {}
+            node.environment = environment
             node.start().ready()
             cluster.settle()
+        counts.append(in_both(node, ["INCR far:count"]))
         assert [in_both(each, READS) for each in cluster.all] == [expected] * len(cluster.all)
     assert states(first, urls) == ["undescribed"] * 4
 
