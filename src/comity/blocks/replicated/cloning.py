@@ -36,7 +36,7 @@ def clone(registry: Registry, value: object) -> tuple[Any, Collection[Any]]:
     """
     cloner = _Cloner(registry)
     if was_collecting := gc.isenabled():
-        gc.disable()  # So many new objects would trigger several full collections that free nothing.
+        gc.disable()  # The new objects would trigger several full collections that free nothing.
     try:
         (copy,) = cloner.each([value])
     finally:

@@ -118,7 +118,7 @@ class Requeueing:
 
     def requeue_maybe_executed(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
         """Requeue and park commands of a request that may have taken effect, and are safe to repeat. If they
-        are then rejected, the client is told that their outcome is unknown.
+        are then rejected, the client gets INDETERMINATE.
         """
         connection = request.connection
         if connection.original_command is not None:  # Its retry would not be recognized.

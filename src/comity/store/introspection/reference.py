@@ -49,7 +49,7 @@ under [Differences from Redis](#differences-from-redis), so the
 [Redis documentation](https://redis.io/docs/latest/commands/) applies. This page names every supported
 command, including those of Valkey 9 and Redis 8. `COMMAND DOCS name` returns its syntax and complexity.
 
-Writes are replicated before the reply, and so are `TTL` and similar reads, which use the leader's time. Other
+Writes are replicated before the reply. `TTL` and similar reads get the leader's time from the log. Other
 reads use the connection's [consistency level](../concepts/consistency.md). Some replication modes support
 [fewer features](features.md).
 """
