@@ -16,6 +16,13 @@ from comity.chaos.cluster import Cluster, Node
 pytestmark = pytest.mark.slow
 
 
+def switch_of(master: str, subscription: Any) -> list[str] | None:
+    """Return the next announcement if it is about `master`. The shared cluster has other keyspaces too."""
+    message = subscription.get_message(timeout=0.1)
+    words = message["data"].decode().split() if message else []
+    return words if words[:1] == [master] else None
+
+
 def test_sentinel_client_fails_over_when_its_node_is_killed(cluster: Cluster) -> None:
     addresses = [(endpoint.host, endpoint.redis_port) for endpoint in cluster.endpoints]
     sentinel: Any = Sentinel(addresses, socket_timeout=2.0)  # type: ignore[no-untyped-call]
@@ -38,9 +45,7 @@ def test_sentinel_client_fails_over_when_its_node_is_killed(cluster: Cluster) ->
         leader.kill()
         assert master.set("key", "after"), "no error, though its node is gone"
         assert master.get("key") == b"after"
-        message: Any = until("another master", lambda: subscription.get_message(timeout=0.1))
-    name, *_, host, port = message["data"].decode().split()
-    assert name == "default"
+        *_, host, port = until("another master", lambda: switch_of("default", subscription))
     assert (host, int(port)) in addresses
     assert (host, int(port)) != (leader.endpoint.host, leader.endpoint.redis_port)
     with pytest.raises(redis.sentinel.MasterNotFoundError):
