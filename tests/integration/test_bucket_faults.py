@@ -71,6 +71,54 @@ def test_every_request_outlasts_a_fault(server, monkeypatch, fault):
     assert (server.injected[fault], server.objects, bucket.trouble) == (6, {"prefix/new": b"data"}, "")
 
 
+@pytest.mark.parametrize("body", [b"<ListBucketResult><Contents><Key>prefix/a", b"<Contents></Key>"])
+def test_broken_reply_with_status_200_is_requested_again(server, body):
+    bucket, server.objects = Bucket(URL), {"prefix/a": b"1"}
+    server.fail_next((200, {}, body))
+    assert bucket.sizes() == {"a": 1}
+    server.fail_next((200, {}, body))
+    bucket.delete(["a", "b"])
+    assert not server.objects
+
+
+def test_deletion_is_repeated_only_if_the_error_of_a_key_may_pass(server):
+    def fail_with(code):
+        error = f"<Error><Key>prefix/a</Key><Code>{code}</Code><Message>It failed.</Message></Error>"
+        server.fail_next((200, {}, f"<DeleteResult>{error}</DeleteResult>".encode()))
+
+    bucket, server.objects = Bucket(URL), {"prefix/a": b"", "prefix/b": b""}
+    fail_with("AccessDenied")
+    with pytest.raises(TargetError, match="AccessDenied"):
+        bucket.delete(["a", "b"])
+    fail_with("ServiceUnavailable")
+    bucket.delete(["a", "b"])
+    assert not server.objects
+
+
+def test_uploads_have_a_checksum_once_the_bucket_requires_one(server):
+    bucket = Bucket(URL)
+    bucket.put("a", b"1")
+    server.has_object_lock = True
+    bucket.put("b", b"2")
+    bucket.put("c", b"3")
+    assert list(server.objects.values()) == [b"1", b"2", b"3"]
+    assert server.injected[""] == 4
+
+
+def test_client_options_of_the_environment_apply(server, monkeypatch):
+    with faulty_bucket(monkeypatch) as endpoint:
+        monkeypatch.setenv("AWS_PROXY_URL", f"http://127.0.0.1:{server.server_port}")
+        Bucket(URL).put("a", b"1")
+        assert (server.objects, endpoint.objects) == ({"prefix/a": b"1"}, {})
+
+
+def test_host_without_ca_certificates_is_told_to_install_them(server, monkeypatch, tmp_path):
+    monkeypatch.setenv("SSL_CERT_FILE", "/dev/null")
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    with pytest.raises(TargetError, match="install the package ca-certificates"):
+        Bucket(URL).sizes()
+
+
 def test_slow_transfers_are_not_cut_off(server, monkeypatch):
     monkeypatch.setattr(request_policy, "STALL_S", 0.2)
     monkeypatch.setattr(request_policy, "ASSUMED_RATE", 1 << 40)

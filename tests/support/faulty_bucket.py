@@ -6,6 +6,7 @@ import re
 import socket
 import struct
 import threading
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -24,8 +25,8 @@ FAULTS = (*ERRORS, "stall", "reset", "lost reply", "reset in body", "close in bo
 """What a client must outlast. There is also "slow", which spreads a transfer over `slow_s`."""
 
 
-def error_reply(status: int, code: str) -> Reply:
-    body = f'<?xml version="1.0"?>\n<Error><Code>{code}</Code><Message>It failed.</Message></Error>'
+def error_reply(status: int, code: str, message: str = "It failed.") -> Reply:
+    body = f'<?xml version="1.0"?>\n<Error><Code>{code}</Code><Message>{message}</Message></Error>'
     return status, {}, body.encode()
 
 
@@ -41,6 +42,8 @@ class FaultyBucket(ThreadingHTTPServer):
         self.objects: dict[str, bytes] = {}
         self.injected: Counter[str] = Counter()
         self.sent_bytes = 0
+        self.has_object_lock = False
+        """Whether an upload needs a checksum. Otherwise one is rejected, as some compatible servers do."""
         self.closed = threading.Event()
 
     def fail_next(self, *faults: str | Reply, path: str = "") -> None:
@@ -68,6 +71,11 @@ class FaultyBucket(ThreadingHTTPServer):
             rows = "".join(f"<Deleted><Key>{each}</Key></Deleted>" for each in names)
             return 200, {}, f"<DeleteResult>{rows}</DeleteResult>".encode()
         if method == "PUT":
+            checksum = headers.get("x-amz-checksum-sha256")
+            if self.has_object_lock and checksum != b64encode(sha256(body).digest()).decode():
+                return error_reply(400, "InvalidRequest", "Content-MD5 OR x-amz-checksum- is required")
+            if checksum and not self.has_object_lock:
+                return error_reply(501, "NotImplemented")
             self.objects[name] = body
             return 200, {"ETag": '"new"'}, b""
         return self._get(name, headers)

@@ -24,10 +24,19 @@ CHUNK_BYTES = 64 << 10
 """A download reports its progress in steps of this size."""
 DELETE_BATCH = 250
 """The number of objects that one request deletes."""
-TRANSIENT_CODES = re.compile(r"\b(SlowDown|InternalError|RequestTimeout|IncompleteBody|OperationAborted)\b")
+TRANSIENT_CODES = re.compile(
+    r"\b(SlowDown|InternalError|ServiceUnavailable|RequestTimeout|IncompleteBody|OperationAborted)\b"
+)
 """S3's codes for errors that pass, which also come with the statuses 200, 400 and 409."""
 PERMANENT_5XX = (501, 505, 507)
 """Not implemented, unsupported HTTP version, and out of space."""
+CLIENT_OPTIONS = (
+    *("allow_http", "allow_invalid_certificates", "connect_timeout", "http1_only", "http2_only"),
+    *("proxy_ca_certificate", "proxy_excludes", "proxy_url", "user_agent"),
+)
+"""What a variable such as AWS_PROXY_URL can set. obstore ignores those once it is given any client option."""
+VARIABLE_PREFIXES = {"s3": "AWS", "gs": "GOOGLE", "az": "AZURE", "abfs": "AZURE", "abfss": "AZURE"}
+"""The scheme of each kind of bucket, and how its provider's environment variables begin."""
 
 T = TypeVar("T")
 
@@ -73,6 +82,10 @@ def _reason(error: Exception) -> str:
     """Return an error as one line. A store's own code and message, which end its text, come first."""
     if isinstance(error, PermissionError) and error.filename:
         return explain_denial(Path(error.filename))
+    if "No CA certificates" in str(error):
+        return (
+            "this machine has no CA certificates; install the package ca-certificates, or set SSL_CERT_FILE"
+        )
     text = getattr(error, "strerror", None) or str(error).partition("\n\nDebug source:")[0]
     summary, *body = re.split(r"(?=<\?xml|<Error>)", text, maxsplit=1)
     fields = re.findall(r"<(?:Code|Message)>([^<]*)", "".join(body))
@@ -90,6 +103,7 @@ def _as_transient(error: Exception) -> TransientError | None:
         status in (408, 429)
         or (status >= 500 and status not in PERMANENT_5XX)
         or TRANSIENT_CODES.search(text)
+        or re.search(r"Got invalid \w+ response", text)
     ):
         return TransientError(_reason(error), is_reply=True)
     if not found and re.search("HTTP error|error sending request|response body", text):
@@ -164,19 +178,18 @@ class Bucket:
             raise BackupError(f"{url} requires comity's 'backup' extra: pip install obstore") from None
         self.url, self._errors = url, (BaseError, ValueError, OSError)
         self._requester = Requester(url)
-        endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
+        self._needs_checksums = False
+        """S3 requires them under Object Lock, but some compatible servers reject them."""
 
         @cache
-        def store_with(timeout_s: int) -> Any:
+        def store_with(timeout_s: int, has_checksums: bool) -> Any:
+            options: dict[str, Any] = {"checksum_algorithm": "SHA256"} if has_checksums else {}
+            options["client_options"] = _client_options(url) | {"timeout": f"{timeout_s}s"}
             with _as_target_error(url, *self._errors):
-                return from_url(
-                    url,
-                    client_options={"allow_http": endpoint.startswith("http://"), "timeout": f"{timeout_s}s"},
-                    retry_config={"max_retries": 0},
-                )
+                return from_url(url, retry_config={"max_retries": 0}, **options)
 
         self._store_with = store_with
-        self._store = store_with(attempt_timeout_s(0))
+        self._store = store_with(attempt_timeout_s(0), self._needs_checksums)
 
     @property
     def trouble(self) -> str:
@@ -199,8 +212,15 @@ class Bucket:
 
     def put(self, name: str, data: bytes) -> None:
         """Upload an object in a single request."""
-        store = self._store_with(attempt_timeout_s(len(data)))
-        self._request(lambda _: store.put(name, data, use_multipart=False), len(data))
+        has_checksum = self._needs_checksums
+        store = self._store_with(attempt_timeout_s(len(data)), has_checksum)
+        try:
+            self._request(lambda _: store.put(name, data, use_multipart=False), len(data))
+        except TargetError as error:
+            if has_checksum or not re.search("(?i)content-?md5|x-amz-checksum", str(error)):
+                raise
+            self._needs_checksums = True
+            self.put(name, data)
 
     def get(self, name: str) -> bytes | None:
         """Download an object. After an interruption, only the rest is requested."""
@@ -270,6 +290,15 @@ class Bucket:
         return bool(self._request(partial(_unless_missing, delete)))
 
 
+def _client_options(url: str) -> dict[str, str]:
+    """Return the HTTP options that the environment sets. An endpoint with http:// implies `allow_http`."""
+    prefix = VARIABLE_PREFIXES.get(urlsplit(url).scheme)
+    found = {name: value for name in CLIENT_OPTIONS if (value := os.environ.get(f"{prefix}_{name.upper()}"))}
+    if (os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")).startswith("http://"):
+        found["allow_http"] = "true"
+    return found
+
+
 def _unless_missing(request: Callable[[Advance], T], advance: Advance) -> T | None:
     """Make a request, and return None if its object is missing from a bucket that exists."""
     try:
@@ -296,7 +325,7 @@ def local_path_of(url: str) -> Path | None:
         raise BackupError(
             "set credentials and endpoints in environment variables, such as AWS_ENDPOINT_URL, not in the URL"
         )
-    if parts.scheme in ("s3", "gs", "az", "abfs", "abfss"):
+    if parts.scheme in VARIABLE_PREFIXES:
         return None
     if parts.scheme not in ("", "file") or parts.netloc not in ("", "localhost") or not parts.path:
         raise BackupError(
