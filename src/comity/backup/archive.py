@@ -155,6 +155,15 @@ class Archive:
         )
         return data + _checksum(name, data)
 
+    def read_object(self, name: str, kind: type[T]) -> T | None:
+        """Return an object that `write_object` has stored, or None if it does not exist."""
+        data = self.target.get(name)
+        return None if data is None else self._decode(name, data, kind, f"{self.url}/{name}")
+
+    def write_object(self, name: str, value: object) -> None:
+        """Store a value beside the segments. The backup's key authenticates it."""
+        self.target.put(name, self.encode(name, value))
+
     def _read_label(self) -> str | None:
         """Return the ID of the backed-up cluster, or None if the target has no label."""
         data = self.target.get(LABEL_OBJECT_NAME)

@@ -16,6 +16,7 @@ import typer
 
 from comity.backup.errors import BackupError, format_time
 from comity.backup.inventory import take_inventory
+from comity.backup.lineage import successor_warnings
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
 from comity.cli.backup_options import (
@@ -305,8 +306,8 @@ def status(
 def _print_target_status(place: str, url: str, key: str, as_json: bool) -> None:
     """Print the time ranges that the backup at the URL `place` can restore, and exit."""
     with exit_on_backup_error("backup status", url):
-        found = take_inventory(archive_at(place, key))
-    for warning in found.warnings:
+        found = take_inventory(archive := archive_at(place, key))
+    for warning in (*found.warnings, *successor_warnings(archive)):
         typer.echo(f"warning: {warning}", err=True)
     if as_json:
         typer.echo(json.dumps({"packs": found.segments, "bytes": found.size_bytes, "spans_ms": found.spans}))
@@ -349,6 +350,8 @@ def verify(
         name, image, keys, segments = verify_by_restoring(
             place, encryption_key, at, progress_bar, all_segments=everything
         )
+        for warning in successor_warnings(archive_at(place, encryption_key)):
+            typer.echo(f"warning: {warning}", err=True)
     for keyspace in image.shard_maps:
         for warning in image.uncopied_siblings(keyspace):
             typer.echo(f"warning: {warning}", err=True)

@@ -15,6 +15,7 @@ from comity.backup.format import PARTIAL, WHOLE, PackName, RestorePoint
 from comity.backup.gaps import restore_notes
 from comity.backup.idle import IDLE_POINT_INTERVAL_MS
 from comity.backup.image import Image
+from comity.backup.lineage import successor_warnings
 from comity.backup.replay import read_restore_point, replay
 from comity.backup.restore_online import source_keyspaces
 from comity.formats.keyspace_names import is_database_keyspace
@@ -124,6 +125,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         if at_ms is not None:
             notes += gap_notes(archive, listing, segment, at_ms, running_ms)
         notes += [f"{error}; its recovery points were left out" for error in archive.damaged_bundles.values()]
+        notes += successor_warnings(archive)
         if data is None:
             keys, target_notes = target.restore(image, keyspace, bar)
             notes += target_notes + _named_keyspace_notes(image, request)
