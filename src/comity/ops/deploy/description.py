@@ -1,0 +1,104 @@
+"""What a deployment should be, and the rule by which two copies of that become one."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from comity.server.pki_dir import IssuedCertificate
+
+DESCRIPTION_FILE = "deployment.json"
+"""Its name in the PKI directory, and among the secrets of each service."""
+
+
+class Member(msgspec.Struct, frozen=True):
+    """A voter or a learner. `login` is the SSH destination of its host."""
+
+    id: int
+    address: str
+    login: str = ""
+    settings: dict[str, Any] | None = None
+    """The operator's settings as `own_settings` records them, or None if they have never been read."""
+
+
+class Backup(msgspec.Struct, frozen=True):
+    """A backup's URL without credentials, and the SSH destination of its host if that is known."""
+
+    target: str
+    host: str = ""
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """What tasks have seen of a cluster. It has no secret, and nothing that a task has only attempted."""
+
+    cluster_id: str = ""
+    """Differs between a cluster and each one that is restored from it."""
+    founded_s: int = 0
+    """The Unix time of the restore that created the cluster, or 0. It exceeds that of its predecessor."""
+    is_restoring: bool = False
+    """Whether some members have yet to join the restored node."""
+    members: tuple[Member, ...] = ()
+    backups: tuple[Backup, ...] = ()
+    """The present one is last."""
+    certificates: tuple[IssuedCertificate, ...] = ()
+    """These tell an outdated directory which node IDs are used, and what is revoked."""
+    revisions: tuple[str, ...] = ()
+    """The digests of this version and of all that it includes."""
+
+    @property
+    def backup(self) -> Backup | None:
+        """The present backup."""
+        return self.backups[-1] if self.backups else None
+
+    def includes(self, other: Description) -> bool:
+        """Return whether this is `other`, or a later version of it."""
+        return set(other.revisions) <= set(self.revisions)
+
+    def changed(self, **fields: Any) -> Description:
+        """Return the next version, or this one if it has these values already."""
+        new = replace(self, **fields)
+        if new == self:
+            return self
+        return replace(new, revisions=(*new.revisions, hashlib.sha256(encode(new)).hexdigest()[:16]))
+
+    def with_backup(self, backup: Backup) -> Description:
+        """Return the version in which this is the present backup."""
+        past = (each for each in self.backups if each not in (backup, Backup(backup.target)))
+        return self.changed(backups=(*past, backup))
+
+
+def merge(one: Description, other: Description) -> Description:
+    """Return the copy that includes the other. If they have diverged, that of the later cluster prevails, or
+    else the one with more changes. It gains the other's certificates, revocations and past backups.
+    """
+    older, newer = sorted((one, other), key=lambda at: (at.founded_s, len(at.revisions), at.revisions))
+    if newer.includes(older):
+        return newer
+    return newer.changed(
+        backups=(*(each for each in older.backups if each not in newer.backups), *newer.backups),
+        certificates=merge_certificates(newer.certificates, older.certificates),
+        revisions=tuple(dict.fromkeys((*older.revisions, *newer.revisions))),
+    )
+
+
+def merge_certificates(
+    first: Iterable[IssuedCertificate], second: Iterable[IssuedCertificate]
+) -> tuple[IssuedCertificate, ...]:
+    """Return each certificate once, and as revoked if either side has revoked it."""
+    found = {each.serial: each for each in first}
+    found |= {each.serial: each for each in second if each.revoked or each.serial not in found}
+    return tuple(found.values())
+
+
+def encode(description: Description) -> bytes:
+    """Return the description as JSON."""
+    return msgspec.json.format(msgspec.json.encode(description)) + b"\n"
+
+
+def decode(data: bytes) -> Description:
+    """Parse the result of `encode`. Raises `ValueError`."""
+    return msgspec.json.decode(data, type=Description)
