@@ -5,28 +5,26 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import subprocess
-import sys
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from importlib.resources import files
 from pathlib import Path
-from typing import IO
+from typing import IO, cast
 
 import msgspec
 
+from comity.ops.deploy import login_shell, ssh
 from comity.ops.errors import CommandError
 from comity.ops.hosts.layout import BACKUP_SERVICE, NODE_SERVICE, PORTS, PROGRAM_DIRECTORY, Service
 from comity.ops.hosts.rendering import INSTALLER
 
-SSH_OPTIONS = ("-T", "-oConnectTimeout=10", "-oServerAliveInterval=5", "-oServerAliveCountMax=6")
 SSH_FAILED = 255
 SHOWN_LINES = 8
 """How many lines of a failed script's output or of a service's log an error quotes."""
 
-_AS_ROOT = '[ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@"'
 # A script outlives a dropped connection, so that of a repeated task waits for it.
 _IN_TURN = ("flock", "-o", "/run/comity-deploy.lock")
 _PREAMBLE = f"umask 022; cd /; export PATH={PROGRAM_DIRECTORY}:$PATH:/usr/sbin:/sbin"
@@ -68,6 +66,13 @@ class ServiceFacts(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str = ""
     revocations: str = ""
     settings: str = ""
+    settings_before: str = ""
+    """The settings from before a change that is unfinished."""
+    description: str = ""
+    """The text of deployment.json."""
+    target_line: str = ""
+    """The line of the backup's backup.env that sets BACKUP_URL."""
+    has_master_key: bool = False
     has_files: bool = False
     """Whether there are secrets, settings or a unit."""
     has_unit: bool = False
@@ -101,19 +106,32 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     backup: ServiceFacts = msgspec.field(default_factory=ServiceFacts)
 
 
+class TargetFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a machine has found out about a backup's target."""
+
+    error: str = ""
+    """Why the target cannot be used, or why it was not tried. It may quote a secret."""
+    is_tried: bool = True
+    has_backup: bool = False
+
+
 @dataclass(frozen=True)
 class Host:
     """A machine that admits an SSH login as root, or one with passwordless `sudo`."""
 
     destination: str
-    """[USER@]HOST."""
+    """[USER@]HOST. HOST may be an alias from ssh's configuration; `str` gives its address."""
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"([^\s@-][^\s]*@)?[^\s@-][^\s@]*", self.destination):
             raise CommandError(f"{self.destination!r} must be [USER@]HOST, such as root@10.0.0.1", 2)
 
     def __str__(self) -> str:
-        return self.destination.rpartition("@")[2]
+        return ssh.address_of(self.destination)
+
+    def with_user(self, user: str) -> Host:
+        """Return this host with another login."""
+        return Host(f"{user}@{self.destination.rpartition('@')[2]}")
 
     def run(
         self, script: str, *arguments: str, stdin: bytes = b"", secrets: Mapping[str, str] | None = None
@@ -136,27 +154,38 @@ class Host:
         """
         (reads, values), pipe = _handover(secrets or {}), subprocess.PIPE
         command = self._command(reads + script, arguments)
-        with subprocess.Popen(command, bufsize=0, stdin=pipe, stdout=pipe, stderr=pipe) as process:
+        with (
+            tempfile.TemporaryFile() as errors,
+            subprocess.Popen(command, bufsize=0, stdin=pipe, stdout=pipe, stderr=errors) as process,
+        ):
             assert process.stdin is not None
             assert process.stdout is not None
+            output = login_shell.Output(process.stdout)
             with suppress(BrokenPipeError):
                 process.stdin.write(values)
             with suppress(BrokenPipeError):
-                yield process.stdin, process.stdout
-            errors = process.communicate()[1]
-        if process.returncode:
-            raise self._error(process.returncode, errors)
+                yield process.stdin, cast("IO[bytes]", output)
+            rest = process.communicate()[0]
+            self._require_success(process.returncode, output.unread + rest, errors)
 
     def read(self, path: str) -> str:
         """Return the text of a file, or "" if it is missing."""
-        output = self.run('printf "\\0"; [ ! -e "$1" ] || cat "$1"', path)
-        return output.partition("\0")[2]  # A login script may print something first.
+        return self.run('[ ! -e "$1" ] || cat "$1"', path)
 
     def write(self, path: str, data: bytes, owner: str = "root") -> None:
         """Replace a file atomically and durably, for only `owner` to read. For "root", a file that exists
         keeps its owner and its mode.
         """
         self.run(_WRITE, path, str(len(data)), owner, stdin=data)
+
+    def has_files_in(self, directory: str) -> bool:
+        """Return whether a directory has anything but lost+found, or exists and cannot be listed."""
+        script = '[ ! -e "$1" ] || find "$1/" -mindepth 1 -maxdepth 1 ! -name lost+found -print -quit || echo'
+        return bool(self.run(script, directory))
+
+    def has_program(self, name: str) -> bool:
+        """Return whether a program is on the PATH, or at this path."""
+        return bool(self.run('command -v "$1" || :', name))
 
     def facts(
         self, address: str = "", service: Service = NODE_SERVICE, ports: Sequence[int] = PORTS
@@ -174,20 +203,19 @@ class Host:
         """Return why the host cannot reach each (address, port), or "" for one that it can."""
         return msgspec.json.decode(self._probe("connect", targets), type=list[str])
 
+    def try_target(self, url: str, directory: str, variables: Mapping[str, str]) -> TargetFacts:
+        """Try a backup's target as its service would. `directory` is that of a file:// URL."""
+        service = BACKUP_SERVICE
+        found = self._probe("try_target", url, directory, variables, service.name, service.secrets)
+        return msgspec.json.decode(found, type=TargetFacts)
+
     @contextmanager
     def listening(self, address: str, ports: Sequence[int]) -> Iterator[None]:
         """Accept connections on free ports, in place of a node that does not run yet."""
-        pipe = subprocess.PIPE
-        with subprocess.Popen(self._command(_PYTHON), stdin=pipe, stdout=pipe, stderr=pipe) as process:
-            assert process.stdin is not None
-            assert process.stdout is not None
-            with suppress(BrokenPipeError):
-                process.stdin.write(_probe_call("listen", address, list(ports)))
-                process.stdin.flush()
-            if b"listening\n" not in process.stdout:
-                errors = process.communicate()[1]
-                raise self._error(process.returncode, errors)
-            yield
+        with self.session(_PYTHON) as (request, reply):
+            request.write(_probe_call("listen", address, list(ports)))
+            if reply.readline():
+                yield
 
     def install(self, folder: Path, *, start: bool = True, join_token: str = "") -> str:
         """Run a folder's installer, and return its output."""
@@ -197,7 +225,10 @@ class Host:
         return self._execute(
             ["sh", str(folder.absolute() / INSTALLER), *options, self.destination],
             f"{join_token}\n".encode(),
-            {"COMITY_SSH_OPTIONS": " ".join(_ssh_options())},
+            {
+                "COMITY_SSH_OPTIONS": " ".join(ssh.options_for(self.destination)),
+                "COMITY_SSH_WRAPPER": login_shell.as_root(),
+            },
         )
 
     def systemctl(self, action: str, service: Service) -> None:
@@ -216,42 +247,42 @@ class Host:
         )
 
     def _probe(self, function: str, *arguments: object) -> str:
-        output = self._execute(self._command(_PYTHON), _probe_call(function, *arguments))
-        return output.rstrip().rpartition("\n")[2]  # A login script may print something first.
+        return self._execute(self._command(_PYTHON), _probe_call(function, *arguments))
 
     def _command(self, script: str, arguments: Sequence[str] = (), wrapper: Sequence[str] = ()) -> list[str]:
-        words = [
-            "sh",
-            "-c",
-            _AS_ROOT,
-            "sh",
-            *wrapper,
-            "sh",
-            "-ec",
-            f"{_PREAMBLE}; {script}",
-            "sh",
-            *arguments,
-        ]
-        return ["ssh", *_ssh_options(), self.destination, shlex.join(words)]
+        line = login_shell.as_root([*wrapper, "sh", "-ec", f"{_PREAMBLE}; {script}", "sh", *arguments])
+        return ["ssh", *ssh.options_for(self.destination), self.destination, line]
 
     def _execute(self, command: list[str], stdin: bytes, variables: Mapping[str, str] | None = None) -> str:
         environment = {**os.environ, **(variables or {})}
-        try:
-            done = subprocess.run(command, input=stdin, capture_output=True, env=environment, check=False)
-        except OSError as error:
-            raise CommandError(f"cannot run {command[0]}: {error.strerror}", 1) from None
-        if done.returncode:
-            raise self._error(done.returncode, done.stderr or done.stdout)
-        return done.stdout.decode(errors="replace")
+        with tempfile.TemporaryFile() as errors:  # A shared connection may keep a pipe open.
+            try:
+                done = subprocess.run(
+                    command, input=stdin, stdout=subprocess.PIPE, stderr=errors, env=environment, check=False
+                )
+            except OSError as error:
+                raise CommandError(f"cannot run {command[0]}: {error.strerror}", 1) from None
+            self._require_success(done.returncode, done.stdout, errors, quotes_output=True)
+        return login_shell.own_part(done.stdout).decode(errors="replace")
 
-    def _error(self, code: int, output: bytes) -> HostError:
-        lines = output.decode(errors="replace").strip().splitlines()[-SHOWN_LINES:]
-        text = "\n  ".join(lines) or f"exit code {code}"
-        if code == SSH_FAILED:
-            return HostUnreachableError(f"ssh {self.destination} failed: {text}")
-        if text.startswith("sudo:"):
-            text += "; log in as root, or as a user with passwordless sudo"
-        return HostError(f"on {self}: {text}")
+    def _require_success(
+        self, ssh_code: int, output: bytes, errors: IO[bytes], *, quotes_output: bool = False
+    ) -> None:
+        """A login may replace the exit code, or run nothing at all, so only the script's own code counts."""
+        if (code := login_shell.exit_code_in(output)) == 0:
+            return
+        errors.seek(0)
+        said = login_shell.own_part(errors.read())
+        if not said and quotes_output and ssh_code != SSH_FAILED:
+            said = login_shell.own_part(output)
+        lines = said.decode(errors="replace").strip().splitlines()
+        if code is None and ssh_code == SSH_FAILED:
+            text = "\n  ".join(lines[-SHOWN_LINES:]) or "the connection was lost"
+            raise HostUnreachableError(f"ssh {self.destination} failed: {text}")
+        if code is None and (refusals := re.findall("sudo: .*", "\n".join(lines))):
+            lines = [f"{refusals[-1]}; log in as root, or as a user with passwordless sudo"]
+        ending = f"exit code {code}" if code else "the login ended before the command did"
+        raise HostError(f"on {self}: " + ("\n  ".join(lines[-SHOWN_LINES:]) or ending))
 
 
 def _handover(secrets: Mapping[str, str]) -> tuple[str, bytes]:
@@ -259,11 +290,6 @@ def _handover(secrets: Mapping[str, str]) -> tuple[str, bytes]:
     assert not any("\n" in value for value in secrets.values())
     reads = "".join(f"IFS= read -r {name}; export {name}; " for name in secrets)
     return reads, "".join(f"{value}\n" for value in secrets.values()).encode()
-
-
-def _ssh_options() -> tuple[str, ...]:
-    """Let `ssh` ask about a new host key only if someone can answer."""
-    return SSH_OPTIONS if sys.stdin and sys.stdin.isatty() else (*SSH_OPTIONS, "-oBatchMode=yes")
 
 
 def _probe_call(function: str, *arguments: object) -> bytes:

@@ -6,6 +6,8 @@ import errno
 import ipaddress
 import json
 import os
+import pwd
+import re
 import shutil
 import socket
 import subprocess
@@ -16,6 +18,23 @@ from pathlib import Path
 from typing import Any
 
 CONNECT_TIMEOUT_S = 5.0
+NO_PROGRAM = "comity is not installed there with pip"
+# Runs in other releases too. Under a retention rule, a backup works without the right to delete.
+TRY_BUCKET = """
+import contextlib, json, sys
+from comity.backup.errors import BackupError
+from comity.backup.targets import target_at
+try:
+    target = target_at(sys.argv[1])
+    target.fail_fast()
+    has_backup = "label" in target.sizes()
+    target.put("comity-deploy-check", b"You can delete this object.")
+    with contextlib.suppress(BackupError):
+        target.delete(["comity-deploy-check"])
+    print(json.dumps({"has_backup": has_backup}))
+except BackupError as error:
+    print(json.dumps({"error": str(error)}))
+"""
 
 
 def facts(address: str, ports: list[int], services: dict[str, dict[str, str]]) -> dict[str, Any]:
@@ -47,6 +66,54 @@ def connect(targets: list[tuple[str, int]]) -> list[str]:
     """Return why each (address, port) cannot be reached, or "" for one that can."""
     with ThreadPoolExecutor(16) as pool:
         return list(pool.map(_connect_error, targets))
+
+
+def try_target(
+    url: str, directory: str, variables: dict[str, str], service: str, secrets: str
+) -> dict[str, Any]:
+    """Return the fields of `TargetFacts`. The backup's `service` and its `secrets` may not exist yet."""
+    if directory:
+        error = _directory_error(directory, service)
+        return {"error": error, "has_backup": os.path.exists(os.path.join(directory, "label"))}
+    overrides = "".join(
+        _text(str(each)) for each in Path("/etc/systemd/system").glob(f"{service}.*.d/*.conf")
+    )
+    python = re.match(r"#! *(.*python[0-9.]*)", _text(shutil.which("comity") or ""))
+    if re.search("Environment|Credential|Exec|Bind|Namespace", overrides):
+        obstacle = f"a drop-in file changes the environment of {service}"
+    elif any(each.startswith(f"{secrets}/") and not os.path.exists(each) for each in variables.values()):
+        obstacle = f"a variable names a file that is not yet in {secrets}"
+    elif not python:
+        obstacle = NO_PROGRAM
+    else:
+        inherited = dict(re.findall(r"(?m)^(\w+)=(?:\$')?(.*?)'?$", _output("systemctl", "show-environment")))
+        return try_bucket(python[1].split(), url, {**inherited, "HOME": f"/var/lib/{service}", **variables})
+    return {"is_tried": False, "error": obstacle}
+
+
+def try_bucket(python: list[str], url: str, variables: dict[str, str], timeout_s: int = 60) -> dict[str, Any]:
+    """List a bucket and write to it with only these variables, and return the fields of `TargetFacts`."""
+    command = [*python, "-I", "-c", TRY_BUCKET, url]
+    try:
+        done = subprocess.run(command, capture_output=True, env=variables, timeout=timeout_s, check=False)
+        return dict(json.loads(done.stdout))
+    except (OSError, ValueError, subprocess.TimeoutExpired):
+        return {"is_tried": False, "error": "the attempt did not finish"}
+
+
+def _directory_error(directory: str, account: str) -> str:
+    """Return why an account could not write to a directory. The installer gives it one that is empty."""
+    existing = next(each for each in (Path(directory), *Path(directory).parents) if os.path.exists(each))
+    if not existing.is_dir():
+        return f"{existing} is not a directory"
+    if os.statvfs(existing).f_flag & os.ST_RDONLY:
+        return f"{existing} is on a read-only file system"
+    with suppress(KeyError):
+        group = pwd.getpwnam(account).pw_gid
+        as_account = ("setpriv", f"--reuid={account}", f"--regid={group}", "--init-groups")
+        if _entries(directory) and not _succeeds(*as_account, "test", "-w", directory):
+            return f"let the account {account} write to {directory}"
+    return ""
 
 
 def _connect_error(target: tuple[str, int]) -> str:
@@ -112,6 +179,10 @@ def _service(name: str, secrets: str, settings: str, unit: str, data: str) -> di
         "certificate": _text(secrets, "node.crt"),
         "revocations": _text(secrets, "revoked.crl"),
         "settings": _text(settings),
+        "settings_before": _text(f"{settings}.before") if settings else "",
+        "description": _text(secrets, "deployment.json"),
+        "target_line": "".join(re.findall("(?m)^BACKUP_URL=.*", _text(secrets, "backup.env"))[-1:]),
+        "has_master_key": os.path.exists(os.path.join(secrets, "master.key")),
         "has_files": bool(_entries(secrets)) or os.path.exists(unit) or os.path.exists(settings),
         "has_unit": os.path.exists(unit),
         "is_active": os.path.exists(unit) and _succeeds("systemctl", "is-active", "--quiet", name),

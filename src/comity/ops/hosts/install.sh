@@ -35,14 +35,15 @@ put_stopped() {
 
 # The copy goes to /run, so that a power cut leaves none on a disk. The installer is sent last, so that it
 # never runs on a partial copy. The token stays out of the arguments, which ps shows and sudo logs.
+# The login shell may be tcsh or fish, so it gets one line in single quotes, without "!" or a backslash.
 install_over_ssh() {
-    { say "$token"; tar -cf - $files install.sh; } | ssh ${COMITY_SSH_OPTIONS-} "$destination" "sh -ec '
-        read -r token
-        sudo=; [ \$(id -u) = 0 ] || sudo=\"sudo -n\"
-        copy=\$(\$sudo mktemp -d /run/comity-install.XXXXXX </dev/null)
-        trap \"\$sudo rm -rf \$copy\" EXIT; trap \"exit 1\" HUP INT PIPE TERM
-        \$sudo tar -xmof - -C \$copy
-        echo \$token | \$sudo sh \$copy/install.sh ${token:+--join-token -} $no_start'"
+    script='read -r token; sudo=; [ $(id -u) = 0 ] || sudo="sudo -n";
+        copy=$($sudo mktemp -d /run/comity-install.XXXXXX </dev/null);
+        trap "$sudo rm -rf $copy" EXIT; trap "exit 1" HUP INT PIPE TERM;
+        $sudo tar -xmof - -C $copy;
+        echo $token | $sudo sh $copy/install.sh'
+    line="${COMITY_SSH_WRAPPER-} sh -ec '$(say "$script" | tr -d '\n') ${token:+--join-token -} $no_start'"
+    { say "$token"; tar -cf - $files install.sh; } | ssh ${COMITY_SSH_OPTIONS-} "$destination" "$line"
 }
 
 # A missing or damaged file revokes nothing, and is older than any other.
@@ -99,7 +100,8 @@ check_node_folder() {
     for serial in $(revoked_in "$secrets/revoked.crl"); do
         case $revoked in
             *"$serial"*) ;;
-            *) outdated "unlike the host, this folder does not revoke certificate $serial" revoked.crl ;;
+            *) outdated "unlike the host, this folder does not revoke certificate $serial" \
+                "revoked.crl, which readmits the revoked certificates" ;;
         esac
     done
     if [ "$(valid_from node.crt)" -lt "$(valid_from "$secrets/node.crt")" ]; then
@@ -161,15 +163,22 @@ install_settings() {
         put_once comity.toml "$settings"
     elif [ ! -e "$settings" ]; then
         share=$(($(memory_mib) / per_host))
-        { cat comity.toml; say "memory_bytes = \"${share}mb\""; } >"$draft"
+        { grep -q '^memory_bytes' comity.toml || say "memory_bytes = \"${share}mb\""; cat comity.toml; } >"$draft"
         put "$draft" "$settings"
     fi
 }
 
+# From now on, the node forms no new cluster in an empty data directory.
+expect_data() { put /dev/null "$secrets/expect-data"; }
+
 install_node() {
-    for name in master.key cluster.key users.acl; do put_once $name "$secrets/$name"; done
+    # Settings that do not name the first master key have retired it.
+    if [ ! -e "$settings" ] || grep -q '^[^#]*master\.key' "$settings"; then put_once master.key "$secrets/master.key"; fi
+    for name in cluster.key users.acl; do put_once $name "$secrets/$name"; done
     install_settings
     if [ -e revoked.crl ]; then put revoked.crl "$secrets/revoked.crl"; fi
+    if [ -e expect-backup ]; then put expect-backup "$secrets/expect-backup"; fi
+    is_empty "$data/wal" || expect_data
     # A node uses the pending certificate if that matches its key, so it has a valid pair after every step.
     put node.crt "$secrets/node.crt.pending"
     put node.key "$secrets/node.key"
@@ -239,7 +248,7 @@ else
     role=node files='comity.toml master.key cluster.key users.acl node.crt node.key'
 fi
 files="$files ca.crt $service.service"
-if [ -e revoked.crl ]; then files="$files revoked.crl"; fi
+for name in revoked.crl expect-backup; do [ ! -e $name ] || files="$files $name"; done
 for name in $files; do [ -r "$name" ] || fail "cannot read $PWD/$name"; done
 [ ! -e node.crt.pending ] || fail "this folder's certificate is incomplete; repeat the last comity certs command"
 if [ -n "$destination" ]; then
@@ -277,4 +286,5 @@ until "${role}_has_started"; do
     waited=$(($(date +%s) - began))
 done
 require_active
+[ $role != node ] || expect_data
 say "$service is installed and running"
