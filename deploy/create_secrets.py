@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from comity.server.expectations import EXPECT_BACKUP_FILE, EXPECT_DATA_FILE
 from comity.system.files import replace_file
 
 INITIAL_NODES = (1, 2, 3)
@@ -27,7 +28,8 @@ USERS = {
     "backup": "%R~* +comity.backup +config +ping",
     "monitor": "+info +ping +comity.status",
 }
-SHARED_BY_NODES = ("ca.crt", "cluster.key", "users.acl", "encryption.key", "revoked.crl")
+SHARED_BY_NODES = ("ca.crt", "cluster.key", "users.acl", "encryption.key")
+EXPECTATIONS = (EXPECT_DATA_FILE, EXPECT_BACKUP_FILE)
 
 Files = dict[str, bytes]
 
@@ -79,8 +81,16 @@ class Authority:
 
     def shared_files(self) -> Files:
         """Return the files that every node needs."""
-        missing = () if (self.path / "revoked.crl").exists() else ("revoked.crl",)
-        return {name: self.read(name) for name in SHARED_BY_NODES if name not in missing}
+        optional = [name for name in ("revoked.crl", *EXPECTATIONS) if (self.path / name).exists()]
+        return {name: self.read(name) for name in (*SHARED_BY_NODES, *optional)}
+
+    def set_installed(self, is_installed: bool) -> None:
+        """Record whether the nodes must expect their data and a backup."""
+        for name in EXPECTATIONS:
+            if is_installed:
+                replace_file(self.path / name, b"\n")
+            else:
+                (self.path / name).unlink(missing_ok=True)
 
     def node_files(self) -> dict[int, Files]:
         """Return the key and certificate for each configured node ID: those of its latest rebuild."""
@@ -145,6 +155,8 @@ def fill_compose_volumes(authority: Authority) -> None:
             raise SecretsError(f"no volume is mounted at {directory}; add one to the setup service")
         for name, data in files.items():
             replace_file(directory / name, data)
+        for name in set(EXPECTATIONS) - files.keys():
+            (directory / name).unlink(missing_ok=True)
 
 
 def node_id(text: str) -> int:
@@ -166,6 +178,11 @@ def main() -> None:
         "--node", type=node_id, action="append", default=[], help="also issue a certificate for this node ID"
     )
     parser.add_argument("--namespace", help="the Kubernetes namespace, for the Secrets and the certificates")
+    parser.add_argument(
+        "--installed",
+        action=argparse.BooleanOptionalAction,
+        help="the cluster runs: from now on, nodes without data form no new one, and a backup is expected",
+    )
     options = parser.parse_args()
 
     def hosts_of(node: int) -> list[str]:
@@ -179,6 +196,8 @@ def main() -> None:
     authority = Authority(options.authority, hosts_of)
     try:
         authority.create_missing(options.node)
+        if options.installed is not None:
+            authority.set_installed(options.installed)
         if options.platform == "compose":
             fill_compose_volumes(authority)
         else:

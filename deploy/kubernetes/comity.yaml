@@ -98,7 +98,9 @@ spec:
               umask 077
               cd /all-secrets
               cp -f ca.crt cluster.key users.acl encryption.key /secrets
-              if [ -e revoked.crl ]; then cp -f revoked.crl /secrets; fi
+              for name in revoked.crl expect-data expect-backup; do
+                if [ -e "$name" ]; then cp -f "$name" /secrets; fi
+              done
               cp -f "$POD.crt" /secrets/node.crt
               cp -f "$POD.key" /secrets/node.key
           env:

@@ -31,14 +31,16 @@ from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url
 from comity.keyspaces.destructive_events import affected_text
 from comity.node.runtime.alert_rules import MAX_BACKUP_AGE_S
-from comity.node.runtime.backup_messages import Progress
+from comity.node.runtime.backup_messages import NEVER_STARTED, Progress
 from comity.ops.backup_common import archive_at
 from comity.ops.backup_control import (
     RECOVERY_POINT_TIMEOUT_S,
     backup_progress,
     create_service,
     describe_shortfall,
+    is_backup_missing,
     reserve_target,
+    retire_missing_backup,
     stop_backup,
     verify_in_subprocess,
     wait_for_exit,
@@ -208,6 +210,9 @@ def stop(url: Url = "") -> None:
         comity backup stop
     """
     with exit_on_error("backup stop"):
+        if retire_missing_backup(url):
+            typer.echo("no backup had started, and the cluster no longer expects one")
+            return
         progress, whole = stop_backup(url)
     if not wait_for_exit(progress):
         typer.echo(f"process {progress.process} may still be running; it stops by itself", err=True)
@@ -277,6 +282,8 @@ def status(
     progress = _progress("backup status", url)
     if as_json:
         typer.echo(json.dumps({"started": progress is not None, **(msgspec.to_builtins(progress) or {})}))
+    elif progress is None and is_backup_missing(url):
+        typer.echo(f"no backup is running; {NEVER_STARTED}")
     elif progress is None:
         typer.echo("no backup is running; start one with `comity backup start URL`")
     else:

@@ -21,10 +21,11 @@ from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members, query_reports
 from comity.ops.own_node import own_config, own_settings, redis_addresses, url_for_node
 from comity.ops.profile import has_profile
-from comity.ops.redis_connection import explain_error, resolve_url
+from comity.ops.redis_connection import LOGIN_REQUIRED, explain_error, resolve_url
 from comity.server.config import ServerConfig, load
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
+from comity.server.expectations import EXPECT_DATA_FILE, check_data, is_expected
 from comity.server.replacement import read_replacement
 
 COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
@@ -116,6 +117,18 @@ def _discover_nodes(data: Path, elsewhere: bool) -> tuple[list[LocalNode], str]:
     ], url
 
 
+def _check_expected_node(settings: ServerConfig) -> Iterator[Finding]:
+    """Check that a node that is known to belong to a cluster has its data, and runs. Raises `StartError`."""
+    check_data(settings)
+    if (
+        is_expected(settings, EXPECT_DATA_FILE)
+        and settings.engine != "memory"
+        and not lock_holder(settings.data)
+    ):
+        text = f"no running node was found in {settings.data}"
+        yield Finding(WARNING, "nodes", text, "read the end of the node's log, and start it")
+
+
 def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: str) -> Iterator[Finding]:
     """Run all checks. `here` are the local nodes, and `own_url` is their cluster's, used if `url`
     is empty.
@@ -126,7 +139,10 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
     try:
         seen = query_members(url or own_url)
     except NoNodeReachableError as error:
-        if url or any(processes.values()):
+        if not url and LOGIN_REQUIRED in str(error):  # A node's account has no login.
+            remedy = "to check the cluster, run `comity doctor` where you are logged in"
+            yield Finding(WARNING, "nodes", "the cluster needs a login; checking only this machine", remedy)
+        elif url or any(processes.values()):
             yield Finding(PROBLEM, "nodes", "cannot query the cluster", str(error))
         else:
             yield Finding(FINE, "nodes", "no node is reachable; checking only this machine")
@@ -139,6 +155,7 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
             ),
         ),
         ("limits", machine.check_limits(max(processes.values(), default=0), clients)),
+        ("data", _check_expected_node(settings)),
         ("disk", machine.check_disk(data)),
         ("leftovers", machine.check_log_sizes(data)),
     ]

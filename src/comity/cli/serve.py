@@ -217,6 +217,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
     from comity.observe.log import EventLog, level_of
     from comity.ops.gateway import join
     from comity.server.config import load
+    from comity.server.expectations import check_data
     from comity.server.first_start import check_first_start
     from comity.server.node import serve as run
 
@@ -224,6 +225,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
     if settings.invitation:
         # A directory that has started before keeps the membership that it recorded then.
         settings = replace(settings, joining=True)
+    check_data(settings)
     check_first_start(settings, config or os.environ.get("COMITY_CONFIG"))
     log = EventLog(settings.log_level, settings.log_format)
     log.bind(node=settings.node)

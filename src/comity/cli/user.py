@@ -12,6 +12,8 @@ from comity.cli.options import AsJson, Url
 from comity.cli.password_input import ask_password
 from comity.cli.user_changes import execute_and_warn
 from comity.observe.tables import format_table
+from comity.ops.profile import profile_path, update_password
+from comity.ops.redis_connection import resolve_url
 
 app = typer.Typer(add_completion=False, help="Manage users and their passwords.")
 Name = Annotated[str, typer.Argument(help="The user name.")]
@@ -68,6 +70,11 @@ def _set_password(name: str, url: str, rules: list[str]) -> None:
 
     given = ask_password("user", "comity user add NAME", twice=True)
     execute_and_warn("user", url, "ACL", "SETUSER", name, *rules, argon2_hash(given))
+    try:
+        if update_password(resolve_url(url), name, given):
+            typer.echo(f"saved the new password in {profile_path()}", err=True)
+    except (ValueError, OSError) as error:
+        typer.echo(f"warning: the password is set, but your profile is unchanged: {error}", err=True)
 
 
 @app.command("list")

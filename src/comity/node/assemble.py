@@ -180,6 +180,8 @@ class DriverHooks:
     """Lets the node repair its data from its peers. Without it, the node only supplies theirs."""
     stemmers: Stemmers | None = None
     """Which nodes can stem words. None if all of them run in this process, and so cannot differ."""
+    expects_backup: Callable[[], bool] = bool
+    """Returns whether the deployment should have a backup."""
 
     def free_disk_bytes(self) -> int:
         """Return the free space on the data disk, which counts as unlimited if it is unknown."""
@@ -433,7 +435,7 @@ class Components:
         self.health, self.status = local.health, local.status
         unavailable = AvailabilityAlert(context, self.readiness)
         self.delivery_watch = DeliveryWatch(context, self.router, self.readiness)
-        self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
+        self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers, hooks.expects_backup)
         self.exports = Exports(context, self.backup, hooks.export_launcher)
         self.cluster_status = ClusterStatus(
             context,
@@ -444,7 +446,7 @@ class Components:
             control,
             self.health,
             hooks.resources,
-            self.backup.progress,
+            self.backup.health,
             lambda: self.stalls.alerts() | unavailable.alerts(),
             integrity,
             self.readiness,

@@ -360,7 +360,7 @@ class _Collector:
         for name, verdict in host.cluster_status.recent_verdicts().items():
             holds.add_metric([name], float(verdict.holds))
         yield holds
-        backup = host.backup.progress()
+        backup = host.backup.health()
         yield GaugeMetricFamily(
             "comity_backup_age_seconds",
             "Age of the latest complete recovery point; 0 if no backup is configured.",

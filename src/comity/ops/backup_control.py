@@ -22,9 +22,16 @@ from comity.backup.errors import BackupError, NoBackupError, format_time
 from comity.backup.node_client import MAX_EXTRA_WAIT_S, RespNodes
 from comity.backup.service import CANCELLED_EXIT_DELAY_S, FINAL_UPLOAD_TIMEOUT_S, Plan, Service
 from comity.backup.spool import Spool
-from comity.node.runtime.backup_messages import CHECK_TARGET, CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
+from comity.node.runtime.backup_messages import (
+    CHECK_TARGET,
+    CLUSTER_ID_SETTING,
+    IS_MISSING,
+    SESSION_ID_SETTING,
+    Progress,
+)
 from comity.ops.cluster_lookup import find_cluster
 from comity.ops.errors import CommandError
+from comity.ops.login import current
 from comity.ops.redis_connection import connect, execute, one_node, resolve_url
 from comity.server.encryption import load_master_key
 from comity.server.errors import SettingsError
@@ -49,6 +56,23 @@ def backup_progress(url: str) -> Progress | None:
     """Return the status of the cluster's backup, or None if no backup is running."""
     progress: Progress | None = msgspec.json.decode(execute(url, "COMITY.BACKUP"), type=Progress | None)
     return progress
+
+
+def is_backup_missing(url: str) -> bool:
+    """Return whether a node at `url` expects a backup that has never started."""
+    for address in resolve_url(url):
+        with suppress(CommandError):  # The node is down, or runs an earlier release.
+            if execute(current().url(address), "COMITY.BACKUP", IS_MISSING):
+                return True
+    return False
+
+
+def retire_missing_backup(url: str) -> bool:
+    """Stop expecting a backup that has never started. Return whether there was one."""
+    if backup_progress(url) is not None or not is_backup_missing(url):
+        return False
+    execute(url, "CONFIG", "SET", SESSION_ID_SETTING, "")
+    return True
 
 
 def explain_missing_backup(error: NoBackupError, url: str) -> str:

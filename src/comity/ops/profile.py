@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -20,6 +22,8 @@ class _StoredProfile(msgspec.Struct, frozen=True):
     """The addresses and the login, written like --url."""
     ca: str = ""
     """The absolute path of the CA certificate, or "" for the system's authorities."""
+    ca_copy: str = ""
+    """The path of a copy beside the profile, which serves once `ca` has been moved."""
 
 
 def profile_path() -> Path:
@@ -43,15 +47,36 @@ def save_profile(url: str, ca: Path | None = None) -> Path:
         (name, os.path.abspath(value) if name in TLS_FILE_OPTIONS else value) for name, value in login.options
     ]
     authority = os.path.abspath(login.ca) if login.secure and login.ca else ""
-    stored = _StoredProfile(login._replace(options=tuple(options)).url(hosts), authority)
     path = profile_path()
     make_directory(path.parent, 0o700)
     if path.is_file():
         path.chmod(PRIVATE_MODE)  # A replaced file keeps its mode.
     elif path.exists():
         raise ValueError(f"the profile {path} is not a regular file; correct COMITY_PROFILE")
+    copy = authority and _copy_ca(Path(authority), path.parent)
+    stored = _StoredProfile(login._replace(options=tuple(options)).url(hosts), authority, copy)
     replace_file(path, msgspec.json.format(msgspec.json.encode(stored)) + b"\n")
     return path
+
+
+def _copy_ca(ca: Path, directory: Path) -> str:
+    """The name depends on the contents, because a directory may have the profiles of several clusters."""
+    text = ca.read_bytes()
+    copy = directory.absolute() / f"ca-{hashlib.sha256(text).hexdigest()[:16]}.crt"
+    replace_file(copy, text)
+    return str(copy)
+
+
+def update_password(addresses: Sequence[str], user: str, password: str) -> bool:
+    """Save a new password if the profile has this user's, at one of `addresses`. Return whether it has.
+
+    Raises `ValueError` or `OSError`.
+    """
+    login, hosts = read_profile() or (Login(), [])
+    if not login.password or (login.user or "default") != user or set(hosts).isdisjoint(addresses):
+        return False
+    save_profile(login._replace(password=password).url(",".join(hosts)), Path(login.ca) if login.ca else None)
+    return True
 
 
 def has_profile() -> bool:
@@ -80,9 +105,10 @@ def read_profile() -> tuple[Login, list[str]] | None:
     try:
         stored = msgspec.json.decode(text, type=_StoredProfile)
         parse_url_option(stored.url, "its URL")
-        if stored.ca and not os.path.exists(stored.ca):
+        ca = next(filter(os.path.exists, (stored.ca, stored.ca_copy)), "")
+        if stored.ca and not ca:
             raise ValueError(f"the CA certificate {stored.ca} does not exist")
-        login, hosts = login_in(stored.url, stored.ca)
+        login, hosts = login_in(stored.url, ca)
     except ValueError as error:
         raise ValueError(f"the profile {path} cannot be used: {error}; run `comity login` again") from None
     return login, hosts.split(",")

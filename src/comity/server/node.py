@@ -34,6 +34,7 @@ from comity.server.disposable import with_backend
 from comity.server.driver import AsyncioDriver
 from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
+from comity.server.expectations import EXPECT_BACKUP_FILE, is_expected
 from comity.server.export_processes import ExportProcesses
 from comity.server.headroom import Headroom
 from comity.server.joining import choose_cluster_key, remember_choice
@@ -152,17 +153,7 @@ class Node:
                 "insecure: whoever reaches a port of this node may do everything, unless there are users"
             )
         path = self._directory.path if self._directory is not None else ""
-        hooks = DriverHooks(
-            cpu_time_ns=time.process_time_ns,
-            resources=resource_reader(path, lambda: self._tls.expires_s if self._tls is not None else 0),
-            process=LocalProcess(lambda: self.redis_port),
-            send_alert=self._send_alert,
-            export_launcher=self._exports,
-            data_path=os.path.abspath(path) if path else "",
-            repair=self._repair if listen else None,
-            stemmers=Stemmers(stemmer_problem()),
-        )
-        host = self._build_host(config, journal, files, hooks, scrubs=True)
+        host = self._build_host(config, journal, files, self._hooks(path, listen), scrubs=True)
         headroom = None
         if (tables := self._rocksdb) is not None:
             headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
@@ -195,6 +186,19 @@ class Node:
         if self._keys is not None:
             self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.log_event))
         return driver
+
+    def _hooks(self, path: str, listen: bool) -> DriverHooks:
+        return DriverHooks(
+            cpu_time_ns=time.process_time_ns,
+            resources=resource_reader(path, lambda: self._tls.expires_s if self._tls is not None else 0),
+            process=LocalProcess(lambda: self.redis_port),
+            send_alert=self._send_alert,
+            export_launcher=self._exports,
+            data_path=os.path.abspath(path) if path else "",
+            repair=self._repair if listen else None,
+            stemmers=Stemmers(stemmer_problem()),
+            expects_backup=lambda: is_expected(self.settings, EXPECT_BACKUP_FILE),
+        )
 
     def _open_repair(self, path: str, config: HostConfig, journal: WriteAheadLog, listen: bool) -> HostConfig:
         """Return `config` with the repair that the data directory has ordered, if any."""

@@ -23,6 +23,8 @@ from comity.node.runtime import backup_messages
 from comity.node.runtime.backup_messages import (
     CHECK_TARGET,
     EXPORT_RUN,
+    IS_MISSING,
+    NEVER_STARTED,
     SESSION_ID_SETTING,
     Greeting,
     Group,
@@ -74,6 +76,8 @@ class BackupCommands(Commands):
     """The metadata group, which stores the catalogue."""
     jobs: StorageJobs
     peers: Peers
+    is_expected: Callable[[], bool] = bool
+    """Returns whether the deployment should have a backup."""
 
     def __post_init__(self) -> None:
         self.declare(
@@ -151,6 +155,18 @@ class BackupCommands(Commands):
             checked_age_ms=None if checked_ms is None else min(checked_ms + silent_ms, NEVER),
         )
 
+    def health(self) -> Progress | None:
+        """Like `progress`, but also describe a backup that should have started."""
+        if not self._is_missing():
+            return self.progress()
+        uptime_ms = (self.context.now_ns - self.context.started_ns) // MILLISECOND_NS
+        return Progress(age_ms=uptime_ms, trouble=NEVER_STARTED)
+
+    def _is_missing(self) -> bool:
+        # Stopping a backup leaves the setting empty. A new, restored or recovered cluster lacks it.
+        is_undecided = self.control.ready and SESSION_ID_SETTING not in self.context.settings.overrides
+        return is_undecided and self.is_expected()
+
     def after_recovery_point(
         self, groups: Collection[int], until_ns: int, then: Callable[[int], None]
     ) -> None:
@@ -177,6 +193,8 @@ class BackupCommands(Commands):
         """
         if len(args) == 1:
             return resp.bulk(msgspec.json.encode(self.progress()))
+        if args[1] == IS_MISSING.encode():
+            return resp.integer(int(self._is_missing()))
         if args[1] == CHECK_TARGET.encode():
             self._wants_check = True
             return resp.OK

@@ -350,10 +350,10 @@ def standby_behind(cluster: AlertInput) -> Findings:
 
 def backup_old(cluster: AlertInput) -> Findings:
     """Report the cluster if even the newest backup recovery point that any node knows of is too old."""
-    backups = [
-        (status.backup.age_ms, status.backup.trouble) for status in cluster.statuses.values() if status.backup
-    ]
-    age_ms, trouble = min(backups, default=(0, ""))
+    backups = [status.backup for status in cluster.statuses.values() if status.backup]
+    # A node that has heard from no backup process counts from its own start, which must not hide the problem.
+    informed = [each for each in backups if each.process or each.newest_ms]
+    age_ms, trouble = min(((each.age_ms, each.trouble) for each in informed or backups), default=(0, ""))
     text = f"no complete recovery point in the last {age_ms // 1000} s: {trouble or 'the target is slow'}"
     return {"cluster": text} if age_ms > 1000 * MAX_BACKUP_AGE_S else {}
 
@@ -434,6 +434,7 @@ RULES = (
         "node-away",
         "A cluster member is unreachable.",
         "If its process is down, read the end of its log and start it. If it runs, check the network. If its "
+        "data is lost, run `comity deploy rebuild NODE`. If its "
         "machine is lost for good, [replace it](../operating/replacing-a-node.md) with "
         "`comity deploy replace NODE HOST`.",
         "up{job='comity'} == 0",

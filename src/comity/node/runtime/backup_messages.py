@@ -16,6 +16,12 @@ EXPORT_RUN = "export"
 """The run ID with which an export asks for a session of its own."""
 CHECK_TARGET = "CHECK"
 """The argument of COMITY.BACKUP that asks the backup process to check its target now."""
+IS_MISSING = "MISSING"
+"""The argument of COMITY.BACKUP that asks whether the node expects a backup that has never started."""
+NEVER_STARTED = (
+    "the cluster should have a backup, but none has started; start its service and read its log, or to do "
+    "without a backup, run `comity backup stop`"
+)
 MAX_KEYS = 1000
 """The maximum number of keys in a `Read`, and the number of records after which a `ScanKeys` page is full."""
 MAX_HOLD_MS = 600

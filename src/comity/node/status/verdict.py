@@ -95,6 +95,8 @@ def _backup(survey: Survey) -> str:
     if any(each.damage for each in backups):
         return "the newest recovery point cannot be restored"
     newest = min(backups, key=lambda each: (not each.newest_ms, each.age_ms))
+    if not any(each.process or each.newest_ms for each in backups):
+        return f"{UNKNOWN}: {newest.trouble or 'the backup process has not reported yet'}"
     if not newest.newest_ms:
         return "; ".join(filter(None, ("running, but without a recovery point", newest.trouble)))
     age = f"the newest recovery point is {newest.age_ms / 1000:.1f} s old"

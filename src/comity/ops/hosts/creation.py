@@ -8,7 +8,9 @@ from pathlib import Path
 from comity.node.runtime.config import check_cluster_name
 from comity.ops.hosts import backup
 from comity.ops.hosts.nodes import have_own_places, write_initial_folders
+from comity.server.expectations import EXPECT_BACKUP_FILE
 from comity.server.pki_dir import PkiDirectory, create_pki_directory
+from comity.system.files import replace_file
 
 
 def create_directory(
@@ -35,6 +37,8 @@ def create_directory(
             write_initial_folders(pki, per_host)
         if target:
             backup.write_backup_folder(pki, target)
+            for node in nodes:
+                replace_file(pki.path / f"node-{node}" / EXPECT_BACKUP_FILE, b"")
 
     more_users = backup.initial_user if target else None
     return create_pki_directory(

@@ -1,0 +1,46 @@
+"""What a node knows of its deployment even without its data: empty files in its secrets directory.
+
+They are not settings, because an earlier release rejects a setting that it does not know, and because a
+setting would need a restart.
+"""
+
+from __future__ import annotations
+
+import os
+
+from comity.server.config import ServerConfig
+from comity.server.datadir import is_unused, read_bootstrap
+from comity.server.errors import DataDirectoryError
+from comity.server.replacement import read_replacement
+
+EXPECT_DATA_FILE = "expect-data"
+"""The node belongs to a cluster that has run, and must not form a new one."""
+EXPECT_BACKUP_FILE = "expect-backup"
+"""The cluster should have a backup, unless an operator has stopped it."""
+
+
+def is_expected(settings: ServerConfig, file: str) -> bool:
+    """Return whether the node's secrets have one of the files above."""
+    return bool(settings.secrets) and os.path.exists(os.path.join(settings.secrets, file))
+
+
+def check_data(settings: ServerConfig) -> None:
+    """Raise `DataDirectoryError` if a node that has had data would form a new cluster.
+
+    This writes nothing, so the node starts as soon as its volume is back or a rebuild has begun.
+    """
+    if settings.engine == "memory" or not is_expected(settings, EXPECT_DATA_FILE):
+        return
+    began = read_bootstrap(settings.data, settings.node)
+    is_joining = began.joining if began else settings.joining or bool(settings.invitation)
+    if is_joining or not is_unused(settings.data) or read_replacement(settings.data) is not None:
+        return
+    node = settings.node
+    raise DataDirectoryError(
+        f"node {node} belongs to the cluster {settings.cluster!r}, but {settings.data} has no data, so the "
+        "node does not start",
+        "if a volume is missing, mount it; if most nodes still have their data, run `comity deploy rebuild "
+        f"{node}` or `comity rebuild {node}`; otherwise run `comity deploy restore`, or see `comity manual "
+        "operating/disaster-recovery`; to start a new, empty cluster instead, delete "
+        f"{os.path.join(settings.secrets, EXPECT_DATA_FILE)} on every node",
+    )
