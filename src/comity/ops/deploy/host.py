@@ -237,7 +237,8 @@ class Host:
 
     def failure_of(self, service: Service) -> str:
         """Return a message with the end of the service's log if it is not running, and otherwise ""."""
-        script = 'systemctl is-active --quiet "$1" || { echo .; journalctl -qu "$1" -n "$2" -o cat || :; }'
+        script = """[ "$(systemctl show --value --property MainPID "$1")" -gt 0 ] ||
+            { echo .; journalctl -qu "$1" -n "$2" -o cat || :; }"""
         found = self.run(script, service.name, str(SHOWN_LINES)).splitlines()
         if "." not in found:
             return ""

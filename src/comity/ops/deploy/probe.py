@@ -185,13 +185,18 @@ def _service(name: str, secrets: str, settings: str, unit: str, data: str) -> di
         "has_master_key": os.path.exists(os.path.join(secrets, "master.key")),
         "has_files": bool(_entries(secrets)) or os.path.exists(unit) or os.path.exists(settings),
         "has_unit": os.path.exists(unit),
-        "is_active": os.path.exists(unit) and _succeeds("systemctl", "is-active", "--quiet", name),
+        "is_active": os.path.exists(unit) and _has_process(name),
         "data_entries": _entries(data),
         "data_id": _node_in(data, "identity.json"),
         "successor_id": _node_in(data, "successor.json"),
         "data_bytes": sum(_size(os.path.join(data, each)) for each in ("wal", "state")),
         "free_bytes": shutil.disk_usage(existing).free,
     }
+
+
+def _has_process(service: str) -> bool:
+    """A node that is still reading its data runs, although systemd does not call it active."""
+    return _output("systemctl", "show", "--value", "--property", "MainPID", service) not in ("", "0")
 
 
 def _text(*path: str) -> str:

@@ -72,7 +72,7 @@ def _settings_of(destination: str) -> dict[str, str]:
 def _sockets() -> str:
     """Return a private directory for the connections' sockets, whose paths must be short."""
     is_usable = re.fullmatch(r"[\w/.-]{1,45}", tempfile.gettempdir(), re.ASCII)
-    directory = tempfile.mkdtemp(prefix="comity-ssh-", dir=None if is_usable else "/tmp")
+    directory = tempfile.mkdtemp(prefix="comity-ssh-", dir=None if is_usable else "/tmp")  # noqa: S108
     command, nowhere = ["sh", "-c", _LOG_OUT, directory], subprocess.DEVNULL
     closer = subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=nowhere, stderr=nowhere, start_new_session=True

@@ -220,7 +220,7 @@ backup_has_started() {
 }
 
 require_active() {
-    systemctl is-active --quiet "$service" && return
+    [ "$(systemctl show --value --property MainPID "$service")" -gt 0 ] && return
     journalctl -qu "$service" -n 5 -o cat >&2 2>/dev/null || true
     fail "$service is installed, but has exited; see journalctl -u $service"
 }
@@ -277,7 +277,8 @@ if [ -n "$no_start" ]; then
     say "installed $service without starting it"
     exit
 fi
-systemctl enable --now "$service"
+systemctl enable "$service"
+systemctl start "$service" || require_active
 began=$(date +%s) waited=0
 until "${role}_has_started"; do
     require_active
