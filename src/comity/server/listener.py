@@ -97,8 +97,21 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
     except OSError as error:
         raise AddressError(
             f"cannot listen on the {what} port {address}: {error.strerror or os.strerror(error.errno or 0)}",
-            f"stop the process that uses it, or choose another address with {option}",
+            bind_remedy(error, option),
         ) from error
+
+
+def bind_remedy(error: OSError, option: str) -> str:
+    """Return what to do about an error of `listen_on`. `option` sets the address."""
+    other = f"choose another address with {option}"
+    if isinstance(error, socket.gaierror):
+        return f"this host cannot resolve that name; {other}"
+    remedies: dict[int | None, str] = {
+        errno.EADDRINUSE: f"stop the process that uses it, or {other}",
+        errno.EADDRNOTAVAIL: f"this host does not have that address; use the right host, or {other}",
+        errno.EACCES: f"this account may not use that port; {other}",
+    }
+    return remedies.get(error.errno, other)
 
 
 def listen_on(address: str) -> list[socket.socket]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 from typing import Any
 
 import pytest
 
+from comity.ops.doctor.machine import check_ports
 from comity.replica import (
     AddMember,
     Member,
@@ -32,6 +35,27 @@ def test_valid_address_is_split(text: str, address: tuple[str, int]) -> None:
 def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not host:port"):
         split_address(text)
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (OSError(errno.EADDRINUSE, "failed"), "stop the process"),
+        (OSError(errno.EADDRNOTAVAIL, "failed"), "this host does not have that address"),
+        (OSError(errno.EACCES, "failed"), "may not use that port"),
+        (socket.gaierror(socket.EAI_NONAME, "failed"), "cannot resolve"),
+    ],
+)
+def test_advice_for_a_bind_error_fits_its_cause(monkeypatch, error: OSError, advice: str) -> None:
+    def fail(*_, **__):
+        raise error
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    with pytest.raises(AddressError) as caught:
+        bind("10.0.0.1:6479", "peer", "--peer")
+    for text in (str(caught.value), str(*check_ports(["10.0.0.1:6479"]))):
+        assert advice in text
+        assert ("stop the process" in text) == (error.errno == errno.EADDRINUSE)
 
 
 def test_bind_error_names_the_port() -> None:

@@ -16,7 +16,7 @@ from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_re
 from comity.ops.local.preflight import bind_error
 from comity.server.datadir import durable_sequence_in, identity_of, lock_holder
 from comity.server.encryption import is_encrypted
-from comity.server.listener import descriptors_for, split_address
+from comity.server.listener import bind_remedy, descriptors_for, split_address
 from comity.server.replacement import DAMAGED_DIR_PREFIX, read_replacement
 from comity.system.calls import file_calls, file_limits, mount_types
 
@@ -30,11 +30,11 @@ VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs", "overlay")
 
 def check_ports(addresses: Collection[str]) -> Iterator[Finding]:
     """Check that the addresses of stopped nodes are free."""
-    reasons = {address: reason for address in addresses if (reason := bind_error(*split_address(address)))}
-    for address, reason in reasons.items():
-        remedy = "stop the process that uses it (see `ss -ltnp`), or choose another address or --base-port"
-        yield Finding(PROBLEM, "ports", f"cannot listen on {address}: {reason}", remedy)
-    if addresses and not reasons:
+    errors = {address: error for address in addresses if (error := bind_error(*split_address(address)))}
+    for address, error in errors.items():
+        remedy = bind_remedy(error, "the node's settings or --base-port")
+        yield Finding(PROBLEM, "ports", f"cannot listen on {address}: {error.strerror or error}", remedy)
+    if addresses and not errors:
         yield Finding(FINE, "ports", f"all {len(addresses)} ports of stopped nodes are free")
 
 

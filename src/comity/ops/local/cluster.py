@@ -22,6 +22,7 @@ from comity.ops.processes import ServerProcess
 from comity.ops.profile import has_profile
 from comity.ops.settled import POLL_S, Statuses, cancellations, refused_keyspaces, unsettled_reasons
 from comity.parsing.addresses import host_in, join_address
+from comity.server.listener import bind_remedy
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
@@ -176,12 +177,9 @@ class LocalCluster:
         for name, offset in self.ports:
             for node in numbers:
                 address = self.address(node, offset)
-                reason = bind_error(self.host, self.base_port + offset + node - 1)
-                if reason:
-                    print_status(
-                        f"cannot listen on the {name} port {address}: {reason}; stop the process that uses "
-                        "it, or choose other ports with --base-port"
-                    )
+                if error := bind_error(self.host, self.base_port + offset + node - 1):
+                    reason, remedy = error.strerror or error, bind_remedy(error, "--base-port or --host")
+                    print_status(f"cannot listen on the {name} port {address}: {reason}; {remedy}")
                     return False
         return True
 

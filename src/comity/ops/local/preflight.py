@@ -46,11 +46,11 @@ def _describe_running_nodes(users: dict[int, int]) -> str:
     return f"{found} {'is' if len(users) == 1 else 'are'} running"
 
 
-def bind_error(host: str, port: int) -> str:
-    """Try to bind a port. Return the error message, or "" if the port is free."""
+def bind_error(host: str, port: int) -> OSError | None:
+    """Try to bind a port. Return the error, or None if the port is free."""
     try:
         for listener in listen_on(join_address(host, port)):
             listener.close()
     except OSError as error:
-        return error.strerror or str(error)
-    return ""
+        return error
+    return None
