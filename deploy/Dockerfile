@@ -12,7 +12,7 @@ COPY . /source
 # Set to "[backup]" for an image that can back up to S3, Google Cloud Storage or Azure.
 ARG EXTRAS=""
 RUN python3 -m venv /opt/comity \
- && /opt/comity/bin/pip install --no-cache-dir --constraint /source/requirements.lock "/source${EXTRAS}" \
+ && /opt/comity/bin/pip install --no-cache-dir --constraint /source/requirements-dev.lock "/source${EXTRAS}" \
  && /opt/comity/bin/pip uninstall --yes pip setuptools
 
 FROM python

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.ops.deploy.host import Host
+from comity.ops.deploy.host import Host, HostError
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.hosts.layout import NODE_SERVICE, PROGRAM_DIRECTORY, Service
 
@@ -37,6 +37,8 @@ extras = [extra for extra, name in (("etcd", "aetcd"), ("postgresql", "psycopg")
 print(json.dumps(dict(version=comity.__version__, format=SUPPORTED.newest, extras=extras,
     plugins=sorted(plugins - {"comity"}))))"""
 """Prints `Contents`. It runs in other releases, so the names that it imports must stay."""
+CONSTRAINTS = "comity/constraints.txt"
+"""The file in a wheel that lists the versions with which it was tested."""
 
 _WHEEL_NAME = re.compile(r"comity-([0-9][A-Za-z0-9.+_]*)-[A-Za-z0-9._-]+\.whl")
 
@@ -82,6 +84,11 @@ class Release:
 
     def __str__(self) -> str:
         return f"comity {self.version}"
+
+    def constraints(self) -> bytes:
+        """Read its `CONSTRAINTS`. Earlier releases have none."""
+        with zipfile.ZipFile(self.wheel) as wheel:
+            return wheel.read(CONSTRAINTS) if CONSTRAINTS in wheel.namelist() else b""
 
     @property
     def folder(self) -> str:
@@ -170,17 +177,12 @@ def check(host: Host, found: Programs, release: Release | None = None) -> None:
         )
 
 
-def put(host: Host, release: Release, like: Contents = UNKNOWN) -> Contents:
+def put(host: Host, release: Release, like: Contents = UNKNOWN, report: Report = lambda _: None) -> Contents:
     """Install a release beside the others, with the extras of `like`. Check that the services' accounts can
     run it, and that it has the plugins of `like`.
     """
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w", dereference=True) as tar:
-        for each in (release.wheel, *release.dependencies):
-            tar.add(each, each.name)
-    requirement = f"{release.wheel.name}[{','.join(('backup', *like.extras))}]"
-    options = ["--no-index"] if release.dependencies else []
-    _call(host, "put", release.folder, requirement, *options, stdin=archive.getvalue())
+    if untested := _install_wheels(host, release, like.extras):
+        report(f"  warning: pip could not install all tested versions, so {host} has {', '.join(untested)}")
     output = _call(host, "describe", release.program, DESCRIBE)
     found = msgspec.json.decode(output.splitlines()[-1], type=Contents)
     if missing := [each for each in like.plugins if each not in found.plugins]:
@@ -189,6 +191,31 @@ def put(host: Host, release: Release, like: Contents = UNKNOWN) -> Contents:
             f"{release.folder}/bin/pip"
         )
     return found
+
+
+def _install_wheels(host: Host, release: Release, extras: tuple[str, ...]) -> list[str]:
+    """Create a release's environment, and return its dependencies that are not of the tested version."""
+    archive, constraints = io.BytesIO(), release.constraints()
+    with tarfile.open(fileobj=archive, mode="w", dereference=True) as tar:
+        entry = tarfile.TarInfo(Path(CONSTRAINTS).name)
+        entry.size = len(constraints)
+        tar.addfile(entry, io.BytesIO(constraints))
+        for each in (release.wheel, *release.dependencies):
+            tar.add(each, each.name)
+    requirement = f"{release.wheel.name}[{','.join(('backup', *extras))}]"
+    options = ["--no-index"] if release.dependencies else []
+    try:
+        installed = _call(host, "put", release.folder, requirement, *options, stdin=archive.getvalue())
+    except HostError as error:
+        if release.dependencies and "No matching distribution" in str(error):  # Only pip's text tells.
+            raise HostError(f"{error}\nadd that wheel to {release.wheel.parent} with pip download") from None
+        raise
+    return sorted(_versions_in(installed) - _versions_in(constraints.decode()))
+
+
+def _versions_in(requirements: str) -> set[str]:
+    pins = re.findall(r"^([\w.-]+)==([^\s;]+)", requirements.lower(), re.MULTILINE)
+    return {f"{re.sub('[_.]', '-', name)} {version}" for name, version in pins}
 
 
 def check_runnable(host: Host, program: str) -> None:
@@ -209,7 +236,7 @@ def switch(host: Host, program: str, report: Report = lambda _: None) -> None:
 
 def install(host: Host, release: Release, report: Report = lambda _: None) -> None:
     """Put a release on a host and select it. This restarts nothing."""
-    put(host, release)
+    put(host, release, UNKNOWN, report)
     switch(host, release.program, report)
 
 

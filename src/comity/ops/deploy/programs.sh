@@ -51,8 +51,17 @@ find_python() {
     fail "install Python 3.11 to 3.14 outside /home and /root, with its venv module (on Debian, python3-venv)"
 }
 
-# put FOLDER REQUIREMENT [PIP_OPTION] reads a tar archive of wheels. A virtual environment cannot be moved, so
-# it is built in place, and no link points to it before it is complete.
+# pip_install FOLDER REQUIREMENT [PIP_OPTION...]
+pip_install() {
+    folder=$1 requirement=$2
+    shift 2
+    "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --find-links "$folder/wheels" "$@" \
+        "$folder/wheels/$requirement" >&2
+}
+
+# put FOLDER REQUIREMENT [PIP_OPTION] reads a tar archive of wheels, and lists the installed versions unless they
+# are the tested ones. A virtual environment cannot be moved, so it is built in place, and no link points to it
+# before it is complete.
 put() {
     if [ -e "$1/complete" ]; then cat >/dev/null; return; fi
     rm -rf "$1"
@@ -60,8 +69,14 @@ put() {
     tar -xmof - -C "$1/wheels"
     find_python
     "$python" -m venv "$1" >&2
-    "$1/bin/python" -m pip install --quiet --disable-pip-version-check --find-links "$1/wheels" ${3-} \
-        "$1/wheels/$2" >&2
+    # A wheelhouse or a mirror may lack the tested versions, and an earlier release names none.
+    tested=$1/wheels/constraints.txt
+    if [ ! -s "$tested" ]; then
+        pip_install "$@"
+    elif ! pip_install "$@" --constraint "$tested" 2>/dev/null; then
+        pip_install "$@"
+        "$1/bin/python" -m pip freeze
+    fi
     rm -r "$1/wheels"
     sync -f "$1"
     : >"$1/complete"
