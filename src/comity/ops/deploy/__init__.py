@@ -3,6 +3,8 @@
 | Module | Job |
 |---|---|
 | `host`, `probe` | run a script on a host as root, and read the host's facts |
+| `ssh`, `login_shell` | log in once, and get past any login shell and greeting |
+| `backup_environment`, `target_check` | check the backup's variables, and try its target |
 | `deployment` | the PKI directory, its nodes and their hosts |
 | `cluster` | query the running cluster, guard its majority, wait for it and test it |
 | `checks` | refuse a host that is the wrong one, or is not ready |
