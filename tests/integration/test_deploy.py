@@ -70,7 +70,7 @@ def load_on(hosts: Hosts, password: str, user: str = "admin") -> Load:
 
 
 def lose_disk(hosts: Hosts, host: int) -> None:
-    hosts.on(host, "systemctl stop comity && rm -r /var/lib/comity && systemctl start comity")
+    hosts.on(host, "systemctl stop comity && rm -r /var/lib/comity && systemctl start --no-block comity")
 
 
 def flush(hosts: Hosts, load: Load) -> None:

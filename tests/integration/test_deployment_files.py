@@ -231,6 +231,7 @@ def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: En
     deployment.start()
     kubernetes, pods = deployment.kubernetes, deployment.pods
     assert deployment.call("SET order paid") == ["True"]
+    kubernetes.apply_secrets("--namespace", "shop", "--installed")
     backup = kubernetes.create_pod("Deployment", "comity-backup")
     wait_for("the backup is ready", lambda: backup.passes("readinessProbe"))
     backup.delete()
@@ -240,6 +241,9 @@ def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: En
         shutil.rmtree(kubernetes.authority / f"node-{ordinal + 1}")
 
     kubernetes.apply_secrets("--namespace", "shop")
+    empty = kubernetes.create_pod("StatefulSet", "comity", 1)
+    assert empty.process.wait(TIMEOUT_S) == 1, "a pod without data forms no new cluster"
+    empty.delete()
     assert kubernetes.create_pod("Pod", "comity-restore").process.wait(TIMEOUT_S) == 0
     deployment.create(0).publish_name()
     deployment.wait_until_all_are_ready()

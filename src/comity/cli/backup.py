@@ -38,7 +38,7 @@ from comity.ops.backup_control import (
     backup_progress,
     create_service,
     describe_shortfall,
-    is_backup_missing,
+    node_missing_backup,
     reserve_target,
     retire_missing_backup,
     stop_backup,
@@ -282,7 +282,7 @@ def status(
     progress = _progress("backup status", url)
     if as_json:
         typer.echo(json.dumps({"started": progress is not None, **(msgspec.to_builtins(progress) or {})}))
-    elif progress is None and is_backup_missing(url):
+    elif progress is None and node_missing_backup(url):
         typer.echo(f"no backup is running; {NEVER_STARTED}")
     elif progress is None:
         typer.echo("no backup is running; start one with `comity backup start URL`")

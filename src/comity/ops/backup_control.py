@@ -58,20 +58,20 @@ def backup_progress(url: str) -> Progress | None:
     return progress
 
 
-def is_backup_missing(url: str) -> bool:
-    """Return whether a node at `url` expects a backup that has never started."""
+def node_missing_backup(url: str) -> str:
+    """Return the URL of a node at `url` that expects a backup that has never started, or ""."""
     for address in resolve_url(url):
         with suppress(CommandError):  # The node is down, or runs an earlier release.
-            if execute(current().url(address), "COMITY.BACKUP", IS_MISSING):
-                return True
-    return False
+            if execute(node := current().url(address), "COMITY.BACKUP", IS_MISSING):
+                return node
+    return ""
 
 
 def retire_missing_backup(url: str) -> bool:
     """Stop expecting a backup that has never started. Return whether there was one."""
-    if backup_progress(url) is not None or not is_backup_missing(url):
+    if backup_progress(url) is not None or not (node := node_missing_backup(url)):
         return False
-    execute(url, "CONFIG", "SET", SESSION_ID_SETTING, "")
+    execute(node, "CONFIG", "SET", SESSION_ID_SETTING, "")
     return True
 
 

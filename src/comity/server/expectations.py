@@ -41,6 +41,7 @@ def check_data(settings: ServerConfig) -> None:
         "node does not start",
         "if a volume is missing, mount it; if most nodes still have their data, run `comity deploy rebuild "
         f"{node}` or `comity rebuild {node}`; otherwise run `comity deploy restore`, or see `comity manual "
-        "operating/disaster-recovery`; to start a new, empty cluster instead, delete "
+        "operating/disaster-recovery`; to join a restored cluster, pass the --join-token from `comity member "
+        "add`; to start a new, empty cluster instead, delete "
         f"{os.path.join(settings.secrets, EXPECT_DATA_FILE)} on every node",
     )

@@ -33,6 +33,7 @@ from comity.node.dispatch.local import (
     printable,
     subcommand,
 )
+from comity.node.runtime.backup_messages import SESSION_ID_SETTING
 from comity.node.runtime.dynamic_config import (
     IGNORED_SETTINGS,
     MAX_VALUE_LENGTH,
@@ -237,7 +238,8 @@ class ConfigCommands(Commands):
                 self._check_scope(name, node, text)
                 # A database inherits the values without a prefix, so for it the default is a value too.
                 inherits = node != ALL_NODES or is_database_keyspace(name.rpartition(":")[0])
-                wanted[name] = None if text == setting_of(name).default and not inherits else text
+                is_kept = inherits or name == SESSION_ID_SETTING  # Its default records a stopped backup.
+                wanted[name] = None if text == setting_of(name).default and not is_kept else text
             except (SettingError, UnicodeDecodeError) as error:
                 fixed = self._all_settings().get(printable(word).lower())
                 if not str(error) and value is not None and fixed == value.decode("latin-1"):

@@ -64,7 +64,8 @@ def check_service(
     if found.authority and not deployment.is_ours(found.authority):
         refuse(
             f"{host} has the keys of another cluster in {service.secrets}; pass that cluster's directory "
-            "as --secrets, or uninstall it first"
+            "as --secrets, also to uninstall it; if every copy is lost, see Lost secrets in comity manual "
+            "reference/deploy"
         )
     if found.has_files and not found.installed_id:
         refuse(f"{service.name} was set up on {host} by hand; manage it by hand, or move its files aside")
@@ -83,7 +84,8 @@ def check_directory(deployment: Deployment, nodes: Sequence[Node]) -> None:
             if _revoked_in(deployment, found.revocations) - revoked:
                 refuse(
                     f"{deployment.path} lacks a revocation that {node.address} has; {OUTDATED_ADVICE}; if "
-                    f"that is lost, move aside {node.service.secrets}/{REVOCATION_LIST_FILE} on the hosts"
+                    f"that is lost, move aside {node.service.secrets}/{REVOCATION_LIST_FILE} on the hosts, "
+                    "which readmits the revoked certificates"
                 )
     if unknown := named - all_hosts(deployment.pki).keys():
         refuse(
