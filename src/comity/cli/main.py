@@ -25,7 +25,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "up": ("comity.cli.up", "Start a local cluster."),
         "down": ("comity.cli.down", "Stop the local cluster."),
         "serve": ("comity.cli.serve", "Run one node."),
-        "deploy": ("comity.cli.deploy_releases", "Install and maintain a cluster over SSH."),
+        "deploy": ("comity.cli.deploy_nodes", "Install and maintain a cluster over SSH."),
         "kill": ("comity.cli.kill", "Kill a node of the local cluster to test failover."),
     },
     "Operate": {

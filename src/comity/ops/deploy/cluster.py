@@ -178,15 +178,20 @@ def _expected(seen: list[NodeStatus], down: Collection[int]) -> list[NodeStatus]
 
 
 def _round_trip_error(node: NodeStatus) -> str:
-    """Write, read and delete a key of its own. Only read where writes are blocked on purpose."""
+    """Write, read and delete a key of its own. Only read where writes are held back on purpose."""
     key, value = f"comity-deploy-check-{secrets.token_hex(8)}", secrets.token_hex(8)
     availability = parse_availability(node.status).get(DEFAULT)
     try:
         with connect(node.redis) as client:
-            if availability is not None and availability.is_intended:
+            if availability is not None and availability.is_operational and not availability.writes:
                 client.get(key)
                 return ""
-            client.set(key, value, ex=60)
+            try:
+                client.set(key, value, ex=60)
+            except redis.OutOfMemoryError:  # At `maxmemory`, a deletion is the write that still works.
+                client.delete(key)
+                client.get(key)
+                return ""
             found = client.get(key)
             client.delete(key)
     except (redis.RedisError, OSError) as error:

@@ -1,4 +1,4 @@
-"""`comity deploy add` and `comity deploy replace`."""
+"""`comity deploy add`, `replace` and `remove`."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.survey import Survey
 from comity.ops.errors import CommandError
 from comity.ops.hosts.backup import archive_directory
+from comity.ops.hosts.creation import tolerance_warning
 from comity.ops.hosts.nodes import all_hosts, unused_id, write_node_folder
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState
 from comity.ops.rebuild.procedure import change_members
@@ -56,10 +57,52 @@ def plan_replace(deployment: Deployment, node: int, host: NewHost, package: Path
     old, voters = survey.beside(named), _members(survey.state)["voters"]
     voting = [each for each in present if each.id in voters]
     if voting and (staying := [each for each in old if each.id in voters]):
-        refuse(f"{voting[-1]} is a member already; remove {numbers_of(staying)} with comity member remove")
+        refuse(f"{voting[-1]} is a member already; remove {numbers_of(staying)} with comity deploy remove")
     plan, ids = Plan(""), [each.id for each in leaving]
-    lost = [each for each in old if each.id in survey.down]
+    installed = _prepare_departure(plan, survey, old, ids)
+    new = _plan_learners(plan, deployment, survey, host, package)
     if leaving:
+        plan.add(
+            f"let {numbers_of(new)} vote in place of {numbers_of(old)} {_once_ready(new)}",
+            partial(promote, deployment, new, ids),
+        )
+    _plan_departure(plan, survey, old, new, installed)
+    _plan_follow_up(plan, deployment, survey, new, old, package)
+    plan.result = (
+        f"{describe(new)} {'has' if len(new) == 1 else 'have'} replaced {numbers_of(old)}; tell your clients "
+        "and your monitoring"
+    )
+    return plan
+
+
+def plan_remove(deployment: Deployment, node: int) -> Plan:
+    """Plan to remove a node and all others on its host, working or not, or to finish their removal."""
+    survey = Survey.of(deployment)
+    named = survey.named(node)
+    leaving = survey.on(named.address)
+    if named not in leaving and (present := survey.in_place_of(named)):
+        refuse(f"node {node} is not a member; {present[-1]} has taken its place")
+    old, ids = survey.beside(named), [each.id for each in leaving]
+    plan = Plan(f"the cluster no longer has {describe(old)}; tell your clients and your monitoring")
+    installed = _prepare_departure(plan, survey, old, ids)
+    if leaving:
+        voters = set(_members(survey.state)["voters"]).difference(ids)
+        hosts = {each.address for each in survey.members if each.id in voters}
+        plan.warnings += filter(None, [tolerance_warning(len(hosts), deployment.per_host)])
+        plan.losses.append(f"{describe(leaving)} will leave the cluster for good")
+        plan.add(f"remove {numbers_of(leaving)} from the members", partial(promote, deployment, [], ids))
+    _plan_departure(plan, survey, old, [], installed)
+    _plan_follow_up(plan, deployment, survey, [], old, None)
+    return plan
+
+
+def _prepare_departure(plan: Plan, survey: Survey, old: Sequence[Node], ids: Sequence[int]) -> list[Node]:
+    """Check that the cluster can spare the nodes of a host, whose members are `ids`, and plan to stop those
+    that are cut off. Return the nodes whose services can be removed.
+    """
+    deployment = survey.deployment
+    lost = [each for each in old if each.id in survey.down]
+    if ids:
         deployment.cluster.require_majority_without(ids)
     found = {each: deployment.facts(each).node for each in old if deployment.can_reach(each)}
     installed = [each for each, at in found.items() if deployment.is_ours(at.authority) and at.installed_id]
@@ -67,21 +110,19 @@ def plan_replace(deployment: Deployment, node: int, host: NewHost, package: Path
         checks.check_host(deployment, each)
     if len(found) < len(old):
         plan.warnings.append(
-            f"{named.address} cannot be reached and keeps its keys; make sure that it stays off"
+            f"{old[0].address} cannot be reached and keeps its keys; make sure that it stays off"
         )
-    (plan.losses if lost else plan.warnings).extend(
-        survey.state.warnings(is_lost=bool(lost)) if leaving else ()
-    )
+    (plan.losses if lost else plan.warnings).extend(survey.state.warnings(is_lost=bool(lost)) if ids else ())
     for each in installed:
         if each in lost and found[each].is_active:  # It might accept writes that are lost.
             plan.add(f"stop {each}", partial(_stop, deployment, each, ids))
-    new = _plan_learners(plan, deployment, survey, host, package)
-    if leaving:
-        plan.add(
-            f"let {numbers_of(new)} vote in place of {numbers_of(old)} {_once_ready(new)}",
-            partial(promote, deployment, new, ids),
-        )
-    down = survey.down - {each.id for each in new}
+    return installed
+
+
+def _plan_departure(
+    plan: Plan, survey: Survey, old: Sequence[Node], new: Sequence[Node], installed: Sequence[Node]
+) -> None:
+    deployment, down = survey.deployment, survey.down - {each.id for each in new}
     plan.add(
         f"wait until the replicas of {numbers_of(old)} have moved",
         partial(_move_replicas, deployment, old, new, down),
@@ -91,12 +132,6 @@ def plan_replace(deployment: Deployment, node: int, host: NewHost, package: Path
             f"stop {each} for good, and move its files aside",
             partial(services.remove_service, each.host, each.service, deployment.report),
         )
-    _plan_follow_up(plan, deployment, survey, new, old, package)
-    plan.result = (
-        f"{describe(new)} {'has' if len(new) == 1 else 'have'} replaced {numbers_of(old)}; tell your clients "
-        "and your monitoring"
-    )
-    return plan
 
 
 def _once_ready(nodes: Sequence[Node]) -> str:
@@ -264,7 +299,7 @@ def _move_replicas(deployment: Deployment, old: Sequence[Node], new: Sequence[No
         state = cluster.current_state()
         if isinstance(state, str):
             return state
-        for name, nodes in allowed_nodes_after(state, old, new).items():
+        for name, nodes in allowed_nodes_after(state, old, new).items() if new else ():
             try:
                 cluster.execute("KEYSPACE", "ALTER", name, "NODES", ",".join(map(str, sorted(nodes))))
             except CommandError as error:
@@ -287,7 +322,8 @@ def _plan_follow_up(
 ) -> None:
     """Plan to tell the nodes, the backup and the profile that `new` have come, and that `gone` have left."""
     left = {each.address for each in gone}
-    staying = [each for each in survey.members if each.address not in (new[0].address, *left)]
+    changed = left | {each.address for each in new}
+    staying = [each for each in survey.members if each.address not in changed]
     nodes, others = [*staying, *new], [each for each in staying if each in survey.manageable]
     for node in staying:
         if node not in others:
@@ -312,7 +348,7 @@ def _plan_follow_up(
         lambda: deployment.cluster.verify(down, lambda: failure_among(new)),
     )
     if deployment.backup_target():
-        _plan_backup(plan, deployment, survey, new[0], gone, package)
+        _plan_backup(plan, deployment, survey, (new or others)[0], gone, package)
 
 
 def _plan_backup(

@@ -7,15 +7,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import programs
-from comity.ops.deploy.checks import check_host, check_space
-from comity.ops.deploy.deployment import Deployment, Node, by_host, failure_among
+from comity.ops.deploy import programs, startup
+from comity.ops.deploy.checks import check_space
+from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.programs import Programs, Release
-from comity.ops.errors import CommandError
+from comity.ops.deploy.rolling import Change, Rollout, state_if_any
 from comity.ops.hosts.layout import BACKUP_SERVICE
 from comity.ops.node_status import NodeStatus
 from comity.ops.rebuild.cluster_state import ClusterState
@@ -28,21 +27,15 @@ class _Survey:
     """The cluster and its hosts before the task."""
 
     deployment: Deployment
-    state: ClusterState | None
-    """None if the nodes have no leader."""
-    statuses: Mapping[int, NodeStatus]
-    """Those of the nodes that respond."""
-    nodes: list[Node]
+    rollout: Rollout
     backup: Host | None
     is_backup_wanted: bool
     """Whether the backup should run. One that was stopped on purpose stays stopped."""
     programs: dict[Host, Programs]
-    excused: set[int]
-    """The members that this task neither manages nor waits for."""
 
     def reported(self, name: str) -> dict[int, int]:
         """Return a number from the status of each node that responds."""
-        return {node: each.status[name] for node, each in self.statuses.items() if each.status}
+        return {node: each.status[name] for node, each in self.rollout.statuses.items() if each.status}
 
     @property
     def format(self) -> int:
@@ -51,7 +44,7 @@ class _Survey:
 
     def version_on(self, host: Host) -> str:
         """Return the version of a host's selected program."""
-        where = next((each for each in self.nodes if each.host == host), host)
+        where = next((each for each in self.rollout.nodes if each.host == host), host)
         return self.programs[host].contents.version or self.deployment.facts(where).version
 
 
@@ -61,9 +54,7 @@ def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: b
     # The installed release may be what keeps all nodes down, as after a rollback that came too late.
     is_down = not finalize and not any(each.status for each in deployment.cluster.statuses())
     found = _survey(deployment, plan, None if is_down else deployment.cluster.state(), release)
-    for node in found.nodes:
-        if any(each.place == node.place and each != node for each in found.nodes):
-            refuse(f"node {node.id} is being rebuilt; first repeat comity deploy rebuild {node.id}")
+    found.rollout.require_no_rebuild()
     if release is not None:
         _add_preparation(plan, found, release)
         _add_restarts(plan, found, dict.fromkeys(found.programs, release.program), release.version)
@@ -85,11 +76,7 @@ def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: b
 def plan_rollback(deployment: Deployment) -> Plan:
     """Return every host to the program that it had before the last upgrade."""
     plan = Plan("")
-    try:
-        state = deployment.cluster.state()
-    except CommandError:  # The new release may be what keeps the nodes down.
-        state = None
-    found = _survey(deployment, plan, state, None)
+    found = _survey(deployment, plan, state_if_any(deployment), None)
     previous = {host: each.previous for host, each in found.programs.items() if each.previous}
     versions = {
         previous[host].version if host in previous else found.version_on(host) for host in found.programs
@@ -107,6 +94,7 @@ def plan_rollback(deployment: Deployment) -> Plan:
         refuse(f"the hosts would return to different releases ({', '.join(sorted(versions))}); {otherwise}")
     for host, each in previous.items():
         programs.check_runnable(host, each.program)
+        _check_settings(found, host, each.program, each.version)
     version = versions.pop()
     wanted = {host: each.selected for host, each in found.programs.items()}
     wanted |= {host: each.program for host, each in previous.items()}
@@ -119,25 +107,11 @@ def plan_rollback(deployment: Deployment) -> Plan:
 def _survey(
     deployment: Deployment, plan: Plan, state: ClusterState | None, release: Release | None
 ) -> _Survey:
-    statuses = state.responding if state else {each.node: each for each in deployment.cluster.statuses()}
-    statuses = {node: each for node, each in statuses.items() if each.status}
-    learners = state.leader.keyspaces[DEFAULT]["members"]["learners"] if state else ()
-    nodes, excused = [], set()
-    for node in deployment.members() if state else deployment.nodes():
-        try:
-            facts = check_host(deployment, node)
-            if node.id not in statuses and not facts.node.data_entries:  # It could form an empty cluster.
-                task = f"rebuild {node.id}" if state else "restore"
-                refuse(f"{node} has no data; if that is lost, run comity deploy {task}")
-        except CommandError as error:
-            if node.id not in learners:
-                raise
-            plan.warnings.append(f"{node} does not vote, and is left to you: {error}")
-            excused.add(node.id)
-            continue
-        if release is not None:
-            check_space(node, facts)
-        nodes.append(node)
+    rollout = Rollout.of(deployment, plan, state)
+    nodes = rollout.nodes
+    if release is not None:
+        for node in nodes:
+            check_space(node, deployment.facts(node))
     backup = deployment.backup_host(nodes)
     backup = next((each.host for each in nodes if str(each.host) == str(backup)), backup)
     if backup is None and deployment.backup_target():
@@ -155,7 +129,7 @@ def _survey(
         found[backup].is_running(BACKUP_SERVICE)
         or (state is not None and backup_progress(deployment.cluster.url) is not None)
     )
-    return _Survey(deployment, state, statuses, nodes, backup, is_backup_wanted, found, excused)
+    return _Survey(deployment, rollout, backup, is_backup_wanted, found)
 
 
 def _add_preparation(plan: Plan, found: _Survey, release: Release) -> None:
@@ -181,12 +155,22 @@ def _add_preparation(plan: Plan, found: _Survey, release: Release) -> None:
 
 
 def _put(found: _Survey, host: Host, release: Release) -> None:
-    contents = programs.put(host, release, found.programs[host].contents)
+    contents = programs.put(host, release, found.programs[host].contents, found.deployment.report)
     if contents.format < found.format:
         refuse(
             f"the cluster has format {found.format}, and {release} reads only up to {contents.format}; "
             "no service was changed; use a newer release"
         )
+    _check_settings(found, host, release.program, release.version)
+
+
+def _check_settings(found: _Survey, host: Host, program: str, version: str) -> None:
+    """Refuse to stop a node for a release that rejects its settings."""
+    for node in found.rollout.nodes:
+        if node.host != host or node in found.rollout.down:
+            continue
+        if error := startup.settings_error(node, found.deployment.facts(node).node.settings, program):
+            refuse(f"comity {version} would not start {node}: {error}; first run comity deploy configure")
 
 
 def _numbers(version: str) -> list[int]:
@@ -196,64 +180,22 @@ def _numbers(version: str) -> list[int]:
 def _add_restarts(
     plan: Plan, found: _Survey, wanted: Mapping[Host, str], version: str, advice: str = ROLLBACK_ADVICE
 ) -> None:
-    """Restart the services that do not run the `wanted` programs: nodes that are down, the others host by
-    host with the leader last, and the backup.
-    """
-    state, deployment = found.state, found.deployment
-    down = [each for each in found.nodes if state is None or each.id not in found.statuses]
-    pending = [
-        each for each in found.nodes if not found.programs[each.host].runs(each.service, wanted[each.host])
-    ]
+    """Restart the services that do not run the `wanted` programs, with the backup last."""
+    deployment, nodes = found.deployment, found.rollout.nodes
+    pending = [each for each in nodes if not found.programs[each.host].runs(each.service, wanted[each.host])]
 
-    def restart(node: Node) -> None:
+    def switch(node: Node) -> None:
         programs.switch(node.host, wanted[node.host], deployment.report)
-        node.host.systemctl("restart", node.service)
 
-    def await_node(node: Node, excused: set[int]) -> None:
-        try:
-            deployment.cluster.verify(excused, lambda: failure_among([node]))
-            seen = {each.node: each.status or {} for each in deployment.cluster.statuses()}
-            if (running := seen.get(node.id, {}).get("version")) != version:
-                refuse(f"it runs version {running}; see systemctl cat {node.service.name}")
-        except CommandError as error:
-            reason = f"{node} has not come back with comity {version}: {error}"
-            raise CommandError("\n".join(filter(None, (reason, advice))), 1) from None
+    def confirm(node: Node) -> None:
+        seen = {each.node: each.status or {} for each in deployment.cluster.statuses()}
+        if (running := seen.get(node.id, {}).get("version")) != version:
+            refuse(f"it runs version {running}; see systemctl cat {node.service.name}")
 
-    def revive(node: Node) -> None:
-        if node in pending:
-            restart(node)
-        if node == down[-1]:
-            await_node(node, found.excused)
-
-    def roll(node: Node, is_needed: bool) -> None:
-        deployment.cluster.wait_until_settled(found.excused, lambda: failure_among(found.nodes))
-        if not is_needed:
-            deployment.cluster.require_majority_without([node.id])
-        restart(node)
-        await_node(node, found.excused)
-
-    if 2 * len(down) >= len(found.nodes) and set(down) & set(pending):
-        plan.losses.append(
-            "this machine reaches no majority of the nodes, so they are restarted without waiting for each "
-            "other; if clients do reach them, that causes an outage"
-        )
-    for node in down:
-        plan.add(f"start {node} with comity {version}", partial(revive, node))
-    if state is not None:
-        for node in _in_order([each for each in pending if each not in down], state.leader.node):
-            # With a node down, `roll` judges once that node is back.
-            blocker = "" if down else next(state.removal_blockers([node.id]), "")
-            if blocker:
-                plan.losses.append(f"some keys are unavailable while node {node.id} restarts: {blocker}")
-            plan.add(f"restart {node} with comity {version}", partial(roll, node, bool(blocker)))
+    change = Change(f" with comity {version}", switch, confirm, lambda _: advice)
+    found.rollout.add_restarts(plan, pending, change)
     if found.backup is not None:
         _add_backup_restart(plan, found, found.backup, wanted[found.backup], version)
-
-
-def _in_order(nodes: list[Node], leader: int) -> list[Node]:
-    """Keep the nodes of a host together, and end with the leader."""
-    hosts = by_host(sorted(nodes, key=lambda each: (each.id == leader, each.id)))
-    return [node for group in sorted(hosts, key=lambda group: group[-1].id == leader) for node in group]
 
 
 def _add_backup_restart(plan: Plan, found: _Survey, host: Host, program: str, version: str) -> None:
@@ -270,7 +212,7 @@ def _add_backup_restart(plan: Plan, found: _Survey, host: Host, program: str, ve
 
 def _add_verification(plan: Plan, found: _Survey) -> None:
     cluster, backup = found.deployment.cluster, found.backup
-    plan.add("test the cluster", lambda: cluster.verify(found.excused, lambda: failure_among(found.nodes)))
+    plan.add("test the cluster", found.rollout.verify)
     if backup is not None and found.is_backup_wanted:
         plan.add(
             "wait for a recovery point",
@@ -282,7 +224,7 @@ def _check_uniform(found: _Survey) -> None:
     """Refuse to finalize while a service has, or would start with, another release than the others."""
     advice = "first run comity deploy upgrade WHEEL"
     versions = {found.version_on(host) for host in found.programs}
-    versions |= {each.status["version"] for each in found.statuses.values() if each.status}
+    versions |= {each.status["version"] for each in found.rollout.statuses.values() if each.status}
     if len(versions) > 1:
         refuse(f"the cluster has the releases {', '.join(sorted(versions))}; {advice}")
     if found.backup is not None and found.is_backup_wanted:

@@ -26,6 +26,13 @@ def node_unit(service: Service) -> str:
     return text
 
 
+def with_start_check(unit: str) -> str:
+    """Add the template's ExecStartPost to a node's unit from an earlier release, and keep all else."""
+    text, anchor = node_unit(NODE_SERVICE), "\nStateDirectory="
+    check = text[text.index("\n", text.index("ExecStart=")) : text.index(anchor)]
+    return unit if "$$MAINPID" in unit else unit.replace(anchor, check + anchor, 1)
+
+
 def write_installer(
     folder: Path,
     service: Service,

@@ -14,7 +14,7 @@ import pytest
 
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.backup_messages import Progress
-from comity.ops.deploy import programs, upgrade
+from comity.ops.deploy import programs, rolling, startup, upgrade
 from comity.ops.deploy.deployment import Node
 from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
 from comity.ops.deploy.programs import Contents, Previous, Programs, Release
@@ -59,7 +59,9 @@ class World:
             monkeypatch.setattr(programs, name, getattr(self, name))
         monkeypatch.setattr(programs, "check_runnable", lambda *_: None)
         monkeypatch.setattr(Host, "systemctl", lambda host, _, service: self.restart(host, service.name))
-        monkeypatch.setattr(upgrade, "check_host", lambda _, node: self.facts(node))
+        monkeypatch.setattr(startup, "update_unit", lambda _: None)
+        monkeypatch.setattr(startup, "settings_error", lambda *_: "")
+        monkeypatch.setattr(rolling, "check_host", lambda _, node: self.facts(node))
         monkeypatch.setattr(upgrade, "backup_progress", lambda _: None)
 
     def run(self, plan) -> None:
@@ -92,7 +94,7 @@ class World:
             free_bytes=1 << 40,
         )
 
-    def put(self, host, release, like) -> Contents:
+    def put(self, host, release, like, report) -> Contents:
         self.change()
         return Contents(release.version, FORMATS[release])
 
@@ -303,6 +305,19 @@ def test_nodes_restart_host_by_host_and_never_on_two_hosts_together(monkeypatch)
         with pytest.raises(CommandError, match="has not come back"):
             world.upgrade(C)
     assert {len(hosts) for hosts in world.stopped_together} == {1}
+
+
+def test_no_node_stops_for_a_release_that_rejects_a_setting_of_the_last_node(world, monkeypatch):
+    def error(node, text, program):
+        return "unknown setting" if (node.id, program) == (LEADER, A.program) else ""
+
+    monkeypatch.setattr(startup, "settings_error", error)
+    world.upgrade(B)
+    with pytest.raises(CommandError, match="unknown setting"):
+        plan_rollback(world)
+    with pytest.raises(CommandError, match="unknown setting"):
+        world.upgrade(A)
+    assert world.running() == {B}
 
 
 def test_stopped_backup_stays_stopped(world):

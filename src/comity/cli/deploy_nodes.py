@@ -1,0 +1,67 @@
+"""The tasks of `comity deploy` that change the nodes' settings, restart them, or remove one."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from comity.cli.deploy import NodeId, Planner, task
+from comity.cli.deploy_releases import app
+
+__all__ = ["app"]
+
+OnlyNode = Annotated[int | None, typer.Option(min=1, help="Only the node with this ID. Default: all.")]
+
+
+@task
+def configure(
+    settings: Annotated[
+        list[str] | None, typer.Argument(metavar="NAME=VALUE...", help="Settings of the configuration file.")
+    ] = None,
+    unset: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Return a setting to its default. Repeatable.")
+    ] = None,
+    node: OnlyNode = None,
+) -> Planner:
+    """Change the nodes' settings, and restart one node at a time.
+
+    Each host checks the settings first. A node that does not come back gets its old ones.
+
+    \b
+    Example:
+      comity deploy configure memory_bytes=2gb bounds.connections=5000
+      comity deploy configure labels=zone=a --node 1
+      comity deploy configure --unset memory_bytes
+    """
+    from comity.ops.deploy.configure import plan_configure
+    from comity.ops.deploy.settings_edits import parse_changes
+
+    return lambda deployment: plan_configure(deployment, parse_changes(settings or (), unset or ()), node)
+
+
+@task
+def restart(node: OnlyNode = None) -> Planner:
+    """Check the nodes' settings, and restart one node at a time.
+
+    \b
+    Example:
+      comity deploy restart
+    """
+    from comity.ops.deploy.configure import plan_restart
+
+    return partial(plan_restart, node=node)
+
+
+@task
+def remove(node: NodeId) -> Planner:
+    """Remove a node and any others on its host, working or not.
+
+    \b
+    Example:
+      comity deploy remove 4
+    """
+    from comity.ops.deploy.membership import plan_remove
+
+    return partial(plan_remove, node=node)
