@@ -23,7 +23,8 @@ def change(
     """Rotate a node's data key and, with --to, its master key.
 
     New writes use the new data key, and existing data stays readable. A running node loads the new data
-    key within seconds. After --to, restart the node with the new master key.
+    key within seconds. After --to, restart the node with the new master key. Run as root, this gives
+    the new key's file to the owner of --data, if that account cannot read it.
 
     \b
     Example:
@@ -31,6 +32,7 @@ def change(
     """
     from comity.server.encryption import DataKeys, is_encrypted
     from comity.server.errors import StartError
+    from comity.system.files import let_owner_read
 
     if not is_encrypted(str(data)):
         fail("encryption-keys", f"{data} is not encrypted; see --encryption-key of comity serve", 2)
@@ -40,6 +42,12 @@ def change(
         fail("encryption-keys", str(error), 2)
     except OSError as error:
         fail("encryption-keys", f"cannot replace the key file in {data}: {error.strerror}", 1)
+    if to.startswith("file:") and not let_owner_read(Path(to.removeprefix("file:")), data):
+        typer.echo(
+            f"warning: the owner of {data} cannot read {to}; before the node restarts, put the key into its "
+            "secrets directory, with that owner",
+            err=True,
+        )
     typer.echo(
         f"rotated to data key {number}" + (f"; restart the node with --encryption-key {to}" if to else "")
     )

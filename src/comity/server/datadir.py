@@ -33,6 +33,7 @@ from comity.store.errors import REBUILD_ADVICE
 from comity.system.calls import file_calls, holds_lock_file
 from comity.system.files import (
     DRAFT_SUFFIX,
+    hand_over,
     make_directory,
     replace_file,
     sync_directory,
@@ -274,8 +275,10 @@ class DataDirectory:
         )
 
     def close(self) -> None:
-        """Unlock the directory."""
+        """Unlock the directory. If root has used it, its owner gets the new files."""
         if self._lock_fd >= 0:
+            with contextlib.suppress(OSError):
+                hand_over(Path(self.path), Path(self.path))
             with contextlib.suppress(OSError):
                 os.ftruncate(self._lock_fd, 0)  # Clear the pid, which may soon be reused.
             os.close(self._lock_fd)

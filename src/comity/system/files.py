@@ -136,6 +136,32 @@ def hand_over(tree: Path, home: Path) -> None:
                 os.chown(name, owner.st_uid, owner.st_gid, dir_fd=descriptor, follow_symlinks=False)
 
 
+def let_owner_read(file: Path, home: Path) -> bool:
+    """If this process is root, give root's `file` to the owner of the directory `home`, unless that owner can
+    read it already. Return False if that owner still cannot read it.
+    """
+    import pwd
+    import subprocess
+
+    if os.geteuid() != ROOT or (owner := home.stat()).st_uid == ROOT:
+        return True
+    groups: list[int] = []
+    with suppress(KeyError):
+        account = pwd.getpwuid(owner.st_uid)
+        groups = os.getgrouplist(account.pw_name, account.pw_gid)
+
+    def can_read() -> bool:
+        command = ["/bin/sh", "-c", 'test -r "$0"', str(file.absolute())]
+        return not subprocess.call(command, user=owner.st_uid, group=owner.st_gid, extra_groups=groups)  # noqa: S603
+
+    with suppress(OSError):
+        if not can_read() and stat.S_ISREG((found := file.lstat()).st_mode) and found.st_uid == ROOT:
+            os.chown(file, owner.st_uid, -1, follow_symlinks=False)
+            make_durable(file)
+        return can_read()
+    return False
+
+
 def sync_directory(path: str | Path) -> None:
     """Fsync a directory, to make its entries durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import comity
+from comity.cli import encryption_keys
+from comity.server.config import ServerConfig
 from comity.server.encryption import DataKeys, load_master_key
 from comity.server.errors import EXIT_FAILURE, EXIT_USAGE, SettingsError
+from comity.server.node import Node
 from comity.server.pki_dir import create_pki_directory
 from comity.system.files import hand_over, replace_file, replacing
 
@@ -48,6 +53,44 @@ def test_root_leaves_the_files_of_a_service_to_the_service(tmp_path, monkeypatch
     change()
     assert any(path.stat().st_ino != inode for path, (_, inode) in before.items())
     assert all(access(path) == kept for path, (kept, _) in before.items())
+    assert {access(path)[:2] for path in tmp_path.rglob("*")} == {(SERVICE, GROUP)}
+
+
+@pytest.mark.slow
+@as_root
+@pytest.mark.parametrize(
+    ("folder_mode", "before", "owner", "warns"),
+    [
+        (0o755, (0, 0, 0o600), SERVICE, False),
+        (0o755, (0, GROUP, 0o640), 0, False),
+        (0o700, (0, 0, 0o600), SERVICE, True),
+        (0o755, (7, 7, 0o600), 7, True),
+    ],
+)
+def test_master_key_that_root_rotates_to_is_readable_by_the_service_or_root_is_told(
+    tmp_path, monkeypatch, capsys, folder_mode, before, owner, warns
+):
+    monkeypatch.setenv("MASTER_KEY", "ab" * 32)
+    os.chown(tmp_path, SERVICE, GROUP)
+    DataKeys(str(tmp_path), "env:MASTER_KEY", created=True)
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # Only root can enter `tmp_path`.
+        key = Path(folder, "new.key")
+        key.write_text("cd" * 32)
+        os.chown(key, *before[:2])
+        key.chmod(before[2])
+        key.parent.chmod(folder_mode)
+        encryption_keys.change(tmp_path, "env:MASTER_KEY", f"file:{key}")
+        assert access(key) == (owner, *before[1:])
+    assert ("cannot read" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.slow
+@as_root
+def test_data_directory_that_root_has_opened_belongs_to_the_service(tmp_path):
+    os.chown(tmp_path, SERVICE, GROUP)
+    node = Node(ServerConfig(data=str(tmp_path)), lambda *_, **__: None)
+    node.open_offline()
+    asyncio.run(node.close())
     assert {access(path)[:2] for path in tmp_path.rglob("*")} == {(SERVICE, GROUP)}
 
 
