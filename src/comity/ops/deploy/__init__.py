@@ -11,6 +11,7 @@
 | `programs` | put a release on a host, and select the one that its services run |
 | `survey` | the members of a running cluster, with their hosts checked |
 | `services`, `node_settings`, `admin_profile` | steps that several tasks share |
+| `rolling`, `startup` | restart one node at a time, and check that it can start |
 | `shared_hosts` | the shards of a new cluster with several nodes on each host |
 | `agent`, `agent_program` | read the backup and move a node's data on a host |
 | `plan` | show the steps, ask, and run them |
@@ -21,5 +22,6 @@ the steps that remain. It derives them from the hosts and the cluster, so that a
 repeated. A step that takes a node away calls `Cluster.require_majority_without` again just before it does,
 and the last step is `Cluster.verify`.
 
-The commands for upgrades and restores are in `comity.cli.deploy_releases`.
+The commands for upgrades and restores are in `comity.cli.deploy_releases`, and those that configure, restart
+or remove nodes in `comity.cli.deploy_nodes`.
 """
