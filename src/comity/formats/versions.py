@@ -19,7 +19,8 @@ format what is new in it
 12     temporary search indexes; proxied reads end with their client; deferred indexing; stamps of key sets;
        transactions and divided collections in external backends; notices of their changes and errors
 13     external backends describe their rows, which can be attached; receipts for each process;
-       cached rows; requests to pause writes to a key; sentinels probe their peers
+       cached rows; requests to pause writes to a key; sentinels probe their peers;
+       notices of full shards
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -143,6 +144,7 @@ WITH_BACKEND_DESCRIPTIONS = 13
 WITH_PROCESS_RECEIPTS = 13
 WITH_ROW_CACHE = 13
 WITH_PAUSE_REQUESTS = 13
+WITH_FULL_SHARD_NOTICES = 13
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -118,6 +118,7 @@ from comity.node.status.alert_manager import AlertManager
 from comity.node.status.availability_alert import AvailabilityAlert
 from comity.node.status.cluster import ClusterStatus, Resources
 from comity.node.status.delivery_watch import DeliveryWatch
+from comity.node.status.full_shards import FullShardNotices
 from comity.node.status.history.keeper import HistoryKeeper
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.local import LocalStatus
@@ -414,7 +415,7 @@ class Components:
         self.repairs = Repairs(self.reconciler, hooks.repair, self.scrubber)
         integrity = IntegrityReport(context, self.router, self.scrubber.status, self.repairs.status)
         self.readiness = Readiness(
-            context, config, self.router, peers, self.access, self.audit, self.reconciler, self.stalls
+            context, config, self.router, peers, self.access, self.clients, self.reconciler, self.stalls
         )
         local = LocalStatus(
             context,
@@ -462,7 +463,7 @@ class Components:
             unavailable,
             hooks.send_alert,
             local.is_open,
-            self.history.tick,
+            (self.history.tick, FullShardNotices(context, self.router, peers).tick),
         )
 
     def _build_sentinel(self, locator: NodeLocator) -> PortRoles:

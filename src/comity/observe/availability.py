@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from comity.observe.refusals import POLICIES, REFUSAL_REMEDIES
+
 MAX_LISTED_KEYSPACES = 10
 
 
@@ -19,7 +21,14 @@ class Availability(msgspec.Struct, frozen=True):
     reason: str = ""
     """Why it cannot read, or else why it cannot write."""
     is_intended: bool = False
-    """Whether only a write block or the role of standby prevents writes."""
+    """Whether only a write block, the role of standby or a brief pause is in the way."""
+    cause: str = ""
+    """The `Refusal` that `reason` describes. An earlier release reports none."""
+
+    @property
+    def is_operational(self) -> bool:
+        """Whether at most a policy, such as `maxmemory`, is in the way. Maintenance need not wait for it."""
+        return not self.is_faulty or self.cause in POLICIES
 
     @property
     def is_faulty(self) -> bool:
@@ -38,6 +47,15 @@ def describe_faults(keyspaces: Mapping[str, Availability]) -> list[str]:
         f"{list_keyspaces(names)}: {each.reason}"
         for each, names in names_by_fault.items()
     ]
+
+
+def describe_refusals(keyspaces: Mapping[str, Availability]) -> dict[str, str]:
+    """Describe by cause the faults that have a remedy of their own."""
+    phrases = {
+        str(cause): describe_faults({name: each for name, each in keyspaces.items() if each.cause == cause})
+        for cause in REFUSAL_REMEDIES
+    }
+    return {cause: "; ".join(each) for cause, each in phrases.items() if each}
 
 
 def list_keyspaces(names: list[str]) -> str:

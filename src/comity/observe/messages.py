@@ -21,6 +21,7 @@ MESSAGES = {
     "audit log is written again": "Audit log writes resumed",
     "backend opened": "All keys are in the backend; Pub/Sub, cached scripts and statistics are per process",
     "backend has other keys": "External backend has other keys of a keyspace with this name",
+    "background task failed": "A background task stopped after an internal error; please report this bug",
     "balanced": "Rebalancing a shard",
     "catalogue adopted": "Applied new cluster metadata",
     "certificates cannot be taken up; those of before are in use": (

@@ -17,7 +17,9 @@ from prometheus_client.core import (
 )
 
 from comity.observe.absence import CAUSES
+from comity.observe.background_tasks import BACKGROUND_TASKS
 from comity.observe.integrity import IntegrityStatus
+from comity.observe.refusals import Refusal
 from comity.system.calls import peak_resident_bytes, resident_bytes
 from comity.units import SECOND_NS
 
@@ -248,10 +250,22 @@ class _Collector:
         text = "1 if this node can {} every shard of the keyspace now."
         readable = GaugeMetricFamily("comity_keyspace_readable", text.format("read"), labels=["keyspace"])
         writable = GaugeMetricFamily("comity_keyspace_writable", text.format("write"), labels=["keyspace"])
-        for name, each in self.host.readiness.availability().items():
+        keyspaces, context = self.host.readiness.availability(), self.host.context
+        for name, each in keyspaces.items():
             readable.add_metric([name], each.reads)
             writable.add_metric([name], each.writes)
-        return readable, writable
+        text = "Keyspaces that this node cannot write, by the main cause."
+        refused = GaugeMetricFamily("comity_unwritable_keyspaces", text, labels=["cause"])
+        causes = [each.cause for each in keyspaces.values() if not each.writes]
+        for cause in Refusal:
+            refused.add_metric([cause.value], causes.count(cause))
+        tasks = GaugeMetricFamily(
+            "comity_task_failing", "1 if a background task keeps failing.", labels=["task"]
+        )
+        failing = context.events.failing_tasks.report(context.now_ns)
+        for task in BACKGROUND_TASKS:
+            tasks.add_metric([task.name], task.name in failing)
+        return readable, writable, refused, tasks
 
     def _feed_metrics(self) -> Iterable[Metric]:
         text = "Size of the events that a shard's change feed retains."

@@ -97,7 +97,7 @@ def _narrowed(keyspace: str, node: int, status: Status) -> Status:
     moves = [{*move["from"], *move["to"]} for each in changes.values() for move in each["replicas"].values()]
     partners = {peer for nodes in moves if node in nodes for peer in nodes}
     return {
-        "ready": here is None or not here.is_faulty,
+        "ready": here is None or here.is_operational,
         "health": f"it cannot serve {keyspace!r}: {here.reason}" if here else "",
         "links": {peer: is_up for peer, is_up in status.get("links", {}).items() if int(peer) in partners},
         "groups": {

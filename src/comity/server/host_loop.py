@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from time import time_ns
 from typing import TypeVar, TypeVarTuple
 
@@ -131,6 +131,17 @@ class HostLoop(ABC):
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self._fail_after(error)
             return None
+
+    def supervise(self, name: str, work: Coroutine[object, None, None]) -> asyncio.Task[None]:
+        """Start a task that should run until it is cancelled. If it raises, the verdict says so."""
+
+        def on_done(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()):
+                self.log_event("background task failed", reason=name, exc_info=error)
+
+        task = self.loop.create_task(work)
+        task.add_done_callback(on_done)
+        return task
 
     def deliver(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Pass an input event to the node: call `handler` as `enter` does, and then schedule the node to

@@ -127,7 +127,7 @@ class Node:
             # An embedded node has no network clients, and must not change its process's limits.
             config = self._fit_descriptors(config)
         if listen and settings.secrets:
-            self._tls = Tls(settings.secrets, optional=settings.tls == "optional", log_event=self.log_event)
+            self._tls = Tls(settings.secrets, optional=settings.tls == "optional", log_event=self._record)
             self._check_identity(self._tls)
             self._tls.watch()
         self._exports = ExportProcesses(settings.export_dir, self._deliver)
@@ -184,7 +184,7 @@ class Node:
         if tables is not None:
             host.reclaimer.attach_tables(tables)
         if self._keys is not None:
-            self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.log_event))
+            self._key_watcher = driver.supervise("data keys", self._keys.watch(driver.log_event))
         return driver
 
     def _hooks(self, path: str, listen: bool) -> DriverHooks:
@@ -199,6 +199,10 @@ class Node:
             stemmers=Stemmers(stemmer_problem()),
             expects_backup=lambda: is_expected(self.settings, EXPECT_BACKUP_FILE),
         )
+
+    def _record(self, event: str, **fields: object) -> None:
+        """Log an event, and once the host exists, let its status know of it too."""
+        (self.log_event if self.driver is None else self.driver.log_event)(event, **fields)
 
     def _open_repair(self, path: str, config: HostConfig, journal: WriteAheadLog, listen: bool) -> HostConfig:
         """Return `config` with the repair that the data directory has ordered, if any."""
@@ -533,7 +537,7 @@ def serve(
             if parent_fd is not None:
                 loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, on_signal)
             watcher = loop.create_task(_announce_ready(node, ready))
-            reclaiming = loop.create_task(_reclaim_memory(driver, settings.budget.total_bytes))
+            reclaiming = driver.supervise("memory", _reclaim_memory(driver, settings.budget.total_bytes))
             await node.wait_until_ended()
             watcher.cancel()
             reclaiming.cancel()

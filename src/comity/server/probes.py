@@ -1,7 +1,7 @@
 """`/livez` and `/readyz`: the admin routes for kubelet and load balancers, which have no credentials.
 
 Anyone who reaches the port can call them, so a response is one of a few fixed texts. The reason why a node
-is not ready is at `/health`, which needs a user.
+is not ready is at `/health` or `/status`, which need a user.
 """
 
 from __future__ import annotations
@@ -31,12 +31,18 @@ def answer_probe(host: Host, request: Request) -> Response | None:
         return error_response(405, "method not allowed; use GET")
     if not is_readiness:
         return OK  # This runs on the node's event loop, so a hung node does not get here.
-    match parse_qsl(request.query, keep_blank_values=True):
+    match sorted(parse_qsl(request.query, keep_blank_values=True)):
         case []:
             ready = host.readiness.can_serve()
         case [("keyspace", name)] if name:
             ready = host.readiness.can_serve_keyspace(name)
+        case [("writes", "" | "1" | "true")]:
+            ready = host.readiness.takes_writes()
+        case [("keyspace", name), ("writes", "" | "1" | "true")] if name:
+            ready = host.readiness.takes_writes(name)
         case _:
             # Ignoring a misspelled parameter would silently turn the check into a weaker one.
-            return error_response(400, "the only parameter is keyspace=NAME, which may appear once")
+            return error_response(
+                400, "the parameters are keyspace=NAME and writes, and each may appear once"
+            )
     return OK if ready else NOT_READY

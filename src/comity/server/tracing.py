@@ -15,6 +15,7 @@ from typing import Any
 
 from comity.node.runtime.messages import Span
 from comity.node.runtime.spans import parse_traceparent
+from comity.observe.background_tasks import TRACE_EXPORT
 from comity.server.host_loop import HostLoop
 from comity.server.otlp.collector import Collector, Outcome
 from comity.server.otlp.environment import Environment
@@ -90,6 +91,7 @@ class Exporter:
                 "OTEL_EXPORTER_OTLP_ENDPOINT", "comity-traces-to replaces it and its credentials"
             )
         self._paused_until_s, self._backoff_s, self._last_failure = 0.0, FIRST_BACKOFF_S, None
+        self._context.events.failing_tasks.end(TRACE_EXPORT)
         if self._collector is None:
             self._batch = []
         self._context.tracer.set_export(wanted=self._collector is not None)
@@ -135,7 +137,9 @@ class Exporter:
             self._paused_until_s = now_s + max(backoff_s, outcome.retry_after_s)
         self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S) if outcome.is_retryable else FIRST_BACKOFF_S
         failure = (outcome.is_retryable, outcome.rejected_spans is None) if outcome.error else None
-        if failure not in (None, self._last_failure):
+        if failure is None:
+            self._context.events.failing_tasks.end(TRACE_EXPORT)
+        elif failure != self._last_failure:
             self.driver.log_event("traces failed to be sent", to=collector.host, error=outcome.error)
         self._last_failure = failure
 

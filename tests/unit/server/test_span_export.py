@@ -16,10 +16,12 @@ import pytest
 from tests.support.notifications import serving
 
 from comity.node.runtime.dynamic_config import DynamicConfig
+from comity.node.runtime.event_log import EventRecorder
 from comity.node.runtime.spans import MAX_FINISHED_SPANS, Tracer
 from comity.server import certificates, tracing
 from comity.server.otlp.collector import Collector, Outcome
 from comity.server.otlp.environment import Environment
+from comity.units import SECOND_NS
 
 OPTION = "OTEL_EXPORTER_OTLP_"
 SECRET = "hunter2"
@@ -62,10 +64,14 @@ class Node:
         self.tracer = Tracer(1, SimpleNamespace(now_ns=0, wall_ms=1000), b"")
         self.settings = DynamicConfig()
         self.settings.update({"comity-traces-to": setting})
-        driver = Mock(log_event=lambda event, **fields: self.log.append(fields))
+        clocks = SimpleNamespace(now_ns=0, wall_ms=1000)
+        self.events = EventRecorder(1, clocks, lambda event, **fields: self.log.append(fields))
+        driver = Mock(log_event=self.events.record)
         driver.ended.is_set.return_value = False
         driver.loop = SimpleNamespace(time=lambda: self.now_s, call_later=lambda _, f: self.timers.append(f))
-        driver.host.context = SimpleNamespace(node=1, tracer=self.tracer, settings=self.settings)
+        driver.host.context = SimpleNamespace(
+            node=1, tracer=self.tracer, settings=self.settings, events=self.events
+        )
         tracing.Exporter("shop", driver).start()
 
     def _submit(self, work, done):
@@ -80,6 +86,18 @@ class Node:
             self.now_s += 1
             if self.timers:
                 self.timers.pop()()
+
+
+@pytest.mark.parametrize("is_turned_off", [False, True])
+def test_failing_export_is_reported_until_it_works_or_is_turned_off(server, monkeypatch, is_turned_off):
+    server.replies = [(401, {}, b"")]
+    node = Node(monkeypatch, server.url)
+    node.run()
+    assert "401" in node.events.failing_tasks.report(60 * SECOND_NS)["trace-export"]
+    if is_turned_off:
+        node.settings.update({"comity-traces-to": ""})
+    node.run()
+    assert not node.events.failing_tasks.report(60 * SECOND_NS)
 
 
 def test_spans_wait_for_a_slow_collector(server, monkeypatch):

@@ -100,6 +100,8 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "unreadable": ({f"comity_keyspace_readable {ORDERS}": 0}, {}, {"KeyspaceUnavailable": f"{A},{ORDERS}"}),
     "unwritable": (READ_ONLY, {}, {"KeyspaceUnavailable": f"{A},{ORDERS}"}),
     "read-only on purpose": (READ_ONLY | {"comity_writes_blocked": 1}, READ_ONLY | {"comity_standby": 1}, {}),
+    "task": ({"comity_task_failing task='scrub'": 1}, {}, {"TaskFailing": A}),
+    "cleanup": ({"comity_task_failing task='backend-cleanup'": 1}, {}, {"CleanupFailing": A}),
     "slow disk": ({FAST_SYNCS: lambda t: 0.8 * t}, {}, {"SlowDisk": A}),
     "brief disk stall": ({FAST_SYNCS: lambda t: t - 5 * (t > 200)}, {}, {}),
     "few slow fsyncs of many": ({SYNCS: lambda t: 1000 * t, FAST_SYNCS: lambda t: 999 * t}, {}, {}),

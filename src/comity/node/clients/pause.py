@@ -26,6 +26,7 @@ class Pause:
     declares_no_writes: Callable[[list[bytes]], bool]
     """Returns whether a command calls a script or function with the flag `no-writes`."""
     on_change: Callable[[], None]
+    since_ns: int = 0
     until_ns: int = 0
     """The end of the pause, or 0 if there is none."""
     writes_only: bool = False
@@ -37,6 +38,8 @@ class Pause:
     def begin(self, wait_ns: int, writes_only: bool) -> None:
         """Pause commands for `wait_ns`. A pause in progress is never shortened or relaxed to writes only."""
         in_progress = self.context.now_ns < self.until_ns
+        if not in_progress:
+            self.since_ns = self.context.now_ns
         self.writes_only = writes_only and (self.writes_only or not in_progress)
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
         self.timer.set(self.until_ns or NEVER)

@@ -195,6 +195,11 @@ class GroupHandle:
         """Return the error reply for commands that add data if the group is at `maxmemory`, else None."""
         return None
 
+    @property
+    def is_full(self) -> bool:
+        """Whether `maxmemory` rejects new data, as far as this node knows. Only reports may rely on it."""
+        return self.oom_rejection() is not None
+
     def is_blocked(self, args: list[bytes]) -> bool:
         """Return whether a command must wait because a transaction has locked one of its keys."""
         return False

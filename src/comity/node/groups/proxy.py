@@ -69,6 +69,8 @@ SILENCE_NS = 1_500_000_000
 """A replica is given up once it has sent nothing for this long. Every peer sends a heartbeat each second."""
 TROUBLE_TTL_NS = 10_000_000_000
 """How long a replica's notice of its backend's trouble counts. It repeats the notice after each check."""
+FULL_TTL_NS = 12_000_000_000
+"""How long a `ShardFull` counts. That covers one lost notice."""
 NODE_REJECTIONS = (STOPPING, DISK_STALLED, REPLICA_DAMAGED, LOADING)
 """The errors with which one replica rejects commands that another may accept."""
 
@@ -105,6 +107,7 @@ class GroupProxy(RemoteGroup):
         self._avoided_until_ns: dict[int, int] = {}
         """For each replica that has lagged or been cut off, when it may be tried again."""
         self._next_check_ns = 0
+        self._full_until_ns = 0
         self._troubles: dict[int, tuple[int, messages.BackendTrouble]] = {}
         """For each replica whose external backend fails, the time of its last notice, and that notice."""
 
@@ -130,6 +133,10 @@ class GroupProxy(RemoteGroup):
             return messages.NO_BACKEND_TROUBLE
         troubles = map(self._trouble_at, filter(self.peers.is_in_service, self.replica_nodes))
         return min(troubles, key=attrgetter("severity"), default=messages.NO_BACKEND_TROUBLE)
+
+    @property
+    def is_full(self) -> bool:
+        return self.context.now_ns < self._full_until_ns
 
     def _trouble_at(self, node: int) -> messages.BackendTrouble:
         at_ns, trouble = self._troubles.get(node, (0, messages.NO_BACKEND_TROUBLE))
@@ -438,6 +445,10 @@ class GroupProxy(RemoteGroup):
             self.on_requests_advancing(notice)
             if notice.is_cut_off:
                 self._on_replica_cut_off(peer)
+            return True
+        if kind == messages.KIND_SHARD_FULL:
+            is_full = messages.decode(messages.ShardFull, body).is_full
+            self._full_until_ns = self.context.now_ns + FULL_TTL_NS if is_full else 0
             return True
         if kind == messages.KIND_BACKEND_TROUBLE:
             self._troubles.pop(peer, None)

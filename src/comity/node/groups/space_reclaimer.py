@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
 from comity.node.runtime.timers import TimerId
+from comity.observe.background_tasks import COMPACTION
 from comity.replica import NEVER
 from comity.replica.logged.core import LoggedCore
 from comity.store.engines import Tables, layout
@@ -255,6 +256,7 @@ class SpaceReclaimer:
                 self._ranges_to_compact.setdefault(end, step.start)  # A newer request covers the whole range.
             if not self._ranges_to_compact:
                 self._busy_until_ns = 0
+                context.events.failing_tasks.end(COMPACTION)
             if step.error:
                 context.log_event("compaction failed and will be retried", error=step.error)
                 self._retry_ns = context.now_ns + RETRY_NS

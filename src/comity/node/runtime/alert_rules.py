@@ -17,6 +17,7 @@ from typing import NamedTuple
 from comity.node.runtime.messages import GroupStatus, NodeStatus
 from comity.node.runtime.metrics import BUCKETS_NS
 from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, Absence
+from comity.observe.background_tasks import BACKEND_CLEANUP
 from comity.observe.integrity import NO_MAJORITY, REPAIR_WAITS
 from comity.units import DAY_S
 
@@ -186,6 +187,21 @@ def stuck_replicas(cluster: AlertInput) -> Findings:
         for status in cluster.statuses.values()
         for group in status.groups
         for node, reason in group.stuck.items()
+    }
+
+
+def failing_tasks(cleanup: bool, cluster: AlertInput) -> Findings:
+    """Find nodes on which `BACKEND_CLEANUP`, or else any other background task, keeps failing."""
+    return {
+        f"node {node}": ". It also ".join(texts)
+        for node, status in cluster.statuses.items()
+        if (
+            texts := [
+                text
+                for task, text in status.failing_tasks.items()
+                if (task == BACKEND_CLEANUP.name) == cleanup
+            ]
+        )
     }
 
 
@@ -482,6 +498,22 @@ RULES = (
         topic="keyspaces",
     ),
     KEYSPACE_UNAVAILABLE,
+    Rule(
+        "task-failing",
+        "A background task of a node keeps failing, such as compaction or the reload of certificates.",
+        "Remove the cause that is named. `comity logs` has the errors.",
+        f"comity_task_failing{{task!='{BACKEND_CLEANUP.name}'}} > 0",
+        partial(failing_tasks, False),
+        topic="tasks",
+    ),
+    Rule(
+        "cleanup-failing",
+        "The data of a dropped or moved keyspace cannot be deleted from its external backend.",
+        "Repair the backend. If it is gone for good, add the alert to `comity-alerts-off`.",
+        f"comity_task_failing{{task='{BACKEND_CLEANUP.name}'}} > 0",
+        partial(failing_tasks, True),
+        topic="tasks",
+    ),
     Rule(
         "catch-up-stuck",
         "A replica cannot finish catching up, so its keyspace has one copy fewer.",

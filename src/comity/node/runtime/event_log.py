@@ -13,6 +13,7 @@ from typing import Protocol
 from comity.clocks import HybridTime
 from comity.node.runtime.messages import KIND_TIME, Event, EventTime, encode
 from comity.node.runtime.turn import Envelope
+from comity.observe.background_tasks import FailingTasks
 from comity.observe.drop_reasons import ROUTINE_DROP_REASONS
 from comity.observe.log import EventRateLimiter, level_of
 
@@ -52,6 +53,7 @@ class EventRecorder:
         self.unannounced = False
         """Whether some peer may not have received the hybrid time of the latest event yet."""
         self._announced_time_by_peer: dict[int, int] = {}
+        self.failing_tasks = FailingTasks()
         self._clocks = clocks
         self._sink = sink
         self._rate_limiter = EventRateLimiter()
@@ -59,6 +61,7 @@ class EventRecorder:
     def record(self, event: str, **fields: object) -> None:
         """Pass an event to the sink, and keep it in memory unless its name is rate-limited."""
         self._sink(event, **fields)
+        self.failing_tasks.on_event(event, fields, self._clocks.now_ns)
         admitted, missed = self._rate_limiter.admit(event, self._clocks.now_ns)
         if not admitted:
             return

@@ -45,7 +45,9 @@ KIND_KNOWN_SCRIPTS = 181
 """A `KnownScripts` message."""
 KIND_BACKEND_TROUBLE = 192
 """A `BackendTrouble` notice."""
-PROXY_KINDS = frozenset({KIND_RELAYED, KIND_RELAYS_ADVANCING, KIND_BACKEND_TROUBLE})
+KIND_SHARD_FULL = 193
+"""A `ShardFull` notice."""
+PROXY_KINDS = frozenset({KIND_RELAYED, KIND_RELAYS_ADVANCING, KIND_BACKEND_TROUBLE, KIND_SHARD_FULL})
 """The kinds that are addressed to a group's proxy, and not to its replica."""
 KIND_REPORT = 3
 """A node's periodic report to the leader of the metadata group: a `NodeReport`."""
@@ -405,6 +407,14 @@ class KeyChanges(msgspec.Struct, frozen=True, array_like=True):
     """The keys that were added or have changed, and whether each may exist."""
     is_recent: bool = False
     """Whether they have just changed."""
+
+
+class ShardFull(msgspec.Struct, frozen=True, array_like=True):
+    """Whether `maxmemory` rejects new data. Since cluster format 13, a leader repeats this to the nodes
+    without a replica while it holds, and sends it once when it ends.
+    """
+
+    is_full: bool
 
 
 class BackendTrouble(msgspec.Struct, frozen=True, array_like=True):
@@ -835,6 +845,10 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     keeps_history: bool = msgspec.field(name="keeps_history", default=False)
     """Whether the node understands the messages of `history_messages`."""
     integrity: IntegrityStatus | None = msgspec.field(name="integrity", default=None)
+    failing_tasks: dict[str, str] = msgspec.field(name="failing_tasks", default_factory=dict)
+    """The result of `FailingTasks.report`."""
+    refusals: dict[str, str] = msgspec.field(name="refusals", default_factory=dict)
+    """The result of `describe_refusals`."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True):
@@ -914,7 +928,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(CopiesQuery, CopiesReport, WriteDrainReport, StandbyProgress),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
-        *(KeySubscription, KeyChanges, BackendTrouble),
+        *(KeySubscription, KeyChanges, BackendTrouble, ShardFull),
         *(EventInterest, EntryEvents),
         *(HistoryRequest, HistorySamples),
         *(IdleQuery, IdleReport),

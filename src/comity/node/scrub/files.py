@@ -13,6 +13,7 @@ from comity.formats.errors import CorruptLog
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.runtime.scrub_messages import Damage
 from comity.node.scrub.pacer import Pacer, Task
+from comity.observe.background_tasks import SCRUB
 from comity.store.engines.table_files import DamagedFileError
 
 SLICE_BYTES = 2 << 20
@@ -162,6 +163,7 @@ class FileVerifier:
             return
         progress.verified_ms, progress.cursor = self._jobs.context.wall_ms, None
         self.is_running = False
+        self._jobs.context.events.failing_tasks.end(SCRUB)
         self._on_end(not progress.damage)
 
     def _slices(self, item: _Item) -> Iterator[None]:

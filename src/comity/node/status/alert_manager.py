@@ -9,7 +9,7 @@ a missing leader, and its `AvailabilityAlert`, by itself.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -58,7 +58,7 @@ class AlertManager:
     """Sends a notification, see `DriverHooks.send_alert`."""
     is_open: Callable[[], bool]
     """Returns whether this node should be secure, but admits clients without a login."""
-    on_tick: Callable[[], None] = lambda: None
+    on_tick: Sequence[Callable[[], None]] = ()
     """Called on every node at each evaluation, for periodic work that needs no wake-up of its own."""
     _detected_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The first and the latest time at which each alert's condition was detected."""
@@ -96,7 +96,8 @@ class AlertManager:
         """
         now_ns = self.context.now_ns
         self.timer.set(now_ns + EVALUATION_INTERVAL_NS)
-        self.on_tick()
+        for work in self.on_tick:
+            work()
         self._check_leader(now_ns)
         self._check_own_disk()
         self.unavailable.evaluate(self._send, KEYSPACE_UNAVAILABLE.name in self.cluster_status.silences())

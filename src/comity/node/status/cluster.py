@@ -36,6 +36,7 @@ from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import REMEDY, quorum_loss
 from comity.node.status.readiness import Readiness
 from comity.observe.absence import Absence
+from comity.observe.availability import describe_refusals
 from comity.observe.messages import message_of
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError
@@ -153,6 +154,8 @@ class ClusterStatus:
             requests=tuple(context.tracer.latest_request_spans(MAX_TRACED_REQUESTS)),
             admin=self.peers.config.admin,
             keeps_history=True,
+            failing_tasks=context.events.failing_tasks.report(context.now_ns),
+            refusals=describe_refusals(self.readiness.availability()),
             **msgspec.structs.asdict(resources),
         )
 

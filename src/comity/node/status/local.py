@@ -134,6 +134,7 @@ class LocalStatus:
             "ready": healthy,
             "health": text,
             "availability": msgspec.to_builtins(self.readiness.availability()),
+            "failing_tasks": context.events.failing_tasks.report(context.now_ns),
             "quorum_lost": quorum_loss(config.node, self.reconciler.metadata.members, self.peers),
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,

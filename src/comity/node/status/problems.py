@@ -11,14 +11,15 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from comity.formats.keyspace_names import keyspace_of_group, label_of
-from comity.keyspaces.progress import cancellation_text, dismissal_command
+from comity.keyspaces.progress import MISSING, cancellation_text, dismissal_command
 from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
 from comity.node.status import quorum
 from comity.node.status.survey import NO_ADDRESS, Json, Survey, name_nodes
 from comity.observe import integrity
 from comity.observe.absence import UNLINKED
-from comity.observe.availability import describe_faults, list_keyspaces, parse_availability
+from comity.observe.availability import describe_faults, describe_refusals, list_keyspaces, parse_availability
 from comity.observe.messages import shown_subject
+from comity.observe.refusals import REFUSAL_REMEDIES
 
 PROBLEM, WARNING, UNKNOWN = "problem", "warning", "unknown"
 LEVELS = (PROBLEM, WARNING, UNKNOWN)
@@ -69,6 +70,7 @@ def find_problems(survey: Survey) -> list[Problem]:
     overruled = {*_CONSEQUENCES, *(("node-away", "node-lost-data") if names & {*_CAUSES[:2]} else ())}
     if not names.isdisjoint(_CAUSES):
         found = [each._replace(remedy="") if each.name in overruled else each for each in found]
+    found += _refusals(survey)  # Their remedies hold beside any other cause.
     return sorted(
         dict.fromkeys(found), key=lambda each: (LEVELS.index(each.level), _ORDER.get(each.name, len(_ORDER)))
     )
@@ -183,11 +185,27 @@ def _backend_faults(survey: Survey) -> Iterator[Problem]:
         yield _problem(PROBLEM, "backend-failing", "keyspaces", subject, text, remedy)
 
 
+def _refusals(survey: Survey) -> Iterator[Problem]:
+    """Report once for all nodes each refusal that has a remedy of its own."""
+    heard = {node: status.refusals for node, status in survey.measured.items()}
+    asked = {node: describe_refusals(parse_availability(status)) for node, status in survey.answers.items()}
+    nodes_by_refusal: dict[tuple[str, str], list[int]] = defaultdict(list)
+    for node, refusals in (heard | asked).items():
+        for refusal in refusals.items():
+            nodes_by_refusal[refusal].append(node)
+    rule = KEYSPACE_UNAVAILABLE
+    for (cause, text), nodes in nodes_by_refusal.items():
+        yield _problem(
+            PROBLEM, rule.name, rule.topic, name_nodes(nodes), text, REFUSAL_REMEDIES.get(cause, "")
+        )
+
+
 def _keyspace_faults(survey: Survey) -> Iterator[Problem]:
     """Say what each node with an unavailable keyspace can and cannot serve."""
     rule = KEYSPACE_UNAVAILABLE
     for node, status in survey.answers.items():
         keyspaces, subject = parse_availability(status), f"node {node}"
+        keyspaces = {name: each for name, each in keyspaces.items() if each.cause not in REFUSAL_REMEDIES}
         if phrases := describe_faults(keyspaces):
             if served := [name for name, each in keyspaces.items() if each.reads and each.writes]:
                 phrases.append(f"can read and write {list_keyspaces(served)}")
@@ -212,7 +230,10 @@ def _unfinished_work(survey: Survey) -> Iterator[Problem]:
             yield warning("protocol-missing", "cluster", reason)
         for name, setting in answer["catalogue"].get("settings", {}).items():
             if setting["error"]:
-                yield warning("keyspace-refused", f"configured keyspace {name!r}", setting["error"])
+                found = warning("keyspace-refused", f"configured keyspace {name!r}", setting["error"])
+                # Until the keyspace exists, the node rejects commands on its keys.
+                is_missing = answer["catalogue"].get("changes", {}).get(name, {}).get("state") == MISSING
+                yield found._replace(level=PROBLEM) if is_missing else found
     cancelled = survey.newest_answer.get("catalogue", {}).get("cancelled", {})
     for name, change in cancelled.items():
         remedy = f"Remove the cause and repeat it, or give it up with `{dismissal_command(name, change)}`."

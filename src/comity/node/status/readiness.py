@@ -7,14 +7,17 @@ already knows, and send no message.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+
+from msgspec.structs import replace
 
 from comity.formats.keyspace_names import number_in_name
 from comity.keyspaces import databases
 from comity.keyspaces.options import is_lattice
 from comity.node.auth.acl import AccessControl
-from comity.node.clients.audit import AuditTrail
+from comity.node.clients.manager import ClientManager
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.base import GroupHandle
@@ -24,12 +27,15 @@ from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import LOADING_ERROR
+from comity.node.runtime.errors import HELD, LOADING_ERROR
 from comity.observe.availability import Availability
+from comity.observe.refusals import Refusal
 from comity.replica import EVENTUAL, LINEARIZABLE
 from comity.replica.guarantees import ANYWHERE, MAJORITY, PRIMARY, QUORUM, STAND_INS
+from comity.units import SECOND_NS
 
-_DISK_REJECTS = "the disk is full or failing"
+MAX_BRIEF_PAUSE_NS = 15 * SECOND_NS
+"""A CLIENT PAUSE that is longer in all is a fault."""
 _LEADER_UNREACHABLE = "the leader is unreachable"
 
 
@@ -42,7 +48,7 @@ class Readiness:
     router: KeyRouter
     peers: Peers
     access: AccessControl
-    audit: AuditTrail
+    clients: ClientManager
     reconciler: CatalogueReconciler
     stalls: DiskStalls
 
@@ -54,31 +60,83 @@ class Readiness:
             owners[name] = self.router.tables[database].default_owner
         if self.config.charters_only:
             owners = {group.name: group for group in self.router.byzantine_replicas.values()}
-        obstacle = self._node_obstacle()
-        return {
-            name: Availability(False, False, obstacle) if obstacle else self._availability(owner.groups)
-            for name, owner in sorted(owners.items())
-        }
+        return {name: self._availability(owner.groups) for name, owner in sorted(owners.items())}
 
     def _availability(self, shards: Sequence[GroupHandle]) -> Availability:
-        disk, state = self.reconciler.disk, self.access.gate.state
+        found = []
+        for cause in Refusal:
+            if each := self._checks[cause](shards):
+                found.append(replace(each, cause=cause.value))
+                if not (each.reads or each.writes):
+                    break
+        # A policy must not hide a defect, nor what is intended a fault.
+        worst = min(
+            found, key=lambda it: (it.is_operational, it.is_intended, it.reads), default=Availability()
+        )
+        return replace(worst, reads=all(it.reads for it in found), writes=all(it.writes for it in found))
+
+    # -- one check for each cause, which returns None if that does not hold
+
+    @cached_property
+    def _checks(self) -> dict[Refusal, Callable[[Sequence[GroupHandle]], Availability | None]]:
+        return {
+            Refusal.NODE: self._check_node,
+            Refusal.BACKEND: _check_backend,
+            Refusal.REPLICAS: self._check_replicas,
+            Refusal.DISK: self._check_disk,
+            Refusal.SCRIPT: self._check_script,
+            Refusal.MAXMEMORY: _check_maxmemory,
+            Refusal.PAUSE: self._check_pause,
+            Refusal.WRITE_BLOCK: self._check_write_block,
+            Refusal.STANDBY: self._check_standby,
+        }
+
+    def _check_node(self, _: Sequence[GroupHandle]) -> Availability | None:
+        obstacle = self._node_obstacle()
+        return Availability(False, False, obstacle) if obstacle else None
+
+    def _check_replicas(self, shards: Sequence[GroupHandle]) -> Availability | None:
         reads, writes = self._obstacle(shards, writes=False), self._obstacle(shards, writes=True)
-        # Readiness probes ignore the rest.
-        for trouble in [group.backend_trouble for group in shards]:
-            if trouble.read_error:
-                reads = writes = f"the external backend fails: {trouble.read_error}"
-            elif trouble.write_error:
-                writes = f"the external backend serves reads, but writes fail: {trouble.write_error}"
-        if disk.write_rejection_reason:
-            writes = writes or _DISK_REJECTS
-            if disk.rejection(write=False, keyed=any(group.keyed for group in shards)):
-                reads = reads or _DISK_REJECTS
-        if reads or writes or not (state.is_blocked or state.follower):
-            return Availability(
-                not reads, not (writes or state.is_blocked or state.follower), reads or writes
-            )
-        reason = "writes are blocked for a cutover" if state.is_blocked else "this cluster is a standby"
-        return Availability(writes=False, reason=reason, is_intended=True)
+        return Availability(not reads, not writes, reads or writes) if reads or writes else None
+
+    def _check_disk(self, shards: Sequence[GroupHandle]) -> Availability | None:
+        disk = self.reconciler.disk
+        if not disk.write_rejection_reason:
+            return None
+        reads = not disk.rejection(write=False, keyed=any(group.keyed for group in shards))
+        return Availability(reads, False, "the disk is full or failing")
+
+    def _check_script(self, shards: Sequence[GroupHandle]) -> Availability | None:
+        errors = [self.context.script_rejections.get(group.number) for group in shards]
+        read_errors = [each[0] for each in errors if each and each[1] is not HELD]
+        reason = "a script has run for longer than busy-reply-threshold"
+        return Availability(not any(read_errors), False, reason) if read_errors else None
+
+    def _check_pause(self, _: Sequence[GroupHandle]) -> Availability | None:
+        pause = self.clients.pause
+        if not pause.until_ns:
+            return None
+        is_brief = pause.until_ns - pause.since_ns <= MAX_BRIEF_PAUSE_NS
+        return Availability(pause.writes_only, False, "CLIENT PAUSE is in effect", is_intended=is_brief)
+
+    def _check_write_block(self, _: Sequence[GroupHandle]) -> Availability | None:
+        if not self.access.gate.state.is_blocked:
+            return None
+        return Availability(writes=False, reason="writes are blocked for a cutover", is_intended=True)
+
+    def _check_standby(self, _: Sequence[GroupHandle]) -> Availability | None:
+        if not self.access.gate.state.follower:
+            return None
+        return Availability(writes=False, reason="this cluster is a standby", is_intended=True)
+
+    # -- probes
+
+    def takes_writes(self, name: str = "") -> bool:
+        """Return whether no `Refusal` holds for any keyspace, or for one named as in `can_serve_keyspace`."""
+        if not self._accepts_clients():
+            return False
+        found = [self._availability(self._shards_of(name))] if name else self.availability().values()
+        return all(each.writes for each in found)
 
     def can_serve(self) -> bool:
         """Return whether this node can serve at least one shard of one keyspace."""
@@ -118,7 +176,7 @@ class Readiness:
             return "the node is starting"
         if self.config.is_stopped_for_repair or self.peers.removed:
             return "the node is not an active member of the cluster"
-        if self.audit.write_error and self.audit.rejects_commands:
+        if self.clients.audit.write_error and self.clients.audit.rejects_commands:
             return "the audit log cannot be written"
         return "the disk is stalled" if self.stalls.unready_reason else ""
 
@@ -190,6 +248,20 @@ class Readiness:
             if reached >= needed
             else f"the node reaches {reached} of {len(nodes)} replicas, and needs {needed}"
         )
+
+
+def _check_backend(shards: Sequence[GroupHandle]) -> Availability | None:
+    trouble = max((group.backend_trouble for group in shards), key=lambda each: each.severity, default=None)
+    if trouble is None or not trouble.reason:
+        return None
+    fault = "fails" if trouble.read_error else "serves reads, but writes fail"
+    return Availability(not trouble.read_error, False, f"the external backend {fault}: {trouble.reason}")
+
+
+def _check_maxmemory(shards: Sequence[GroupHandle]) -> Availability | None:
+    if not any(group.is_full for group in shards):
+        return None
+    return Availability(writes=False, reason="maxmemory is reached, and no key may be evicted")
 
 
 def _requirement(group: GroupHandle, writes: bool) -> tuple[str, int]:

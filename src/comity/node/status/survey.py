@@ -220,6 +220,8 @@ class Survey:
 def _brief_status(status: Json) -> NodeStatus:
     """Return the part of a node's full status that COMITY.STATUS has too."""
     known: Json = {
-        key: status[key] for key in ("node", "version", "ready", "health", "integrity") if key in status
+        key: status[key]
+        for key in ("node", "version", "ready", "health", "integrity", "failing_tasks")
+        if key in status
     }
     return msgspec.convert({**_NO_FIGURES, **known}, NodeStatus)

@@ -76,12 +76,10 @@ def _availability(survey: Survey, unserved: list[str]) -> str:
     if unserved:
         can_read = all(each[name].reads for each in known.values() for name in unserved if name in each)
         return f"{name_nodes(known)} cannot {'write' if can_read else 'serve'} {list_keyspaces(unserved)}"
-    intended = [
-        each.reason for keyspaces in known.values() for each in keyspaces.values() if each.is_intended
-    ]
-    text = (
-        f"all keyspaces can be read; {intended[0]}" if intended else "all keyspaces can be read and written"
-    )
+    text = "all keyspaces can be read and written"
+    if intended := [each for keyspaces in known.values() for each in keyspaces.values() if each.is_intended]:
+        first = min(intended, key=lambda each: each.reads)
+        text = f"all keyspaces can be read; {first.reason}" if first.reads else first.reason
     faulty = [node for node, keyspaces in known.items() if any(each.is_faulty for each in keyspaces.values())]
     return f"{text}, but not at {name_nodes(faulty)}" if faulty else text
 

@@ -138,7 +138,10 @@ def test_a_failed_compaction_does_not_block_flushes_and_is_retried(
         assert cluster.call(1, ("SET", "a", 1)) == OK
         cluster.run(6000)
         assert not cluster.hosts[1].default.machine.dirty_bytes()
+        cluster.run(12_000)
+        assert "the disk is full" in cluster.hosts[1].status()["failing_tasks"]["compaction"]
     wait_for_space(cluster, VALUE_BYTES, "tick")
+    assert not cluster.hosts[1].status()["failing_tasks"]
 
 
 @pytest.mark.slow

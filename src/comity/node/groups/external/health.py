@@ -14,6 +14,8 @@ from comity.units import SECOND_NS
 
 CHECK_INTERVAL_NS, RECHECK_INTERVAL_NS = 5 * SECOND_NS, SECOND_NS
 """The pause between two checks while the backend works, and while it does not."""
+MAX_FENCED_CHECKS = 2
+"""A node may meet a migration's fence before it hears of that migration, but not for longer than this."""
 
 
 class HealthCheck:
@@ -24,6 +26,7 @@ class HealthCheck:
         self._checked_ns: int | None = self.context.now_ns
         """When the last check has ended, or None during one."""
         self._announced = messages.NO_BACKEND_TROUBLE
+        self._fenced_checks = 0
 
     @property
     def deadline_ns(self) -> int:
@@ -46,11 +49,14 @@ class HealthCheck:
             core.ask(lambda engine: engine.read(space, [PROBE]), self._on_read, self._on_read_failed)
 
     def _on_read(self, _: object) -> None:
+        self._fenced_checks = 0
         self.core.report_read("")
         self.core.probe_writes(self._finish)
 
     def _on_read_failed(self, error: EngineError) -> None:
-        if not isinstance(error, Fenced):
+        is_fenced = isinstance(error, Fenced)
+        self._fenced_checks = self._fenced_checks + 1 if is_fenced and not self.group.frozen else 0
+        if not is_fenced or self._fenced_checks > MAX_FENCED_CHECKS:
             self.core.report_read(str(error))
         self._finish()
 
