@@ -144,6 +144,7 @@ WITH_BACKEND_DESCRIPTIONS = 13
 WITH_PROCESS_RECEIPTS = 13
 WITH_ROW_CACHE = 13
 WITH_PAUSE_REQUESTS = 13
+WITH_MERGED_FLUSHES = 13
 WITH_FULL_SHARD_NOTICES = 13
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"

@@ -181,6 +181,19 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The number of the revision that this one reverts; 0 if it is not an undo."""
 
 
+class MergeableFlush(msgspec.Struct, frozen=True, kw_only=True):
+    """What a flush needs to become one event with others. See `node.dispatch.repeated_flushes`."""
+
+    version: int = msgspec.field(name="version")
+    """The catalogue's version before the flush. Newer search indexes have higher numbers."""
+    writes: str = msgspec.field(name="writes", default="")
+    """A digest of the latest writes to its groups without a log, from before the flush."""
+    repeats: tuple[int, ...] = msgspec.field(name="repeats", default=())
+    """The earlier events that it repeats. It merges into the first of them that is done."""
+    merged: tuple[int, ...] = msgspec.field(name="merged", default=())
+    """The numbers of the latest events that have merged into this one."""
+
+
 class DestructiveEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A recorded flush, SWAPDB or keyspace drop. See `destructive_events`."""
 
@@ -200,6 +213,8 @@ class DestructiveEvent(msgspec.Struct, frozen=True, kw_only=True):
     """False while the command is running, and if its outcome is unknown."""
     saved_ms: int = msgspec.field(name="saved_ms", default=0)
     """The time of the backup's recovery point for which the command has waited, or 0."""
+    flush: MergeableFlush | msgspec.UnsetType = msgspec.field(name="flush", default=msgspec.UNSET)
+    """Only a plain FLUSHDB or FLUSHALL has this, from format 13 on."""
 
 
 class DestructiveLog(msgspec.Struct, frozen=True, array_like=True):

@@ -2,13 +2,15 @@
 
 An event is added before its command runs, so that no command can take effect without one. Afterwards it is
 marked as done, or removed if the command certainly did nothing. If the node never learns the outcome, the
-event stays as it is.
+event stays as it is. A flush that only repeats an earlier one merges into its event once both are done.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from comity.formats.keyspace_names import key_prefix
@@ -16,6 +18,8 @@ from comity.keyspaces.catalogue import Catalogue, DestructiveEvent, DestructiveL
 
 MAX_EVENTS = 64
 """The number of events that the catalogue keeps. As many again may wait for their outcome."""
+MAX_MERGED = 64
+"""How many numbers of merged events an event keeps."""
 
 
 def log_of(catalogue: Catalogue) -> DestructiveLog:
@@ -44,9 +48,24 @@ def index_of(event: DestructiveEvent) -> int:
     return int(event.token.rpartition("/")[0] or "0", 16)
 
 
+def marker_of(event: DestructiveEvent, group: int) -> bytes:
+    """Return what marks an event in a group's log. In the metadata group, a restore looks for the token in
+    the catalogue, and must not find it earlier.
+    """
+    return (event.token if group else event.token[::-1]).encode()
+
+
 def find(catalogue: Catalogue, token: str) -> DestructiveEvent | None:
     """Return the event with this token, or None."""
     return next((event for event in log_of(catalogue).events if event.token == token), None)
+
+
+def find_number(events: Iterable[DestructiveEvent], number: int) -> DestructiveEvent | None:
+    """Return the event with this number, or the one into which it has merged, or None."""
+    for each in events:
+        if each.number == number or (each.flush is not UNSET and number in each.flush.merged):
+            return each
+    return None
 
 
 def with_event(catalogue: Catalogue, event: DestructiveEvent) -> Catalogue:
@@ -59,18 +78,36 @@ def with_event(catalogue: Catalogue, event: DestructiveEvent) -> Catalogue:
     return replace(catalogue, destructive=DestructiveLog(events, event.number))
 
 
-def with_outcome(catalogue: Catalogue, token: str, is_done: bool) -> Catalogue:
-    """Mark an event as done, or remove it. Return the same catalogue if that has happened already."""
+def with_outcome(catalogue: Catalogue, token: str, is_done: bool, repeats: tuple[int, ...] = ()) -> Catalogue:
+    """Mark an event as done, or remove it. Return the same catalogue if that has happened already.
+    For `repeats`, see `MergeableFlush`.
+    """
     log, found = log_of(catalogue), find(catalogue, token)
     if found is None or found.is_done:
         return catalogue
     if is_done:
-        events = _trimmed(
-            [replace(each, is_done=True) if each is found else each for each in log.events], MAX_EVENTS
-        )
+        flush = UNSET if found.flush is UNSET else replace(found.flush, repeats=repeats)
+        done = replace(found, is_done=True, flush=flush)
+        events = _trimmed(_merged(done if each is found else each for each in log.events), MAX_EVENTS)
     else:
         events = [each for each in log.events if each is not found]
     return replace(catalogue, destructive=replace(log, events=tuple(events)))
+
+
+def _merged(events: Iterable[DestructiveEvent]) -> list[DestructiveEvent]:
+    """Merge each flush into an event that it repeats. One with an unknown outcome cannot stand for others."""
+    kept: dict[int, DestructiveEvent] = {}
+    for event in events:
+        repeats, merged = ((), ()) if event.flush is UNSET else (event.flush.repeats, event.flush.merged)
+        for number in repeats:
+            first = find_number(kept.values(), number)
+            if first is not None and first.is_done and first.flush is not UNSET:
+                numbers = (*first.flush.merged, event.number, *merged)[-MAX_MERGED:]
+                kept[first.number] = replace(first, flush=replace(first.flush, merged=numbers))
+                break
+        else:
+            kept[event.number] = event
+    return list(kept.values())
 
 
 def _trimmed(events: list[DestructiveEvent], limit: int) -> list[DestructiveEvent]:

@@ -83,6 +83,7 @@ from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.local import Commands, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
 from comity.node.dispatch.recovery import Recovery
+from comity.node.dispatch.repeated_flushes import RepeatedFlushes
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.dispatch.worker_grace import WorkerGrace
@@ -319,8 +320,9 @@ class Components:
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
         self.catalogue_lease = CatalogueLease(*common, upcalls.refresh_catalogue, upcalls.local_reply)
         self.databases = Databases(*common, upcalls.create_database, self.catalogue_lease)
+        repeats = RepeatedFlushes(self.context, self.router, self.peers)
         self.recorder = DestructiveRecorder(
-            *common, self.metadata_group, self.databases, upcalls.after_recovery_point
+            *common, self.metadata_group, self.databases, repeats, upcalls.after_recovery_point
         )
         self.blocked_clients = BlockedClients(
             *common,
@@ -681,6 +683,10 @@ class Components:
             messages.KIND_CLIENT_QUERY_RESULT: decoding_handler(
                 messages.ClientQueryResult, queries.on_result
             ),
+            messages.KIND_WRITES_QUERY: decoding_handler(
+                messages.WritesQuery, self.recorder.repeats.on_query
+            ),
+            messages.KIND_LAST_WRITES: decoding_handler(messages.LastWrites, self.recorder.repeats.on_answer),
             **self.sentinel.peer_handlers(),
             messages.KIND_BARRIER: decoding_handler(messages.BarrierNotice, self.backup.barrier.on_notice),
             messages.KIND_EXPORT_REQUEST: decoding_handler(messages.ExportRequest, self.exports.on_request),

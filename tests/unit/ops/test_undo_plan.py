@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 from tests.support.backed_up_events import backed_up, before, fill
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
@@ -31,6 +32,18 @@ def test_preview_of_a_swap_names_the_command_that_keeps_later_writes():
     found, event = before(backup), backup.cluster.events()[-1]
     (note,) = undo._notes(found, event, undo._parts(found, event, ()))
     assert "run SWAPDB 0 2 again" in note
+
+
+def test_preview_points_out_the_flushes_of_the_same_data_just_before():
+    cluster = started(1, RecordingCluster)
+    for database in (0, 0, 1, 0, 0, 0):
+        assert Client(cluster, 1, database).pipeline("SET k v", "FLUSHDB") == [OK, OK]
+    old, *recent = cluster.events()
+    recorded = [replace(old, at_ms=old.at_ms - 3_600_000), *recent]
+    (note,) = events.earlier_flush_notes(recorded, recorded[4])
+    assert "events 2, 4 flushed" in note
+    assert "undo event 2 " in note
+    assert not any(events.earlier_flush_notes(recorded, each) for each in recorded[:3])
 
 
 def test_listing_before_the_upgrade_says_that_finalizing_brings_no_event_back(monkeypatch):

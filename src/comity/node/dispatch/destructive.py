@@ -8,6 +8,7 @@
 3. It adds the event to the catalogue. That entry is the metadata group's place in the event.
 4. The command is dispatched again, and now runs as usual. Its reply decides the event's outcome.
 5. A flush that has succeeded also drops the search indexes that it has emptied, before it is answered.
+6. A plain flush that has only repeated an earlier one merges into its event; see `repeated_flushes`.
 
 A retry in CLIENT ONCE takes the same steps, because the first attempt may have ended before the last one. It
 must spare newer indexes and databases, so the first attempt begins by storing which ones it would affect.
@@ -21,13 +22,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from comity.formats import resp
 from comity.formats.keyspace_names import number_in_name
-from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS, WITH_SEARCH
+from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS, WITH_MERGED_FLUSHES, WITH_SEARCH
 from comity.keyspaces import databases, destructive_events, indexes
-from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
+from comity.keyspaces.catalogue import Catalogue, DestructiveEvent, MergeableFlush
 from comity.keyspaces.creation import Edit
 from comity.keyspaces.migrations import FROZEN
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
@@ -37,6 +39,7 @@ from comity.node.dispatch.admission import is_client_once
 from comity.node.dispatch.catalogue_lease import OnCaughtUp
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
+from comity.node.dispatch.repeated_flushes import RepeatedFlushes, candidates
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import UNKNOWN_CLIENT_REPLY
 from comity.node.groups.internal_requests import new_session, submit_and_gather, submit_or_fail
@@ -45,7 +48,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.commands.first_attempts import remember_command, remembered
 from comity.store.commands.two_phase import FLUSH_COMMANDS
-from comity.store.scripts.effects import encode_effects
+from comity.store.scripts.effects import encode_marker
 from comity.store.sessions.receipts import digest_of
 from comity.units import SECOND_NS
 
@@ -53,6 +56,8 @@ MARKER_TIMEOUT_NS = SECOND_NS
 """A group that does not take its marker in this time does not delay the command any longer."""
 BACKUP_TIMEOUT_NS = 3 * SECOND_NS
 """Enough for the next recovery point, and for one more if the first copy of a new keyspace delays it."""
+MERGE_TIMEOUT_NS = SECOND_NS
+"""The longest wait of a flush's reply for its event to merge."""
 RETRY_NS = SECOND_NS
 MAX_EDITS_PER_CHANGE = 32
 SAME_FLUSH_MS = 3600 * 1000
@@ -87,6 +92,11 @@ def client_flush_target(info: CommandInfo, args: list[bytes], database: int) -> 
     return flush_target(args, database) if info.is_flush else None
 
 
+def _at_most_once(function: Callable[..., None]) -> Callable[..., None]:
+    uncalled = [function]
+    return lambda *args: uncalled.pop()(*args) if uncalled else None
+
+
 class Metadata(Protocol):
     """The part of `MetadataGroup` that the recorder uses."""
 
@@ -114,6 +124,7 @@ class DestructiveRecorder(Commands):
 
     metadata: Metadata
     databases: Databases
+    repeats: RepeatedFlushes
     after_recovery_point: Callable[[Collection[int], int, Callable[[int], None]], None]
     """See `BackupCommands.after_recovery_point`."""
     _edits: list[_QueuedEdit] = field(default_factory=list)
@@ -137,7 +148,8 @@ class DestructiveRecorder(Commands):
             connection.multi.on_caught_up()
             self.clients.requeue([request])
 
-        record = partial(self.record, connection, targets, (), once=once, index=index)
+        may_merge = request.info.is_flush and not once and self.context.format >= WITH_MERGED_FLUSHES
+        record = partial(self.record, connection, targets, (), once=once, index=index, may_merge=may_merge)
         self.databases.catch_up(request, retry, record)
 
     def record_node_command(
@@ -156,12 +168,16 @@ class DestructiveRecorder(Commands):
         done: OnCaughtUp,
         once: Sequence[bytes] = (),
         index: int = 0,
+        may_merge: bool = False,
     ) -> None:
         """Catch up with the metadata group, and record the connection's current command. Unlike `targets`,
         the `script_targets` come from a trial run, and the final run may leave them alone. `once` has the
-        arguments of CLIENT ONCE, and `index` is the number of the index that the command drops.
+        arguments of CLIENT ONCE, and `index` is the number of the index that the command drops. Only a
+        flush that does nothing else `may_merge` with others.
         """
-        recording = _Recording(self, connection, set(targets), set(script_targets), done, once, index)
+        recording = _Recording(
+            self, connection, set(targets), set(script_targets), done, once, index, may_merge
+        )
         if isinstance(earlier := connection.recording, _Recording):  # A script has turned out to flush more.
             recording.targets |= earlier.targets
             recording.script_targets |= earlier.script_targets
@@ -195,6 +211,27 @@ class DestructiveRecorder(Commands):
     def store_outcome(self, token: str, is_done: bool) -> None:
         """Mark an event as done or remove it."""
         self._edit_until_stored(partial(destructive_events.with_outcome, token=token, is_done=is_done))
+
+    def store_flush(
+        self,
+        event: DestructiveEvent,
+        earlier: Sequence[DestructiveEvent],
+        groups: Sequence[GroupHandle],
+        done: Callable[[], None],
+    ) -> None:
+        """Mark a flush as done, and merge it into one of the `earlier` events if it has repeated that."""
+        answer = _at_most_once(done)
+
+        @_at_most_once
+        def store(repeats: tuple[int, ...]) -> None:
+            edit = partial(destructive_events.with_outcome, token=event.token, is_done=True, repeats=repeats)
+            self._edit_until_stored(edit, lambda _: answer())
+            if not repeats:
+                answer()
+
+        self.delay(0, partial(self.repeats.find, event, earlier, groups, store))
+        self.delay(MERGE_TIMEOUT_NS, partial(store, ()))
+        self.delay(MERGE_TIMEOUT_NS, answer)
 
     def drop_indexes(self, connection: Connection, numbers: Collection[int], reply: bytes) -> None:
         """Drop the indexes that a client's flush has emptied. Hold back its `reply`, and its next commands,
@@ -268,6 +305,7 @@ class _Recording:
         done: OnCaughtUp,
         once: Sequence[bytes],
         index: int,
+        may_merge: bool,
     ) -> None:
         self.recorder, self.connection, self.done = recorder, connection, done
         self.targets, self.script_targets = targets, script_targets
@@ -276,7 +314,7 @@ class _Recording:
         self.first_databases: set[int] | None = None
         self._catalogue = recorder.metadata.catalogue
         """The catalogue just before the command. A flush spares the indexes that are created later."""
-        self._once, self._index = once, index
+        self._once, self._index, self._may_merge = once, index, may_merge
         self._first_indexes: set[int] | None = None
         """In CLIENT ONCE, the numbers of the indexes that the first attempt was going to drop."""
         self._at_ms = recorder.context.wall_ms
@@ -284,6 +322,9 @@ class _Recording:
         self._event: DestructiveEvent | None = None
         """None if the command affects no keyspace that exists."""
         self._unmarked: set[int] = set()
+        self._marked: set[int] = set()
+        self._writes: str | None = None
+        """See `MergeableFlush.writes`; None if it is unknown or not needed."""
         self._next_step: Callable[[], None] | None = None
         """The step that follows the current wait, which ends with a reply or a timeout."""
 
@@ -305,17 +346,37 @@ class _Recording:
         if self._event is None or recorder.context.format < WITH_DESTRUCTIVE_EVENTS:
             self._run_command()
             return
-        groups = [recorder.router.serving_handle(number) for each in self._scope.values() for number in each]
+        groups = self._groups()
         if earlier := self._completed_attempt(self._event, groups):
             self._event = earlier
             self._run_command()
-            return
-        is_deleted = self._event.command.endswith("DELETE")
+        elif self._may_merge:
+            self._read_writes(self._event)
+        else:
+            self._write_markers(self._event)
+
+    def _groups(self) -> list[GroupHandle]:
+        return [
+            self.recorder.router.serving_handle(number) for each in self._scope.values() for number in each
+        ]
+
+    def _read_writes(self, event: DestructiveEvent) -> None:
+        @_at_most_once
+        def on_writes(writes: str | None) -> None:
+            self._writes = writes
+            self._write_markers(event)
+
+        self.recorder.delay(MARKER_TIMEOUT_NS, partial(on_writes, None))
+        self.recorder.repeats.read_writes(self._groups(), on_writes)
+
+    def _write_markers(self, event: DestructiveEvent) -> None:
+        recorder, groups = self.recorder, self._groups()
+        is_deleted = event.command.endswith("DELETE")
         lost = [group.number for group in groups if is_deleted or not group.has_log]
         logs = [
             group
             for group in groups
-            if group.number
+            if (group.number or self._may_merge)
             and group.has_log
             and not group.is_disconnected()  # Its marker would only hold up a drop until the deadline.
             and not recorder.admission.rejection_ignoring_scripts(group, True, removes=True)
@@ -324,8 +385,8 @@ class _Recording:
         proceed = self._wait(
             partial(self._await_backup, lost) if lost else self._add_event, MARKER_TIMEOUT_NS
         )
-        marker = encode_effects([], [[b"EXISTS", self._event.token.encode()]], 0)
         for group in logs:
+            marker = encode_marker(destructive_events.marker_of(event, group.number))
             submit_or_fail(group, [marker], partial(self._on_marked, group.number, proceed))
         if not logs:
             proceed()
@@ -407,6 +468,8 @@ class _Recording:
         if not self._unmarked:
             return
         self._unmarked.discard(number)
+        if replies[0] == resp.OK:
+            self._marked.add(number)
         if replies[0] == HELD:  # The group is locked or frozen, and would hold the command too.
             self._unmarked, self._next_step = set(), None
             self.done(HELD)
@@ -427,6 +490,11 @@ class _Recording:
     def _add_event(self) -> None:
         event, self._unmarked = self._event, set()
         assert event is not None
+        # A late marker could follow a flush that has deleted keys.
+        if self._writes is not None and all(
+            each.number in self._marked for each in self._groups() if each.has_log
+        ):
+            event = replace(event, flush=MergeableFlush(version=self._catalogue.version, writes=self._writes))
 
         def edit(catalogue: Catalogue) -> Catalogue:
             is_current = self._scope_in(catalogue) == self._scope
@@ -463,12 +531,13 @@ class _Recording:
             self.cancel()
             return
         self.connection.record_reply(None)
-        if is_done and self._catalogue.indexes:
-            self._drop_emptied_indexes(reply, has_succeeded)
+        dropped = self._emptied_indexes(has_succeeded) if is_done and self._catalogue.indexes else set()
+        if dropped:
+            self.recorder.drop_indexes(self.connection, dropped, reply)
         if event.is_done:  # It is that of an earlier attempt.
             return
         if is_done and event.number:
-            self.recorder.store_outcome(event.token, is_done=True)
+            self._store_success(event, dropped)
         self.recorder.context.log_event(
             "destructive command",
             command=event.command,
@@ -479,7 +548,19 @@ class _Recording:
             number=event.number,
         )
 
-    def _drop_emptied_indexes(self, reply: bytes, has_succeeded: bool) -> None:
+    def _store_success(self, event: DestructiveEvent, dropped_indexes: set[int]) -> None:
+        recorder, catalogue = self.recorder, self.recorder.metadata.catalogue
+        may_merge = event.flush is not UNSET and self._scope_in(catalogue) == self._scope
+        if not (may_merge and (earlier := candidates(catalogue, event, dropped_indexes))):
+            recorder.store_outcome(event.token, is_done=True)
+        elif dropped_indexes:  # The reply is held already.
+            recorder.store_flush(event, earlier, self._groups(), lambda: None)
+        else:  # The client's next write would seem to lie between the flushes.
+            output = recorder.clients.held_output
+            output.hold_all(self.connection)
+            recorder.store_flush(event, earlier, self._groups(), partial(output.release_all, self.connection))
+
+    def _emptied_indexes(self, has_succeeded: bool) -> set[int]:
         executed = [*(self.targets if has_succeeded else ()), *self.script_flushes]
         recorder, flushes = self.recorder, [each for each in executed if each[0].encode() in FLUSH_COMMANDS]
         # After a SWAPDB in between, it is unknown which of the two keyspaces the command has emptied.
@@ -489,5 +570,4 @@ class _Recording:
         numbers = self._indexes_in(before.keys() & now.keys())
         if self._first_indexes is not None:
             numbers &= self._first_indexes
-        if numbers:
-            recorder.drop_indexes(self.connection, numbers, reply)
+        return numbers

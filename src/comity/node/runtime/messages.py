@@ -121,6 +121,10 @@ KIND_SENTINEL_PROBE = 55
 """Asks whether the receiver can serve a group. It has no body."""
 KIND_SENTINEL_ANSWER = 56
 """A `ProbeAnswer`."""
+KIND_WRITES_QUERY = 57
+"""A `WritesQuery`. Since cluster format 13."""
+KIND_LAST_WRITES = 58
+"""The `LastWrites` that answer it."""
 KIND_LARGE_REQUEST = 60
 """A notice that a very large request is in progress: a `LargeRequest`. Since format 9."""
 KIND_EXPORT_REQUEST = 80
@@ -608,6 +612,22 @@ class ClientQueryResult(msgspec.Struct, frozen=True, array_like=True):
     lines: bytes
 
 
+class WritesQuery(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for the latest write that the receiver has coordinated in each of some groups without a log."""
+
+    incarnation: Natural
+    number: Natural
+    groups: list[Natural]
+
+
+class LastWrites(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to a `WritesQuery`. The digest changes with each write, and is empty while one runs."""
+
+    incarnation: Natural
+    number: Natural
+    digest: bytes
+
+
 class ProbeAnswer(msgspec.Struct, frozen=True, array_like=True):
     """What the sender tells a sentinel about itself and one group."""
 
@@ -923,7 +943,16 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),
-        *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts, ProbeAnswer),
+        *(
+            SubscriberUpdate,
+            SubscriberAck,
+            ClientQuery,
+            ClientQueryResult,
+            WritesQuery,
+            LastWrites,
+            SentinelPorts,
+            ProbeAnswer,
+        ),
         *(LargeRequest, AccessReport, DiskStall),
         *(CopiesQuery, CopiesReport, WriteDrainReport, StandbyProgress),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from comity.keyspaces.catalogue import DestructiveEvent
+from comity.keyspaces.destructive_events import find_number
 from comity.ops.backup_control import cluster_id
 from comity.ops.deploy import agent
 from comity.ops.deploy.cluster import TOKEN_LIFETIME_S
@@ -83,9 +84,8 @@ def choose_event(events: Sequence[DestructiveEvent], number: int | None) -> Dest
     if number is None and events[-1].command == "SWAPDB":
         # Undoing a swap records another, which a repeated command would undo in turn.
         refuse(f"the latest event, {events[-1].number}, is a SWAPDB; name the event by its number", 2)
-    for each in reversed(events):
-        if number in (None, each.number):
-            return each
+    if event := events[-1] if number is None else find_number(events, number):
+        return event
     raise CommandError(f"there is no event {number}; comity backup events lists them", 2)
 
 

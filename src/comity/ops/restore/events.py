@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from comity.formats.versions import REQUIRES_FINALIZE
@@ -11,6 +13,9 @@ from comity.ops.errors import CommandError
 from comity.ops.redis_connection import execute
 from comity.ops.transfer.connection import is_error
 from comity.ops.transfer.target import Target
+
+JUST_BEFORE_MS = 60_000
+"""Flushes that follow each other within this time may be one mistake."""
 
 
 def recorded_events(url: str, target: Target | None = None) -> list[DestructiveEvent]:
@@ -28,6 +33,22 @@ def recorded_events(url: str, target: Target | None = None) -> list[DestructiveE
             'the nodes\' logs ("destructive command"), and use `comity restore --at`',
             error.exit_code,
         ) from None
+
+
+def earlier_flush_notes(events: Iterable[DestructiveEvent], event: DestructiveEvent) -> list[str]:
+    """Point out the run of flushes just before an event, whose keys its undo does not bring back."""
+    names, first, numbers = dict(event.keyspaces).keys(), event, list[str]()
+    for each in sorted(events, key=lambda each: -each.number):
+        is_related = each.command.startswith("FLUSH") and not names.isdisjoint(dict(each.keyspaces))
+        if is_related and each.number < event.number and first.at_ms - each.at_ms <= JUST_BEFORE_MS:
+            first, numbers = each, [str(each.number), *numbers]
+    if not numbers:
+        return []
+    which = f"events {', '.join(numbers)}" if len(numbers) > 1 else f"event {first.number}"
+    return [
+        f"WARNING: {which} flushed the same data just before, and those keys do not come back; "
+        f"to return to before that, undo event {first.number} ({first.command} of {affected_text(first)})"
+    ]
 
 
 def interference_text(event: DestructiveEvent, *, has_unpinned_writes: bool) -> str:

@@ -25,7 +25,7 @@ from comity.backup.restore_online import covering_indexes, definition_of, source
 from comity.formats.keyspace_names import key_prefix
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, DestructiveEvent
-from comity.keyspaces.destructive_events import find, index_of, label_of, log_of
+from comity.keyspaces.destructive_events import find, find_number, index_of, label_of, log_of
 from comity.keyspaces.indexes import all_indexes
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS
 from comity.ops.backup_common import ProgressBar, archive_at, scratch_storage
@@ -40,7 +40,7 @@ from comity.ops.keyspace_creation import create_keyspace
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute, one_node
 from comity.ops.restore.differences import Comparison, Difference, differing
-from comity.ops.restore.events import interference_text, recorded_events
+from comity.ops.restore.events import earlier_flush_notes, interference_text, recorded_events
 from comity.ops.restore.live_target import await_keyspace, keyspace_states, open_database
 from comity.ops.restore.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.restore.undo_lock import lock_cluster
@@ -435,7 +435,7 @@ def plan_undo(
 
     `selected` are database numbers and keyspace names; the default is all that the event has affected.
     """
-    event = next((each for each in recorded_events(url) if each.number == number), None)
+    event = find_number(events := recorded_events(url), number)
     if event is None:
         raise BackupError(f"there is no event {number}; `comity backup events` lists them")
     url = members_url(url)
@@ -461,6 +461,9 @@ def plan_undo(
         found.image.release_memory()
         parts = _parts(found, event, selected)
         undo = Undo(url, event, found.image, parts, _notes(found, event, parts), _dropped_index(found, event))
+        if number != event.number:
+            undo.notes.append(f"event {number} only repeated this flush, and has become part of it")
+        undo.notes += earlier_flush_notes(events, event)
         stack.enter_context(lock_cluster(url))
         undo.compare(is_selected=bool(selected))
         yield undo

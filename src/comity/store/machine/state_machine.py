@@ -549,6 +549,7 @@ class StateMachine:
         self._storage.on_emptied()
         self._context.changes.on_flush()
         self._context.record_flush()
+        self._context.deletions.on_emptied()
         self._context.restart(MemoryEngine())
         # Wake clients blocked on streams.
         self._context.ready_keys.update(dict.fromkeys(sorted(self.blocked_keys)))

@@ -56,6 +56,11 @@ def encode_effects(reads: Sequence[Read], commands: Sequence[Sequence[bytes]], n
     return [b"COMITY.EFFECTS", _encode(reads), _encode(commands), b"%d" % now_ms]
 
 
+def encode_marker(token: bytes) -> list[bytes]:
+    """Return a command that changes nothing, and marks the place of a destructive command in the log."""
+    return encode_effects([], [[b"EXISTS", token]], 0)
+
+
 def decode_effects(args: list[bytes]) -> tuple[list[bytes] | None, list[list[bytes]]]:
     """Return the keys read and the write commands of COMITY.EFFECTS, or empty lists if it is malformed. The
     keys are None if the run has listed keys, and so depends on all of them.
@@ -134,6 +139,8 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     ctx.validations.append((reads, current))
     if not current:
         return ctx.null_array
+    if not run_ms and commands and commands[0][:1] == [b"EXISTS"]:  # See `encode_marker`.
+        ctx.deletions.on_marker(commands[0][-1])
     execute_as_of(ctx, commands, tried_ms)
     return OK
 

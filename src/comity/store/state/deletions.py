@@ -7,6 +7,8 @@ was this key. Only if they no longer reach back to the stamp does a transaction 
 
 All of this is replicated state, because every replica must decide an EXEC alike. A node may have hundreds
 of groups, so each flush releases the full blocks, which the engine has, and packs the open one.
+
+The markers of destructive commands are only in memory; see `commands.markers`.
 """
 
 from __future__ import annotations
@@ -22,12 +24,14 @@ from xxhash import xxh3_64_intdigest
 
 from comity.formats.versions import WITH_EXACT_WATCHES
 from comity.store.errors import REBUILD_ADVICE, StateError
+from comity.store.state.probe_keys import is_probe_key
 
 WATCH_BUCKETS = 1024
 BLOCK_KEYS = 8192
 """The number of different keys in a full block. A flush writes only the blocks that have changed."""
 FULL_BLOCKS = 32
 """The number of full blocks that are kept. All but one of them can be newer than a stamp."""
+MAX_MARKERS = 128
 
 
 class StoredBlock(msgspec.Struct, array_like=True):
@@ -84,12 +88,14 @@ class Deletions:
         "_full",
         "_keys",
         "_min_stamp",
+        "_new_markers",
         "_open",
         "_packed",
         "_packed_count",
         "_read_row",
         "by_bucket",
         "is_changed",
+        "markers",
     )
 
     def __init__(self) -> None:
@@ -112,6 +118,20 @@ class Deletions:
         """The number of the first block that was not full at the last flush."""
         self.is_changed = False
         """Whether anything was recorded since the last flush began."""
+        self._new_markers: tuple[bytes, ...] = ()
+        self.markers: tuple[bytes, ...] = ()
+        """The markers that a FLUSHDB or FLUSHALL has followed, with no client's key deleted after that."""
+
+    def on_marker(self, token: bytes) -> None:
+        """Note the marker of a destructive command."""
+        self._new_markers = (*self._new_markers, token)[-MAX_MARKERS:]
+
+    def on_emptied(self) -> None:
+        """Note a FLUSHDB or FLUSHALL, after its deletions. The oldest marker stays, as the others merge
+        into its event.
+        """
+        markers = self.markers + self._new_markers
+        self.markers, self._new_markers = markers[:1] + markers[1:][-MAX_MARKERS:], ()
 
     def load(self, buckets: bytes, rows: Iterable[bytes], read_row: Callable[[bytes], bytes | None]) -> None:
         """Restore the state from the meta record's `buckets` and the stored blocks. `read_row` returns one of
@@ -138,6 +158,8 @@ class Deletions:
         hashed = xxh3_64_intdigest(key)
         self.by_bucket[hashed % WATCH_BUCKETS] = index
         self.is_changed = True
+        if self.markers and not is_probe_key(key):
+            self.markers = ()
         if cluster_format < WITH_EXACT_WATCHES:
             self._forgotten = self._min_stamp = index
             return
@@ -170,6 +192,7 @@ class Deletions:
     def record_all(self, index: int) -> None:
         """Record that the log entry `index` may have deleted any key."""
         self.by_bucket = [index] * WATCH_BUCKETS
+        self.markers = ()
         self._forgotten = self._min_stamp = index
         self.is_changed = True
 

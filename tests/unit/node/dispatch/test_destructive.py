@@ -91,7 +91,8 @@ def test_pipelined_flushes_have_an_event_each(first):
 def test_run_of_flushes_is_not_executed_as_one_batch():
     cluster = started(1, RecordingCluster)
     assert Client(cluster).pipeline("FLUSHDB typo", *["FLUSHDB"] * 4)[1:] == [OK] * 4
-    assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 4
+    assert summary(cluster) == [("FLUSHDB", "database 0", True)]
+    assert cluster.events()[0].flush.merged == (2, 3, 4)
 
 
 def test_retried_flushall_has_no_event_for_a_database_that_it_spares():
@@ -173,7 +174,8 @@ def test_many_clients_can_flush_at_once():
         client.send("FLUSHDB")
     assert [client.receive() for client in clients] == [[OK]] * 45
     cluster.run(200)
-    assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 45
+    assert summary(cluster) == [("FLUSHDB", "database 0", True)]
+    assert sorted(cluster.events()[0].flush.merged) == [*range(2, 46)]
 
 
 def test_script_whose_final_run_does_not_flush_leaves_no_event():

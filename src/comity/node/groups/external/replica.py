@@ -167,6 +167,8 @@ class ExternalGroup(KeyedReplica):
         info, args, keys = client.validated[part.command_position]
         is_whole = keys is WHOLE
         self.core_callbacks[request], owner.in_flight[request] = partial(self.on_outcome, request, part), part
+        if part.may_create_key() or info.name == "exec":
+            self.last_write = request
         if client.trace is not None:
             self._trace(part, client.trace.context)
         self.core.enqueue(

@@ -75,12 +75,14 @@ class DirectOperations:
             group.waiting_bytes += size
             context.keyed_output_bytes += stored_bytes + size
             read_quorum, write_quorum = quorums = session.read_quorum, session.write_quorum
-            if writes:
-                session.written[number, group.keyspace_name, write_quorum] = request.arrived_ns
             owner = KeyedRequest(next_id(), request, quorums, [b""], 1, True)
             group.pending_requests[owner.number] = owner
             operation_id = next_id()
             owner.in_flight[operation_id] = part = KeyedSubRequest(owner, 0, key, args, writes)
+            if writes:
+                session.written[number, group.keyspace_name, write_quorum] = request.arrived_ns
+                if part.may_create_key():
+                    group.last_write = operation_id
             group.core_callbacks[operation_id] = partial(on_outcome, operation_id, part)
             operation = KeyOperation(
                 key=key,

@@ -59,6 +59,7 @@ class DirectReplica(KeyedReplica, Protocol):
     pending_requests: dict[int, KeyedRequest]
     waiting_for_capacity: dict[int, KeyedRequest]
     large_reply_threshold: int
+    last_write: int
     submitted_commands: int
     waiting_bytes: int
 

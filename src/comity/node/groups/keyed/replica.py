@@ -134,6 +134,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.core = core
         self.machine = machine
         self.semantics = semantics
+        self.last_write = -context.now_ns  # Unlike that of an earlier replica of the group.
         self.last_key_count = 0
         """The last number that `count_keys` has returned."""
         self.bounds = self.context.bounds
@@ -379,6 +380,10 @@ class KeyedReplica(KeyedReplicaBase):
                     KeyedSubRequest(owner, slot, key, key_args, writes, gather, position)
                 )
 
+    def is_writing(self) -> bool:
+        owners = self.pending_requests.values()
+        return any(part.may_create_key() for owner in owners for part in owner.in_flight.values())
+
     def count_keys(self, limit: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
         keys, is_exact = scan.count_visible_keys(self.machine.peek_walk, self._record_has_value, limit)
         if keys is not None:
@@ -441,6 +446,8 @@ class KeyedReplica(KeyedReplicaBase):
         request = self.context.next_request_id()
         self.core_callbacks[request] = partial(self.on_outcome, request, part)
         owner.in_flight[request] = part
+        if part.writes and part.may_create_key():
+            self.last_write = request
         if owner.client_request.trace is not None:
             self._trace(part, owner.client_request.trace.context)
         self.core.execute(self.context.now_ns, request, operation)

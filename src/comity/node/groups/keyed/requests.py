@@ -11,6 +11,7 @@ from comity.node.clients.request import ClientRequest
 from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import PARTLY_EXECUTED
 from comity.node.runtime.spans import ActiveSpan
+from comity.store.state.probe_keys import is_probe_key
 
 
 class KeyedRequest(msgspec.Struct, eq=False):
@@ -57,6 +58,10 @@ class KeyedSubRequest(msgspec.Struct, eq=False):
     key_position: int = 0
     """For a multi-key command, the position of this key among its keys."""
     trace: ActiveSpan | None = None
+
+    def may_create_key(self) -> bool:
+        """Return whether it may create a client's key. A flush sends only DEL."""
+        return self.writes and self.args[0] != b"DEL" and not is_probe_key(self.key)
 
 
 class Lane(msgspec.Struct, eq=False):
