@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 app = typer.Typer(add_completion=False, help="Install and maintain a cluster over SSH.")
 
 DEFAULT_TIMEOUT_S = 600.0
-TASKS_DURING_A_RESTORE = ("restore", "renew", "uninstall")
 Secrets = Annotated[
     Path,
     typer.Option("--secrets", help="The directory with the cluster's keys.", envvar="COMITY_AUTHORITY"),
@@ -69,13 +68,15 @@ def run_task(
     timeout: Timeout = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Make a task's plan, show it and run it. The arguments after `make_plan` are every task's options."""
+    from comity.ops.deploy import records
     from comity.ops.deploy.deployment import Deployment
     from comity.ops.deploy.restore import require_finished
 
     deployment = Deployment(secrets, typer.echo, timeout, ssh_user, backup_host)
     with exit_on_error(f"deploy {name}"), deployment.locked():
         try:
-            if name not in TASKS_DURING_A_RESTORE:
+            records.catch_up(deployment)
+            if name not in records.TASKS_DURING_A_RESTORE:
                 require_finished(deployment)
             plan = make_plan(deployment)
         except (CommandError, OSError) as error:
@@ -85,7 +86,7 @@ def run_task(
         if dry_run:
             typer.echo("dry run: nothing was changed")
             return
-        plan.run(typer.echo, lambda: yes or _confirm(), deployment.save_logins)
+        records.run(deployment, name, plan, lambda: yes or _confirm())
 
 
 def _confirm() -> bool:

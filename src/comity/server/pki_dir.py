@@ -164,13 +164,22 @@ class PkiDirectory:
             raise KeyError(which)
         known = {each.serial: each for each in revoked}
         self.issued = [known.get(each.serial, each) for each in self.issued]
-        serials = [each.serial for each in self.issued if each.revoked]
-        now = datetime.fromtimestamp(time.time(), UTC)
-        crl = certificates.revoke(self.authority, serials, now)
-        for directory in (self.path, *self.path.glob("node-*")):
-            replace_file(directory / tls.REVOCATION_LIST_FILE, crl)
+        self._write_revocations()
         self._write_issued()  # Last, so that an interrupted revocation can be repeated.
         return revoked
+
+    def save(self) -> None:
+        """Store `issued`, which may have gained the records of another copy of the directory."""
+        if (stored := PkiDirectory(self.path, self.authority).issued) != self.issued:
+            if any(each.revoked and each not in stored for each in self.issued):
+                self._write_revocations()
+            self._write_issued()
+
+    def _write_revocations(self) -> None:
+        serials = [each.serial for each in self.issued if each.revoked]
+        crl = certificates.revoke(self.authority, serials, datetime.fromtimestamp(time.time(), UTC))
+        for directory in (self.path, *self.path.glob("node-*")):
+            replace_file(directory / tls.REVOCATION_LIST_FILE, crl)
 
 
 def _replace_pair(certificate: Path, pair: CertificatePair) -> None:

@@ -77,11 +77,12 @@ def check_directory(deployment: Deployment, nodes: Sequence[Node]) -> None:
     """
     named = {each.node for each in deployment.cluster.statuses() if each.status}
     own_list = deployment.path / REVOCATION_LIST_FILE
-    revoked = _revoked_in(deployment, own_list.read_text() if own_list.exists() else "")
+    revoked = revoked_in(deployment, own_list.read_text() if own_list.exists() else "")
+    revoked |= {each.serial for each in deployment.pki.issued if each.revoked}
     for node in filter(deployment.can_reach, nodes):
         if deployment.is_ours((found := deployment.facts(node).node).authority):
             named |= node_settings.member_ids(found.settings)
-            if _revoked_in(deployment, found.revocations) - revoked:
+            if revoked_in(deployment, found.revocations) - revoked:
                 refuse(
                     f"{deployment.path} lacks a revocation that {node.address} has; {OUTDATED_ADVICE}; if "
                     f"that is lost, move aside {node.service.secrets}/{REVOCATION_LIST_FILE} on the hosts, "
@@ -94,7 +95,8 @@ def check_directory(deployment: Deployment, nodes: Sequence[Node]) -> None:
         )
 
 
-def _revoked_in(deployment: Deployment, text: str) -> frozenset[str]:
+def revoked_in(deployment: Deployment, text: str) -> frozenset[str]:
+    """Return the serial numbers in the text of a revocation list."""
     with suppress(ValueError):  # As for the installer, a missing or damaged list revokes nothing.
         return revoked_serials_in(text.encode(), deployment.pki.authority.certificate)
     return frozenset()

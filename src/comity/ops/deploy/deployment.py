@@ -10,10 +10,21 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
+from comity.keyspaces.catalogue import DEFAULT
+from comity.ops.deploy import adoption, node_folders, own_settings
 from comity.ops.deploy.cluster import Cluster
+from comity.ops.deploy.description import (
+    DESCRIPTION_FILE,
+    Backup,
+    Description,
+    Member,
+    encode,
+    merge_certificates,
+)
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.hosts import backup
@@ -26,16 +37,16 @@ from comity.ops.hosts.layout import (
     Service,
 )
 from comity.ops.hosts.nodes import (
+    MASTER_KEY_FILE,
     NODES_PER_HOST_FILE,
     address_of,
     all_hosts,
-    current_hosts,
     has_installers,
     instance_of,
     nodes_per_host,
-    write_node_installer,
 )
 from comity.ops.login import Login
+from comity.ops.node_status import leader_among
 from comity.ops.rebuild.cluster_state import ClusterState
 from comity.parsing.addresses import host_in, join_address
 from comity.server import certificates
@@ -50,6 +61,9 @@ LOGIN_CERTIFICATE_FILE = "deploy-login.pem"
 """The client certificate and key of a running task."""
 LOGIN_VALIDITY_DAYS = 7
 OPTIONS_COPY = "options.env"
+NO_DIRECTORY_ADVICE = (
+    "pass its directory, or a copy, as --secrets; if every copy is lost, see comity manual reference/deploy"
+)
 
 
 class Logins(msgspec.Struct):
@@ -58,11 +72,11 @@ class Logins(msgspec.Struct):
     nodes: dict[str, str] = {}
     """The SSH destination for each node's address."""
     backup: str = ""
-    """The SSH destination of the backup's host."""
+    """The SSH destination that this task intends for the backup. The file has the present one."""
     user: str = "root"
     """The user for any other host."""
     former_backups: list[str] = []
-    """The SSH destinations of earlier hosts of the backup, which may still have its service."""
+    """The SSH destinations of other hosts that may have the backup's service."""
 
 
 @dataclass(frozen=True)
@@ -158,9 +172,11 @@ class Deployment:
     def __init__(
         self, path: Path, report: Report, timeout_s: float, ssh_user: str = "", backup_host: str = ""
     ) -> None:
-        """`ssh_user` and `backup_host` override what the directory records, and `save_logins` keeps them."""
+        """`ssh_user` and `backup_host` override what the directory records."""
         self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s
         self.ssh_user, self.chosen_backup_host = ssh_user, backup_host
+        self.former_members: list[Member] = []
+        """Members of related clusters, whose settings a restore can use."""
         self._lock: int | None = None
         self._facts: dict[tuple[Host, tuple[str, Instance] | None], HostFacts] = {}
         self._unreachable: dict[Host, HostUnreachableError] = {}
@@ -195,14 +211,33 @@ class Deployment:
                 refuse(f"another comity deploy is using {self.path}; wait for it")
             self._lock = descriptor
 
+    @property
+    def exists(self) -> bool:
+        """Whether the directory has been created."""
+        return (self.path / CA_CERTIFICATE_FILE).exists()
+
+    @cached_property
+    def description(self) -> Description:
+        """What the cluster should be. `records` keeps it up to date."""
+        return adoption.load(self.pki, self.per_host, self._stored_logins().backup)
+
+    def save(self) -> None:
+        """Store the description and the logins. A cluster that has yet to work has no description."""
+        if not (self.path / adoption.UNFINISHED_FILE).exists():
+            # `comity certs` takes no lock, and may have run during the task.
+            issued = merge_certificates(self.pki.issued, PkiDirectory(self.path).issued)
+            self.description, self.pki.issued = self.description.changed(certificates=issued), list(issued)
+            self.pki.save()
+            replace_file(self.path / DESCRIPTION_FILE, encode(self.description))
+            if backup.target_of(self.path) not in ("", self.backup_target()):
+                self._write_backup_folder(self.backup_target())
+        self.save_logins()
+
     @cached_property
     def pki(self) -> PkiDirectory:
         """The certificate authority and the folders."""
-        if not (self.path / CA_CERTIFICATE_FILE).exists():
-            refuse(
-                f"{self.path} has no cluster; pass its directory as --secrets, or run comity deploy install",
-                2,
-            )
+        if not self.exists:
+            refuse(f"{self.path} has no cluster; {NO_DIRECTORY_ADVICE}", 2)
         try:
             pki = PkiDirectory(self.path)
         except SettingsError as error:
@@ -224,14 +259,17 @@ class Deployment:
         """The places for nodes that each host has."""
         return [Instance(offset, self.per_host) for offset in range(self.per_host)]
 
+    def _stored_logins(self) -> Logins:
+        file = self.path / LOGINS_FILE
+        try:
+            return msgspec.json.decode(file.read_bytes(), type=Logins) if file.exists() else Logins()
+        except ValueError as error:
+            refuse(f"{file} is damaged: {error}; correct it, or delete it to log in as root", 2)
+
     @cached_property
     def logins(self) -> Logins:
         """How to reach the hosts."""
-        file = self.path / LOGINS_FILE
-        try:
-            found = msgspec.json.decode(file.read_bytes(), type=Logins) if file.exists() else Logins()
-        except ValueError as error:
-            refuse(f"{file} is damaged: {error}; correct it, or delete it to log in as root", 2)
+        found = self._stored_logins()
         if user := self.ssh_user:
             former = [f"{user}@{Host(each)}" for each in found.former_backups]
             found = Logins({}, found.backup and f"{user}@{Host(found.backup)}", user, former)
@@ -240,11 +278,29 @@ class Deployment:
         found.backup = self.chosen_backup_host or found.backup
         return found
 
+    def host_of(self, login: str) -> Host:
+        """Return the host of a login in the description, as this machine reaches it."""
+        host, logins = Host(login), self.logins
+        known = map(Host, filter(None, (logins.backup, *logins.former_backups, *logins.nodes.values())))
+        default = host.with_user(self.ssh_user) if self.ssh_user else host
+        return next((each for each in known if str(each) == str(host)), default)
+
+    def follow_backup(self) -> None:
+        """Intend the described host for the backup, unless the operator has chosen one."""
+        if (present := self.description.backup) and present.host:
+            login = self.host_of(present.host).destination
+            self.logins.former_backups.append(login)
+            self.logins.backup = self.chosen_backup_host or login
+
     def save_logins(self) -> None:
         """Record `logins` for later tasks, unless the directory is yet to be created."""
         if self.path.is_dir():
-            former = [each.destination for each in self.former_backup_hosts()]
-            text = msgspec.json.encode(msgspec.structs.replace(self.logins, former_backups=former))
+            logins, described = self.logins, self.description.backup if self.exists else None
+            present = (
+                self.host_of(described.host).destination if described and described.host else logins.backup
+            )
+            others = {*logins.former_backups, logins.backup} - {present, ""}
+            text = msgspec.json.encode(Logins(logins.nodes, present, logins.user, sorted(others)))
             replace_file(self.path / LOGINS_FILE, msgspec.json.format(text) + b"\n")
 
     @cached_property
@@ -266,15 +322,37 @@ class Deployment:
         return Node(node, address, host, instance_of(node, self.per_host))
 
     def nodes(self) -> list[Node]:
-        """Return the newest node of each place that has a valid certificate. This needs no running cluster,
-        and may include a node that has not been added yet, or that was removed by hand.
-        """
-        return [self.node_at(node, address) for node, address in sorted(current_hosts(self.pki).items())]
+        """Return the members in the description. This needs no running cluster."""
+        return [self.node_at(each.id, each.address) for each in self.description.members]
 
-    def expected_nodes(self) -> list[Node]:
-        """Return `nodes`, without those that a responding node knows to be no members."""
-        members = {each.node for each in self.cluster.statuses()}
-        return [each for each in self.nodes() if not members or each.id in members]
+    def observe_members(self) -> bool:
+        """Describe the leader's newest member in each place. Return whether there is a leader."""
+        leader, described = leader_among(self.cluster.statuses(), DEFAULT), self.description
+        if leader is None:
+            return False
+        if not described.is_restoring:
+            named = all_hosts(self.pki)
+            seen = (self.node_at(each, named[each]) for each in sorted(leader.addresses) if named.get(each))
+            nodes = sorted({each.place: each for each in seen}.values(), key=lambda each: each.id)
+            members = (Member(at.id, at.address, at.host.destination, self._recorded(at)) for at in nodes)
+            self.description = described.changed(members=tuple(members) or described.members)
+        return True
+
+    def _recorded(self, node: Node) -> dict[str, Any] | None:
+        known = (at for at in (*self.description.members, *self.former_members) if at.settings is not None)
+        return next(
+            (at.settings for at in known if self.node_at(at.id, at.address).place == node.place), None
+        )
+
+    def settings_for(self, node: Node) -> dict[str, Any]:
+        """Return the record of the settings in a node's place, or else those that a new host inherits."""
+        if (own := self._recorded(node)) is not None:
+            return own
+        for members in (self.description.members, self.former_members):
+            alike = (each for each in members if instance_of(each.id, self.per_host) == node.instance)
+            if records := [each.settings for each in alike if each.settings is not None]:
+                return own_settings.inherited(records, shares_host=node.instance.is_shared)
+        return {}
 
     def members(self, state: ClusterState | None = None) -> list[Node]:
         """Return the members of the running cluster, learners included."""
@@ -297,6 +375,10 @@ class Deployment:
                 raise
         return self._facts[key]
 
+    def forget_facts(self) -> None:
+        """Let `facts` ask the reachable hosts again."""
+        self._facts.clear()
+
     def login_error(self, where: Node | Host) -> str:
         """Return why SSH could not read a host's `facts`, or ""."""
         try:
@@ -311,23 +393,53 @@ class Deployment:
 
     def is_ours(self, authority: str) -> bool:
         """Return whether the text of a host's ca.crt is this cluster's."""
-        exists = (self.path / CA_CERTIFICATE_FILE).exists()
-        return exists and authority.encode().strip() == self.pki.authority.certificate.strip()
+        return self.exists and authority.encode().strip() == self.pki.authority.certificate.strip()
 
     def folder(self, node: Node) -> Path:
         """Return the node's folder in the PKI directory."""
         return self.path / f"node-{node.id}"
 
-    def install(self, node: Node, *, start: bool = True, join_token: str = "") -> None:
-        """Run this release's installer for the node's folder. It restarts a running node only if its ID or
-        its join token changes.
+    def new_master_key(self, node: Node) -> tuple[str, str]:
+        """Return the `encryption_key` for a node without data, and a key for its `MASTER_KEY_FILE`. The first
+        is "" for that file, which also stands in for a source that the host lacks.
         """
-        write_node_installer(self.pki, node.id)
+        source = str(own_settings.reveal(self.pki, self.settings_for(node)).get("encryption_key", ""))
+        if not source and (kept := node.host.read(f"{node.service.secrets}/{MASTER_KEY_FILE}").strip()):
+            return "", kept
+        # A node that has rotated its key ahead of the others must not get theirs.
+        others = [
+            (each.host, each.service)
+            for each in filter(self.can_reach, self.nodes())
+            if each.place != node.place and self.is_ours(self.facts(each).node.authority)
+            if not source or "encryption_key" in self.settings_for(each)
+        ]
+        key = node_folders.next_key(self.path, others)
+        return source if node_folders.has_key_source(node.host, source) else "", key
+
+    def equip(self, node: Node) -> None:
+        """Put the settings and the master key for a node without data into its folder."""
+        settings = own_settings.reveal(self.pki, self.settings_for(node))
+        source, key = self.new_master_key(node)
+        if not source and settings.pop("encryption_key", "") and not node.host.read(node.service.settings):
+            self.report(
+                f"  warning: {node} lacks the source of its encryption_key, and gets a key in "
+                f"{node.service.secrets}/{MASTER_KEY_FILE}; to use another, rotate to it"
+            )
+        node_folders.equip(self.pki, node.id, self.folder(node), settings, key)
+
+    def install(self, node: Node, *, start: bool = True, join_token: str = "", as_is: bool = False) -> None:
+        """Run this release's installer for the node's folder. It restarts a running node only if its ID or
+        its join token changes. With `as_is`, the folder's settings and master key are known to be current.
+        """
+        node_folders.complete(self.pki, node.id, self.folder(node))
+        if not as_is and not node.host.read(node.service.settings):
+            self.equip(node)
         node.host.install(self.folder(node), start=start, join_token=join_token)
 
     def backup_target(self) -> str:
-        """Return the backup's URL, or "" if the directory has no folder for a backup."""
-        return backup.target_of(self.path)
+        """Return the present backup's URL, or else the one that the directory was created with, or ""."""
+        present, own = self.description.backup if self.exists else None, backup.target_of(self.path)
+        return present.target if present and present.target != adoption.public_url(own) else own
 
     def backup_host(self, nodes: Iterable[Node]) -> Host | None:
         """Return the backup's host: the recorded one, or else that of `nodes` on which it is installed."""
@@ -343,26 +455,51 @@ class Deployment:
     def former_backup_hosts(self) -> list[Host]:
         """Return the hosts from which the backup is moving, or from which a move was interrupted."""
         hosts = {str(each): each for each in map(Host, self.logins.former_backups)}
-        return [host for name, host in hosts.items() if name != self.logins.backup.rpartition("@")[2]]
+        return [
+            host
+            for name, host in hosts.items()
+            if not self.logins.backup or name != str(Host(self.logins.backup))
+        ]
 
     def install_backup(
         self, host: Host, target: str = "", *, start: bool = True, options: bytes | None = None
     ) -> None:
-        """Install the backup for the present nodes, and wait for a recovery point.
+        """Install the backup for the present nodes, wait for a recovery point, and then describe it.
 
         `options` replace the host's `BACKUP_OPTIONS_FILE`. A host without one gets that of the last host.
         """
-        backup.write_backup_folder(self.pki, target or self.backup_target())
+        before, installed = self.backup_target(), host.read(f"{BACKUP_SERVICE.secrets}/backup.env")
+        target, known = target or before, [each.target for each in self.description.backups]
+        # Otherwise the host has a change that no description knows of, and the installer refuses to undo it.
+        supersedes = target != before or adoption.public_url(backup.target_in(installed)) in known
+        self.observe_members()
+        self._write_backup_folder(target, installed if supersedes else "")
+        try:
+            self._deliver_backup(host, options, start=start)
+        except BaseException:
+            if before:
+                self._write_backup_folder(before)
+            else:
+                (self.path / backup.FOLDER / "backup.env").unlink()
+            raise
+        described = self.description.with_backup(Backup(adoption.public_url(target), host.destination))
+        self.description = described.changed(is_restoring=False)
+        self.save()
+
+    def _write_backup_folder(self, target: str, superseded: str = "") -> None:
+        backup.write_backup_folder(self.pki, target, {at.id: at.address for at in self.nodes()}, superseded)
+
+    def _deliver_backup(self, host: Host, options: bytes | None, *, start: bool) -> None:
         copy, present = self.path / backup.FOLDER / OPTIONS_COPY, host.read(BACKUP_OPTIONS_FILE).encode()
         options = options or present or (copy.read_bytes() if copy.exists() else b"")
-        if options:
-            replace_file(copy, options)
         if options != present:
             host.run('if systemctl is-active --quiet "$1"; then systemctl stop "$1"; fi', BACKUP_SERVICE.name)
             host.write(BACKUP_OPTIONS_FILE, options)
         host.install(self.path / backup.FOLDER, start=start)
         if start:
             self.cluster.wait_for_recovery_point(lambda: host.failure_of(BACKUP_SERVICE))
+        if options:
+            replace_file(copy, options)
 
     def fetch_backup_options(self, host: Host) -> None:
         """Keep a host's `BACKUP_OPTIONS_FILE` for the backup's next host."""

@@ -35,12 +35,14 @@ class Backup(msgspec.Struct, frozen=True):
 class Description(msgspec.Struct, frozen=True, kw_only=True):
     """What tasks have seen of a cluster. It has no secret, and nothing that a task has only attempted."""
 
+    authority: str = ""
+    """The SHA-256 digest of the CA's certificate."""
     cluster_id: str = ""
     """Differs between a cluster and each one that is restored from it."""
     founded_s: int = 0
     """The Unix time of the restore that created the cluster, or 0. It exceeds that of its predecessor."""
     is_restoring: bool = False
-    """Whether some members have yet to join the restored node."""
+    """Whether the restored cluster still lacks a backup of its own, and perhaps some of its members."""
     members: tuple[Member, ...] = ()
     backups: tuple[Backup, ...] = ()
     """The present one is last."""
@@ -59,16 +61,20 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         return set(other.revisions) <= set(self.revisions)
 
     def changed(self, **fields: Any) -> Description:
-        """Return the next version, or this one if it has these values already."""
+        """Return the version with these values. It is a new one unless the last revision has them all."""
         new = replace(self, **fields)
-        if new == self:
-            return self
-        return replace(new, revisions=(*new.revisions, hashlib.sha256(encode(new)).hexdigest()[:16]))
+        if new.revisions[-1:] == (_digest(replace(new, revisions=new.revisions[:-1])),):
+            return new
+        return replace(new, revisions=(*new.revisions, _digest(new)))
 
     def with_backup(self, backup: Backup) -> Description:
         """Return the version in which this is the present backup."""
         past = (each for each in self.backups if each not in (backup, Backup(backup.target)))
         return self.changed(backups=(*past, backup))
+
+
+def _digest(description: Description) -> str:
+    return hashlib.sha256(encode(description)).hexdigest()[:16]
 
 
 def merge(one: Description, other: Description) -> Description:

@@ -9,8 +9,26 @@ from pathlib import Path
 from comity.backup.errors import BackupError
 from comity.node.runtime.config import check_cluster_name
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import admin_profile, checks, programs, services, shared_hosts
-from comity.ops.deploy.deployment import LOGINS_FILE, Deployment, NewHost, Node, by_host, failure_among
+from comity.ops.deploy import (
+    admin_profile,
+    backup_service,
+    checks,
+    expectations,
+    observation,
+    programs,
+    services,
+    shared_hosts,
+)
+from comity.ops.deploy.adoption import UNFINISHED_FILE
+from comity.ops.deploy.deployment import (
+    LOGINS_FILE,
+    NO_DIRECTORY_ADVICE,
+    Deployment,
+    NewHost,
+    Node,
+    by_host,
+    failure_among,
+)
 from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.hosts import backup
@@ -18,13 +36,7 @@ from comity.ops.hosts.creation import create_directory, tolerance_warning
 from comity.ops.hosts.nodes import have_own_places, initial_nodes
 from comity.server.errors import SettingsError
 from comity.server.pki_dir import ADMIN
-from comity.server.tls import CA_CERTIFICATE_FILE
 from comity.system.files import make_directory, replace_file
-
-UNFINISHED_FILE = "installing"
-"""Lists the nodes that have started, until the cluster works. The hosts cannot tell: a node that has lost its
-disk looks like one that was never installed, and must not start under its old ID.
-"""
 
 
 def plan_install(
@@ -40,7 +52,7 @@ def plan_install(
     """Plan to install `per_host` nodes on each host, and a backup to `target`. For an existing cluster,
     `hosts` may be empty. `backup_options` is a file of environment variables for the backup.
     """
-    exists = (deployment.path / CA_CERTIFICATE_FILE).exists()
+    exists = deployment.exists
     _check_arguments(deployment, hosts, cluster, target, exists=exists)
     _choose_nodes_per_host(deployment, len(hosts), per_host, exists=exists)
     deployment.logins.nodes |= {each.address: each.host.destination for each in hosts}
@@ -89,20 +101,16 @@ def plan_install(
         checks.check_network(deployment, nodes)
     for node in nodes:
         if node in stopped or not facts[node].node.installed_id:
-            plan.add(f"install and start {node}", partial(_start, deployment, node))
+            plan.add(f"install and start {node}", partial(_start, deployment, node, node in blank))
     if deployment.per_host > 1:
         is_unfinished = len(blank) == len(nodes) or (deployment.path / UNFINISHED_FILE).exists()
         shared_hosts.plan_use(plan, deployment, nodes, is_new=is_unfinished)
-    plan.add("write and read through each node", partial(_verify, deployment, nodes))
+    plan.add("write and read through each node", partial(_verify, deployment))
     fallback = ", with a further password if no saved one works" if exists else ""
     save_profile = partial(admin_profile.create_profile, deployment, nodes)
     plan.add(f"save a profile for the user {ADMIN}{fallback}", save_profile)
     if backup_host:
-        services.remove_other_backups(plan, deployment, backup_host, nodes)
-        plan.add(
-            f"start the backup to {target} on {backup_host}, and wait for a recovery point",
-            partial(_start_backup, deployment, backup_host, target, options),
-        )
+        _plan_backup(plan, deployment, nodes, backup_host, target, options)
     elif not target:
         plan.warnings.append("the cluster has no backup; to add one, run comity deploy install --backup URL")
     return plan
@@ -122,7 +130,9 @@ def _check_arguments(
         refuse("name each host once; for several nodes on each, pass --nodes-per-host", 2)
     if not exists:
         if not hosts:
-            refuse(f"{deployment.path} has no cluster; name the hosts of a new one, or pass --secrets", 2)
+            refuse(
+                f"{deployment.path} has no cluster; name the hosts of a new one, or {NO_DIRECTORY_ADVICE}", 2
+            )
         return
     addresses = [nodes[0].address for nodes in by_host(deployment.nodes())]
     if (hosts and {each.address for each in hosts} != set(addresses)) or cluster not in (
@@ -165,7 +175,7 @@ def _check_blank_nodes(plan: Plan, deployment: Deployment, nodes: list[Node], bl
             f"{deployment.path} belongs to a cluster whose nodes are gone; run comity deploy restore, or "
             "pass another directory as --secrets for a new cluster"
         )
-    if (deployment.path / LOGINS_FILE).exists():
+    if (deployment.path / LOGINS_FILE).exists() or _has_run(deployment):
         plan.losses.append(
             "the cluster has run before, and will start empty; comity deploy restore brings its data back"
         )
@@ -193,7 +203,7 @@ def _choose_backup_host(
     """Return where to install the backup, or None if it runs on a host that is not known."""
     host = deployment.backup_host(nodes)
     if not is_new and deployment.cluster.statuses() and (progress := backup_progress(deployment.cluster.url)):
-        if target != deployment.backup_target():
+        if target != deployment.backup_target() and not backup.is_same_target(target, progress.target):
             refuse(f"a backup to {progress.target} is running; first run comity backup stop")
         if host is None:
             plan.warnings.append("the backup runs on another host; to manage it, pass --backup-host")
@@ -222,18 +232,37 @@ def _prepare(
             refuse(str(error))
 
 
-def _start(deployment: Deployment, node: Node) -> None:
-    deployment.install(node)
+def _has_run(deployment: Deployment) -> bool:
+    described = deployment.description  # Only one that has been stored lists certificates.
+    return bool(described.certificates) and any(each.settings is not None for each in described.members)
+
+
+def _start(deployment: Deployment, node: Node, is_blank: bool) -> None:
+    if is_blank:
+        if deployment.facts(node).node.installed_id:
+            expectations.allow_new_cluster(node.host, node.service)
+    elif deployment.observe_members() and node.place not in [each.place for each in deployment.nodes()]:
+        deployment.report(f"  {node} is no longer a member, and stays stopped")
+        return
+    deployment.install(node, as_is=not _has_run(deployment))
     if (file := deployment.path / UNFINISHED_FILE).exists():
         replace_file(file, file.read_bytes() + b"%d\n" % node.id)
 
 
-def _verify(deployment: Deployment, nodes: list[Node]) -> None:
-    deployment.cluster.verify(watch=lambda: failure_among(nodes))
+def _verify(deployment: Deployment) -> None:
+    deployment.cluster.verify(watch=lambda: failure_among(deployment.nodes()))
     (deployment.path / UNFINISHED_FILE).unlink(missing_ok=True)
+    deployment.save()
 
 
-def _start_backup(deployment: Deployment, host: Host, target: str, options: bytes | None) -> None:
-    if not deployment.cluster.execute("ACL", "GETUSER", backup.USER) or not deployment.backup_target():
-        deployment.cluster.execute("ACL", "SETUSER", *backup.initial_user(deployment.path).split()[1:])
-    deployment.install_backup(host, target, options=options)
+def _plan_backup(
+    plan: Plan, deployment: Deployment, nodes: list[Node], host: Host, target: str, options: bytes | None
+) -> None:
+    is_running = deployment.exists and any(at.is_active for _, at in observation.backup_services(deployment))
+    if deployment.exists and not is_running and target == deployment.backup_target():
+        backup_service.check_archive(plan, deployment, host)
+    services.remove_other_backups(plan, deployment, host, nodes)
+    plan.add(
+        f"start the backup to {target} on {host}, and wait for a recovery point",
+        partial(backup_service.start, deployment, host, target, options, was_running=is_running),
+    )

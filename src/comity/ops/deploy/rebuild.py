@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import checks, node_settings, services
+from comity.ops.deploy import backup_service, checks, node_settings, services
 from comity.ops.deploy.deployment import Deployment, Node, failure_among
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.survey import Survey
@@ -80,18 +80,24 @@ def plan_rebuild(
 
     plan.add("revoke the old certificate on all nodes", revoke)
     plan.add("write and read through each node", lambda: deployment.cluster.verify(down, watch))
-    backup_host = deployment.backup_host(survey.manageable)
-    is_backup_lost = str(backup_host) == str(old.host) and not facts.backup.is_active
-    if is_backup_lost and backup_progress(deployment.cluster.url):  # Otherwise the operator has stopped it.
-        services.backup_facts(deployment, old.host, [old])
-        plan.add(
-            f"start the backup on {old.address}, and wait for a recovery point",
-            partial(deployment.install_backup, old.host),
-        )
+    _plan_backup(plan, survey, old)
     plan.result = f"node {place} is rebuilt, and is now {new}"
     if new == old and len(lineage) == 1 and not is_unrevoked:
         plan.result = f"{new} is healthy since its last rebuild; pass --force to rebuild it again"
     return plan
+
+
+def _plan_backup(plan: Plan, survey: Survey, old: Node) -> None:
+    deployment = survey.deployment
+    is_here = str(deployment.backup_host(survey.manageable)) == str(old.host)
+    is_lost = is_here and not deployment.facts(old).backup.is_active
+    if is_lost and backup_progress(deployment.cluster.url):  # Otherwise the operator has stopped it.
+        services.backup_facts(deployment, old.host, [old])
+        backup_service.check_archive(plan, deployment, old.host)
+        plan.add(
+            f"start the backup on {old.address}, and wait for a recovery point",
+            partial(deployment.install_backup, old.host),
+        )
 
 
 def _stop(deployment: Deployment, old: Node, lineage: list[int]) -> None:
@@ -118,8 +124,9 @@ def _invite(deployment: Deployment, place: int, new: Node) -> None:
     if successor.node != new.id:
         refuse(f"the members have changed, and the new node is {successor.node} instead of {new.id}")
     _issue(deployment, new)
+    deployment.equip(new)
     # A reinstalled host lacks the account, and the files that it has kept belong to another user ID.
-    deployment.install(new, start=False)
+    deployment.install(new, start=False, as_is=True)
     script = 'find "$1/" -mindepth 1 -maxdepth 1 ! -name lost+found ! -user "$2" -exec chown -hR "$2:" {} +'
     new.host.run(script, new.service.data, new.service.name)
     path = f"{new.service.data}/{REPLACEMENT_FILE}"

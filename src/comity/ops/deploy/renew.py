@@ -19,7 +19,7 @@ def plan_renew(deployment: Deployment, within_days: int) -> Plan:
     """Plan to renew the certificates that expire within this many days. They may have expired already, so
     this needs no working cluster. A host that is down does not hold up the others.
     """
-    nodes = deployment.expected_nodes()
+    nodes = [each for each in deployment.nodes() if services.has_certificate(deployment, each.id)]
     checks.check_directory(deployment, nodes)
     reachable = [each for each in nodes if deployment.can_reach(each)]
     running = [each for each in reachable if checks.check_host(deployment, each).node.is_active]

@@ -7,15 +7,14 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from comity.ops.deploy import programs
-from comity.ops.deploy.checks import check_service
+from comity.ops.deploy import checks, node_folders, programs
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, Report, refuse
 from comity.ops.deploy.programs import Release
+from comity.ops.hosts import backup
 from comity.ops.hosts.layout import BACKUP_SERVICE, Service
 from comity.server.certificates import NODE
-from comity.server.tls import CERTIFICATE_FILE, REVOCATION_LIST_FILE
 
 # The secrets go last, because they mark the host as ours until all else is done. A mount point cannot be
 # renamed, and a copy might not fit elsewhere, so its contents go to the one folder that a node ignores.
@@ -30,7 +29,7 @@ elif [ -e "$data" ]; then
     mv -T "$data" "$data$suffix"
     echo "$data$suffix"
 fi
-rm -f "$unit"
+rm -f "$unit" ${settings:+"$settings.before"}
 systemctl daemon-reload
 systemctl reset-failed "$name" 2>/dev/null || true
 for path in "$settings" "$secrets"; do
@@ -84,16 +83,17 @@ def revoke_nodes(deployment: Deployment, nodes: Collection[int]) -> None:
 
 def has_certificate(deployment: Deployment, node: int) -> bool:
     """Return whether a node has a certificate that is not revoked."""
-    return any(
-        (each.kind, each.name, each.revoked) == (NODE, str(node), False) for each in deployment.pki.issued
-    )
+    return node_folders.latest_certificate(deployment.pki, node) is not None
 
 
 def lacks_certificates(deployment: Deployment, node: Node) -> bool:
-    """Return whether the node's folder has another certificate or revocation list than its host had."""
-    found, folder = deployment.facts(node).node, deployment.folder(node)
-    files = {folder / CERTIFICATE_FILE: found.certificate, folder / REVOCATION_LIST_FILE: found.revocations}
-    return any(file.exists() and file.read_text() != text for file, text in files.items())
+    """Return whether the node's host lacked its latest certificate, or a revocation."""
+    found = deployment.facts(node).node
+    revoked = {each.serial for each in deployment.pki.issued if each.revoked}
+    if revoked - checks.revoked_in(deployment, found.revocations):
+        return True
+    latest = node_folders.latest_certificate(deployment.pki, node.id)
+    return latest is not None and node_folders.serial_in(found.certificate.encode()) != latest.serial
 
 
 def deliver_certificates(deployment: Deployment, nodes: Sequence[Node]) -> None:
@@ -106,7 +106,13 @@ def deliver_certificates(deployment: Deployment, nodes: Sequence[Node]) -> None:
 def backup_facts(deployment: Deployment, host: Host, nodes: Sequence[Node]) -> HostFacts:
     """Check that a host can run the backup, and return its facts."""
     facts = deployment.facts(next((each for each in nodes if str(each.host) == str(host)), host))
-    check_service(deployment, host, facts, facts.backup, BACKUP_SERVICE)
+    if deployment.backup_target() and not (deployment.path / backup.FOLDER / "backup.key").exists():
+        refuse(
+            f"{deployment.path} lacks the backup's key; {checks.OUTDATED_ADVICE}; if that is lost, copy "
+            f"{BACKUP_SERVICE.secrets}/backup.key from the backup's host to its folder {backup.FOLDER}, and "
+            "run comity deploy install"
+        )
+    checks.check_service(deployment, host, facts, facts.backup, BACKUP_SERVICE)
     return facts
 
 

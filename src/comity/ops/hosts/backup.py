@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections.abc import Mapping
 from pathlib import Path
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from comity.backup.targets import local_path_of
 from comity.ops.hosts.layout import BACKUP_SERVICE, MAX_NODES_PER_HOST, Instance
@@ -48,7 +49,17 @@ def archive_directory(target: str) -> str:
 def target_of(directory: Path) -> str:
     """Return the target in a PKI directory's backup folder, or "" if it has no such folder."""
     file = directory / FOLDER / "backup.env"
-    found = re.search(r'^BACKUP_URL="(.*)"$', file.read_text(), re.MULTILINE) if file.exists() else None
+    return target_in(file.read_text()) if file.exists() else ""
+
+
+def is_same_target(one: str, other: str) -> bool:
+    """Return whether two URLs differ at most in how they are spelled."""
+    return unquote(one).rstrip("/") == unquote(other).rstrip("/")
+
+
+def target_in(settings: str) -> str:
+    """Return the target in the text of a backup.env, or ""."""
+    found = re.search(r'^BACKUP_URL="(.*)"$', settings, re.MULTILINE)
     return re.sub(r"\\(.)", r"\1", found[1]) if found else ""
 
 
@@ -68,24 +79,29 @@ def _password(directory: Path) -> str:
     return create_secret(password_file(directory))
 
 
-def _revisions(file: Path, contents: str) -> str:
+def _revisions(file: Path, contents: str, superseded: str) -> str:
     """Return a comment for each version of the folder, up to the one with these contents.
 
     The installer refuses a folder that lacks a revision of the host's file. Unlike a date, this needs no
     clock, and also detects an outdated copy that has since been changed.
     """
     lines = file.read_text(errors="replace").splitlines() if file.exists() else []
-    revisions = [line for line in lines if line.startswith("# revision ")]
+    revisions = [at for at in dict.fromkeys(lines + superseded.splitlines()) if at.startswith("# revision ")]
     digest = hashlib.sha256(contents.encode()).hexdigest()[:16]
     if not revisions or not revisions[-1].endswith(digest):
         revisions.append(f"# revision {len(revisions) + 1}-{digest}")
     return "".join(f"{line}\n" for line in revisions)
 
 
-def write_backup_folder(pki: PkiDirectory, target: str) -> None:
-    """Write the folder for this target and the present nodes. An existing one keeps its key and password."""
+def write_backup_folder(
+    pki: PkiDirectory, target: str, hosts: Mapping[int, str] | None = None, superseded: str = ""
+) -> None:
+    """Write the folder for this target. An existing one keeps its key and password.
+
+    `hosts` defaults to the nodes with certificates. `superseded` is a host's backup.env that it may replace.
+    """
     archive, folder = archive_directory(target), pki.path / FOLDER
-    per_host, hosts = nodes_per_host(pki.path), current_hosts(pki)
+    per_host, hosts = nodes_per_host(pki.path), hosts or current_hosts(pki)
     nodes = ",".join(join_address(at, instance_of(node, per_host).ports.redis) for node, at in hosts.items())
     if not nodes:
         raise ValueError(f"no node certificate in {pki.path} names an address that the backup can connect to")
@@ -105,4 +121,4 @@ def write_backup_folder(pki: PkiDirectory, target: str) -> None:
     replace_file(folder / "comity-backup.service", unit.encode())
     write_installer(folder, BACKUP_SERVICE, "backup", archive=archive)
     file = folder / "backup.env"  # Last, so that only a complete folder has the new revision.
-    replace_file(file, (settings + _revisions(file, settings + unit)).encode())
+    replace_file(file, (settings + _revisions(file, settings + unit, superseded)).encode())

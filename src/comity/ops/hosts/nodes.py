@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 
 from comity.ops.hosts.layout import MAX_NODES_PER_HOST, Instance
-from comity.ops.hosts.rendering import node_unit, toml_string, write_installer
+from comity.ops.hosts.rendering import node_unit, toml_string, with_start_check, write_installer
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.parsing import MAX_LIST_FILE_BYTES, read_json
 from comity.parsing.addresses import WILDCARD_HOSTS, join_address
@@ -34,10 +34,10 @@ MAX_LABELLED_HOST_LENGTH = 100
 GENERATED_SETTINGS = (
     "node",
     "cluster",
+    "members",
     "redis",
     "peer",
     "admin",
-    "members",
     "data",
     "secrets",
     "encryption_key",
@@ -149,6 +149,22 @@ def machine_label(host: str) -> str:
     return f"{MACHINE_LABEL}={name}"
 
 
+def generated_settings(host: str, instance: Instance) -> dict[str, str | int]:
+    """Return the settings that follow from a node's place."""
+    ports, service = instance.ports, instance.service
+    settings: dict[str, str | int] = {
+        "redis": join_address(host, ports.redis),
+        "peer": join_address(host, ports.peer),
+        "admin": join_address(host, ports.admin),
+        "data": service.data,
+        "secrets": service.secrets,
+        "encryption_key": f"file:{service.secrets}/{MASTER_KEY_FILE}",
+    }
+    if instance.is_shared:
+        settings |= {"labels": machine_label(host), "cluster_port": instance.cluster_port}
+    return settings
+
+
 def write_node_folder(pki: PkiDirectory, node: int) -> str:
     """Complete the folder of a node that has a certificate. Return the command that adds it to the cluster,
     or "" for an initial or a rebuilt node. Raises `OSError` or `ValueError`.
@@ -156,22 +172,16 @@ def write_node_folder(pki: PkiDirectory, node: int) -> str:
     initial, hosts, configured = initial_nodes(pki), all_hosts(pki), lineage_of(pki, node)[0]
     per_host = nodes_per_host(pki.path)
     host, instance = hosts[node], instance_of(node, per_host)
-    ports, service = instance.ports, instance.service
+    service = instance.service
     others = [n for n, at in current_hosts(pki).items() if (at, instance_of(n, per_host)) != (host, instance)]
     members = initial if configured in initial else others
     settings = {
+        "node": configured,
         "cluster": pki.cluster,
-        "redis": join_address(host, ports.redis),
-        "peer": join_address(host, ports.peer),
-        "admin": join_address(host, ports.admin),
         "members": members_setting({each: hosts[each] for each in members}, per_host),
-        "data": service.data,
-        "secrets": service.secrets,
-        "encryption_key": f"file:{service.secrets}/{MASTER_KEY_FILE}",
+        **generated_settings(host, instance),
     }
-    lines = [f"node = {configured}", *(f"{name} = {toml_string(text)}" for name, text in settings.items())]
-    if instance.is_shared:
-        lines += [f"labels = {toml_string(machine_label(host))}", f"cluster_port = {instance.cluster_port}"]
+    lines = [f"{name} = {toml_string(at) if isinstance(at, str) else at}" for name, at in settings.items()]
     folder = pki.path / f"node-{node}"
     replace_file(folder / "comity.toml", "\n".join([*lines, ""]).encode())
     if not (folder / MASTER_KEY_FILE).exists():
@@ -187,6 +197,8 @@ def write_node_installer(pki: PkiDirectory, node: int) -> str:
     if node == lineage[0] and node not in initial_nodes(pki):
         addresses = join_address(host, instance.ports.peer), join_address(host, instance.ports.redis)
         add_command = shlex.join(["comity", "member", "add", str(node), *addresses])
+    if (unit := pki.path / f"node-{node}" / f"{instance.service.name}.service").exists():
+        replace_file(unit, with_start_check(unit.read_text()).encode())
     write_installer(
         pki.path / f"node-{node}",
         instance.service,

@@ -551,6 +551,7 @@ def test_add_gives_a_host_the_nodes_that_it_lacks(world: World) -> None:
 @pytest.mark.slow
 @two_per_host
 def test_joining_node_revokes_only_its_predecessor(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(Host, "read", lambda *_: "")
     for kind, name in (
         (Host, "install"),
         (Cluster, "open_admin_ports"),
