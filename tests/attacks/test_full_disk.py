@@ -96,14 +96,21 @@ def test_node_on_full_disk_serves_reads_and_resumes_writes_when_space_is_freed(
         node.environment = SMALL_BOUNDS
         node.start().ready()
         acknowledged = write_and_fill_disk(node, disk, range(50))
+        until("no writes", lambda: probe_status(node, "/readyz?writes") == 503)
+        until("ready for reads", lambda: probe_status(node, "/readyz") == 200)
         node.kill()
         node.start().ready()
         assert_has_keys(node, [0, 49])
         (disk / "ballast").unlink()
         until("writes again", lambda: node.call("SET", "after", "1") in OK)
+        until("ready for writes", lambda: probe_status(node, "/readyz?writes") == 200)
         node.kill()
         node.start().ready()
         assert_has_keys(node, acknowledged)
+
+
+def probe_status(node: NodeProcess, target: str) -> int:
+    return (node.process.admin_get(target) or (0, b""))[0]
 
 
 def write_and_fill_disk(node: NodeProcess, disk: Path, first: range) -> list[int]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from comity.formats.keyspace_names import keyspace_of_group, label_of
-from comity.keyspaces.progress import MISSING, cancellation_text, dismissal_command
+from comity.keyspaces.progress import cancellation_text, dismissal_command
 from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
 from comity.node.status import quorum
 from comity.node.status.survey import NO_ADDRESS, Json, Survey, name_nodes
@@ -230,10 +230,7 @@ def _unfinished_work(survey: Survey) -> Iterator[Problem]:
             yield warning("protocol-missing", "cluster", reason)
         for name, setting in answer["catalogue"].get("settings", {}).items():
             if setting["error"]:
-                found = warning("keyspace-refused", f"configured keyspace {name!r}", setting["error"])
-                # Until the keyspace exists, the node rejects commands on its keys.
-                is_missing = answer["catalogue"].get("changes", {}).get(name, {}).get("state") == MISSING
-                yield found._replace(level=PROBLEM) if is_missing else found
+                yield warning("keyspace-refused", f"configured keyspace {name!r}", setting["error"])
     cancelled = survey.newest_answer.get("catalogue", {}).get("cancelled", {})
     for name, change in cancelled.items():
         remedy = f"Remove the cause and repeat it, or give it up with `{dismissal_command(name, change)}`."

@@ -58,9 +58,12 @@ class Readiness:
         owners = {name.decode(): owner for name, owner in self.router.tables[0].owners.items()}
         for database, name in databases.existing(catalogue).items():
             owners[name] = self.router.tables[database].default_owner
+        declared = map(bytes.decode, self.reconciler.static_keyspaces.missing_keyspaces)
+        shards = {name: self._shards_of(name) for name in declared}
+        shards |= {name: owner.groups for name, owner in owners.items()}
         if self.config.charters_only:
-            owners = {group.name: group for group in self.router.byzantine_replicas.values()}
-        return {name: self._availability(owner.groups) for name, owner in sorted(owners.items())}
+            shards = {group.name: group.groups for group in self.router.byzantine_replicas.values()}
+        return {name: self._availability(shards[name]) for name in sorted(shards)}
 
     def _availability(self, shards: Sequence[GroupHandle]) -> Availability:
         found = []

@@ -106,6 +106,8 @@ def test_only_keys_of_a_missing_keyspace_are_rejected() -> None:
         b"-TRYAGAIN keyspaces in this node's configuration are not created yet: carts; see comity status\r\n"
     )
     assert cluster.call(3, ("SET", "carts:1", "x")) == rejection
+    assert "not created yet" in cluster.hosts[3].readiness.availability()["carts"].reason
+    assert [host.readiness.takes_writes() for host in cluster.hosts.values()] == [True, True, False]
     assert cluster.call(3, ("MGET", "carts:1", "carts:2")) == rejection
     assert cluster.call(3, ("KEYS", "carts:*")) == rejection
     assert cluster.call(3, ("SET", "other:1", "x")) == b"+OK\r\n"

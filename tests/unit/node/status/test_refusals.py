@@ -26,16 +26,31 @@ ABOUT_THE_REQUEST = (
     *("NOPROTO", "NOSCRIPT", "NOTBUSY", "UNBLOCKED", "WRONGPASS", "WRONGTYPE"),
     *("READONLY You can't write against", "READONLY this follower was replaced"),
 )
-PASSING = ("TRYAGAIN", "INDETERMINATE")
+RETRIES = (
+    "a key that the", "a shard of one", "a transaction has locked", "commands sent at once",
+    "earlier commands have used", "index … is still", "keyspace '…' is being", "more was asked for",
+    "the command could not", "the function needs data", "the keys are migrating", "the keyspace has been",
+    "the replies of this", "the script is too", "the script kept conflicting", "the script needs data",
+    "the sender has withdrawn", "the sender must release", "the transaction kept conflicting",
+    "the value changed while", "these keys are on", "this batch of commands", "this key has just",
+    "this keyspace is not", "this node could not", "this node has much", "this node is catching",
+    "timed out waiting for", "too many clients that", "too many commands are", "too many large replies",
+    "too many logins are", "too many other metadata", "too many short-lived clients",
+    "… metadata changes are", "…: nothing was done;",
+)  # fmt: skip
+"""These concern one request or client, or end with the load or the change that causes them."""
+PASSING = ("INDETERMINATE", *(f"TRYAGAIN {text}" for text in RETRIES))
 LASTING = {
     Refusal.NODE: (
         *("LOADING", "MISCONF the audit log", "CLUSTERDOWN the disk of this node is stalled"),
         "CLUSTERDOWN this node is not a member",
+        "TRYAGAIN this node is stopping",
     ),
     Refusal.BACKEND: ("CLUSTERDOWN external backend", "CLUSTERDOWN the engine"),
     Refusal.REPLICAS: (
         *("CLUSTERDOWN no quorum", "CLUSTERDOWN this node cannot reach", "CLUSTERDOWN this node cannot read"),
         *("CLUSTERDOWN this node is not a replica", "CLUSTERDOWN this node's replica", "CLUSTERDOWN …"),
+        "TRYAGAIN keyspaces in this node's configuration",
     ),
     Refusal.DISK: ("MISCONF this node cannot write to its disk",),
     Refusal.SCRIPT: ("BUSY comity is busy running a script",),
