@@ -12,7 +12,9 @@ from comity.cli.deploy_releases import app
 
 __all__ = ["app"]
 
-OnlyNode = Annotated[int | None, typer.Option(min=1, help="Only the node with this ID. Default: all.")]
+OnlyNode = Annotated[
+    int | None, typer.Option("--on", min=1, metavar="NODE", help="Only this node. Default: all.")
+]
 
 
 @task
@@ -32,7 +34,7 @@ def configure(
     \b
     Example:
       comity deploy configure memory_bytes=2gb bounds.connections=5000
-      comity deploy configure labels=zone=a --node 1
+      comity deploy configure labels=zone=a --on 1
       comity deploy configure --unset memory_bytes
     """
     from comity.ops.deploy.configure import plan_configure
