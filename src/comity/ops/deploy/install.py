@@ -165,6 +165,12 @@ def _check_blank_nodes(plan: Plan, deployment: Deployment, nodes: list[Node], bl
         if not (lost := [each for each in blank if str(each.id) in file.read_text().split()]):
             return
         blank = blank if len(blank) == len(nodes) else lost
+    if len(blank) < len(nodes) <= 2 * len(blank):
+        refuse(
+            f"{len(blank)} of {len(nodes)} nodes have no data, such as {blank[0]}; if volumes are missing, "
+            "mount them; otherwise run comity deploy restore, or see comity manual "
+            "operating/disaster-recovery"
+        )
     if len(blank) < len(nodes):
         refuse(
             f"{blank[0]} has no data, but other nodes have; if it has lost its data, run comity deploy "
@@ -175,7 +181,8 @@ def _check_blank_nodes(plan: Plan, deployment: Deployment, nodes: list[Node], bl
             f"{deployment.path} belongs to a cluster whose nodes are gone; run comity deploy restore, or "
             "pass another directory as --secrets for a new cluster"
         )
-    if (deployment.path / LOGINS_FILE).exists() or _has_run(deployment):
+    is_installed = any(deployment.facts(each).node.installed_id for each in blank)
+    if is_installed or (deployment.path / LOGINS_FILE).exists() or _has_run(deployment):
         plan.losses.append(
             "the cluster has run before, and will start empty; comity deploy restore brings its data back"
         )

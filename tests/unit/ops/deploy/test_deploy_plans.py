@@ -234,6 +234,15 @@ def test_unfinished_install_does_not_start_a_node_that_has_lost_its_data(world: 
 
 
 @pytest.mark.slow
+def test_install_names_the_step_that_fits_the_number_of_emptied_nodes(world: World) -> None:
+    for node, step in (1, "deploy rebuild 1"), (2, "deploy restore"):
+        world.change(node, data_entries=(), data_id=0, is_active=False)
+        assert step in world.refusal(plan_install, [])
+    world.change(3, data_entries=(), data_id=0, is_active=False)
+    assert "will start empty" in world.plan(plan_install, []).losses[0]
+
+
+@pytest.mark.slow
 def test_install_asks_before_it_starts_an_earlier_cluster_empty(world: World) -> None:
     world.hosts |= dict.fromkeys((1, 2, 3), BLANK)
     assert not world.plan(plan_install, []).losses
