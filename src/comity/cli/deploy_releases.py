@@ -105,7 +105,7 @@ def restore(
     ] = None,
     at: RecoveryTimeOption = "",
     source: Annotated[
-        str, typer.Option("--from", metavar="URL", help="The backup to read. Default: the cluster's.")
+        str, typer.Option("--from", metavar="URL", help="The backup to read. Default: the latest.")
     ] = "",
     backup: Annotated[
         str,

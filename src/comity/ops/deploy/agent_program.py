@@ -6,6 +6,7 @@ An error for the operator ends the program through `sys.exit`. Secrets arrive in
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import pwd
@@ -28,6 +29,26 @@ KEY_OPTION = "--encryption-key=env:DEPLOY_BACKUP_KEY"
 STAGING = "restore-staging"
 COPY_PASSES = 3
 """A running backup moves segments into new bundles during a copy. A further pass fetches those."""
+# Runs in the Python of the host's comity, and uses only what every release with `comity deploy` has.
+BUCKET_PROGRAM = """
+import base64, json, sys
+from concurrent.futures import ThreadPoolExecutor
+from comity.backup.errors import BackupError
+from comity.backup.targets import target_at
+url, action, items = json.load(sys.stdin)
+try:
+    target = target_at(url)
+    target.fail_fast()
+    run = {
+        "sizes": target.sizes,
+        "get_start": lambda name, size: base64.b64encode(target.get_start(name, size) or b"").decode(),
+        "put": lambda name, text: target.put(name, base64.b64decode(text)),
+    }[action]
+    print(json.dumps(list(ThreadPoolExecutor(16).map(lambda each: run(*each), items))))
+except BackupError as error:
+    sys.exit(str(error))
+"""
+MAX_SMALL_OBJECT_BYTES = 1 << 20
 
 
 def parse_environment(text: str) -> dict[str, str]:
@@ -91,6 +112,78 @@ def inspect(program: str, url: str, directory: str) -> dict[str, Any]:
     command = [program, "backup", "status", url, KEY_OPTION, "--json"]
     done = subprocess.run(command, capture_output=True, text=True, env=variables, check=False)
     return {**found, **(json.loads(done.stdout) if done.stdout else {"error": done.stderr.strip()})}
+
+
+def _in_bucket(program: str, url: str, action: str, items: list[Any]) -> Any:
+    """Call a method of a bucket with each list of arguments, and return the results. Raises `OSError`."""
+    found = re.match(r"#! *(.*python[0-9.]*)", Path(program).read_text("utf-8", "replace"))
+    python = found[1].split() if found else [str(Path(program).resolve().with_name("python"))]
+    command, text = [*python, "-I", "-c", BUCKET_PROGRAM], json.dumps([url, action, items])
+    variables = _backup_environment()
+    done = subprocess.run(command, input=text, capture_output=True, text=True, env=variables, check=False)
+    if done.returncode:
+        raise OSError(done.stderr.strip().rpartition("\n")[2] or f"{program} was killed")
+    return json.loads(done.stdout)
+
+
+def _start_bytes(path: str, size: int) -> int:
+    """Return how much of an object a listing includes."""
+    name = path.rpartition("/")[2]
+    if re.fullmatch(r"label|description|successor-\w+", name):
+        return min(size, MAX_SMALL_OBJECT_BYTES)
+    bundle = re.fullmatch(r".*-(\d{1,8})\.bundle", name)
+    return min(size, int(bundle[1])) if bundle else 0
+
+
+def _list_directory(directory: str, prefix: str = "") -> dict[str, tuple[int, str]]:
+    found = {}
+    for entry in os.scandir(directory):
+        with suppress(FileNotFoundError):  # The backup process has just deleted it.
+            if entry.is_file() and not entry.name.endswith(".new"):
+                size = entry.stat().st_size
+                with open(entry.path, "rb") as file:
+                    start = file.read(_start_bytes(entry.name, size))
+                found[prefix + entry.name] = size, base64.b64encode(start).decode()
+            elif entry.is_dir() and entry.name.startswith("restored-") and not prefix:
+                found.update(_list_directory(entry.path, f"{entry.name}/"))
+    return found
+
+
+def list_target(program: str, url: str, directory: str) -> dict[str, Any]:
+    """Return the fields of `Listing`. `directory` is that of a file:// URL."""
+    try:
+        if directory:
+            _become_reader_of(directory)
+            return {"objects": _list_directory(directory)}
+        if not os.path.isfile(program):
+            return {"needs_program": True}
+        (sizes,) = _in_bucket(program, url, "sizes", [[]])
+        wanted = [(name, _start_bytes(name, size)) for name, size in sizes.items()]
+        starts = iter(_in_bucket(program, url, "get_start", [each for each in wanted if each[1]]))
+        return {"objects": {name: (sizes[name], next(starts) if count else "") for name, count in wanted}}
+    except OSError as error:
+        return {"error": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
+
+
+def put_object(program: str, url: str, directory: str, name: str, text: str) -> None:
+    """Store an object, given in base64, atomically. In a directory, it belongs to the directory's owner."""
+    try:
+        if not directory:
+            _in_bucket(program, url, "put", [[name, text]])
+            return
+        _become_reader_of(directory)
+        owner, draft = os.stat(directory), Path(directory, f"{name}.new")
+        if os.getuid() == 0 and owner.st_uid:
+            os.chdir(directory)  # The owner of a copy may have no access to its parents.
+            os.setgid(owner.st_gid)
+            os.setuid(owner.st_uid)
+            draft = Path(draft.name)
+        draft.write_bytes(base64.b64decode(text))
+        _sync(str(draft))
+        draft.replace(draft.with_name(name))
+        _sync(str(draft.parent))
+    except OSError as error:
+        sys.exit(f"cannot write {url}/{name}: {error.strerror or error}")
 
 
 def send_archive(directory: str) -> None:

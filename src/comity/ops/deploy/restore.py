@@ -9,9 +9,8 @@ restored node starts before the record says `SWAPPED`, and no step moves data af
 
 from __future__ import annotations
 
-import itertools
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -19,11 +18,26 @@ from pathlib import Path
 import msgspec
 
 from comity.backup.errors import BackupError, format_time
+from comity.backup.lineage import STAMP_FORMAT
 from comity.backup.targets import local_path_of
 from comity.formats.keyspace_names import label_of
 from comity.keyspaces.catalogue import DEFAULT
+from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup_common import parse_time_ms
-from comity.ops.deploy import admin_profile, agent, checks, membership, node_settings, programs, services
+from comity.ops.backup_control import backup_progress
+from comity.ops.deploy import (
+    admin_profile,
+    agent,
+    backup_environment,
+    checks,
+    membership,
+    node_settings,
+    programs,
+    records,
+    services,
+    target_check,
+    target_copy,
+)
 from comity.ops.deploy.deployment import (
     OPTIONS_COPY,
     Deployment,
@@ -36,25 +50,26 @@ from comity.ops.deploy.deployment import (
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.programs import Release
+from comity.ops.deploy.restore_choice import Backups, NoProgramError, time_and_age
+from comity.ops.deploy.restore_hosts import check_hosts, choose_nodes, find_backup, readers
 from comity.ops.deploy.restore_source import (
     Restored,
     Source,
     build_node,
     choose_time_ms,
-    find_source,
     next_target,
-    settings_on,
 )
+from comity.ops.deploy.restore_survey import Survey, plan_reader, survey_backups
+from comity.ops.deploy.target_access import Access
 from comity.ops.errors import CommandError
 from comity.ops.hosts import backup
-from comity.ops.hosts.creation import tolerance_warning
 from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, Service
-from comity.ops.hosts.nodes import address_of, all_hosts, lineage_of, unused_id, write_node_folder
+from comity.ops.hosts.nodes import address_of, all_hosts, write_node_folder
 from comity.ops.keyspace_status import KeyspaceStatus, keyspace_statuses
 from comity.ops.login import Login
 from comity.ops.node_status import keyspaces_by_database, leader_among
+from comity.ops.profile import has_profile
 from comity.ops.redis_connection import execute
-from comity.server.certificates import NODE
 from comity.server.tls import CA_CERTIFICATE_FILE
 from comity.system.files import replace_file
 
@@ -94,6 +109,13 @@ class Record(msgspec.Struct, kw_only=True):
     stage: str = ""
     saved_s: float = 0
     restored: Restored | None = None
+    backup_host: str = ""
+    source_host: str = ""
+    """The SSH destinations of the hosts that run the new backup, and that read the old one."""
+    replaced: dict[str, int] = {}
+    """The `Link.until_ms` for each old backup, or 0 for one that this restore stops."""
+    cluster_id: str = ""
+    """The restored cluster's ID in its backup. Nodes that have lost their data no longer have it."""
 
     @property
     def name(self) -> str:
@@ -121,7 +143,7 @@ class _Restore:
 
     @property
     def backup_host(self) -> Host:
-        return Host(self.deployment.logins.backup)
+        return Host(self.record.backup_host)
 
     @property
     def places(self) -> dict[Host, Node | Host]:
@@ -146,7 +168,8 @@ class _Restore:
         for host in facts:  # The old services keep their program until they have stopped.
             found = programs.survey(host, release)
             programs.check(host, found, release)
-            self.plan.add(f"put {release} on {host}", partial(programs.put, host, release, found.contents))
+            put = partial(programs.put, host, release, found.contents, self.deployment.report)
+            self.plan.add(f"put {release} on {host}", put)
 
     def plan_build(self, source: Source, release: Release | None, at_ms: int | None) -> None:
         first, request = self.nodes[0], self.record.request
@@ -158,9 +181,9 @@ class _Restore:
         program = release.program if release else self.deployment.facts(first).program
 
         def build() -> None:
+            self.record.restored = restored = build_node(self.deployment, source, first, program, options)
             if source.options:  # For the backup's next host.
                 replace_file(self.deployment.path / backup.FOLDER / OPTIONS_COPY, source.options.encode())
-            self.record.restored = restored = build_node(self.deployment, source, first, program, options)
             self.deployment.report(f"  restored {format_time(restored.at_ms)} UTC")
             for note in restored.notes:
                 self.deployment.report(f"  note: {note}")
@@ -177,7 +200,14 @@ class _Restore:
         stopped = self._old_services(running)
         if any(each["format"] < each["newest_format"] for each in running.values()):
             self.plan.losses.append("the restore also finalizes the upgrade, so no rollback is possible")
-        point = f"{format_time(at_ms)} UTC" if at_ms else "the latest recovery point"
+        if self.retired and {each.address for each in deployment.nodes()}.isdisjoint(
+            each.address for each in nodes
+        ):
+            self.plan.losses.append(
+                f"the new hosts replace all old ones, also in {deployment.path} and in your profile; to "
+                "practise, use a copy of that directory on a machine that cannot reach the cluster"
+            )
+        point = time_and_age(at_ms) if at_ms else "the latest recovery point"
         self.plan.losses.append(
             f"the cluster stops, and returns to {point} in {self.record.source}; all later writes are lost "
             "to it, and stay only in the data that is moved aside"
@@ -205,6 +235,7 @@ class _Restore:
 
         def move_in() -> None:
             agent.call(nodes[0].host, type(None), "move_in", nodes[0].service.data, self.record.name)
+            records.record_restore(deployment, nodes)
             self.save(SWAPPED)
 
         hosts = ", ".join(dict.fromkeys(str(host) for host, _ in stopped))
@@ -262,9 +293,9 @@ class _Restore:
         for nodes in sorted(by_host(others), key=lambda each: each[0].address == first.address):
             self.plan.add(f"let {describe(nodes)} copy the data, and vote", partial(self._join, nodes))
         self.plan.add("wait until every keyspace has its replicas, and test the cluster", self._verify)
-        if admin_profile.saved_login(deployment):
+        if admin_profile.saved_login(deployment) or not has_profile():
             self.plan.add(
-                "update the profile; if its password no longer works, give the user admin a further one",
+                "save the profile; if its password no longer works, give the user admin a further one",
                 partial(admin_profile.create_profile, deployment, self.nodes),
             )
         reachable = [*self.nodes, *filter(deployment.can_reach, self.retired)]
@@ -316,6 +347,10 @@ class _Restore:
         if directory and not self.record.request.target:  # It is in the old backup, which may be root's copy.
             host.run('[ ! -d "$1" ] || chmod go+x "$1" || :', str(Path(directory).parent))
         deployment.install_backup(host, self.record.target, options=self.options.encode())
+        for old, until_ms in self.record.replaced.items():
+            writer = Host(self.record.source_host) if local_path_of(old) else host
+            if old != self.record.target.rstrip("/"):
+                target_copy.link(deployment, writer, old, self.record.target, self.options, until_ms)
 
     def _finish(self) -> None:
         record, restored = self.record, self.record.restored
@@ -331,6 +366,7 @@ class _Restore:
                 f"without them, delete {self.deployment.path / RECORD_FILE}",
                 1,
             )
+        record.cluster_id = _cluster_id(self.deployment)
         self.save(FINISHED)
         addresses = ",".join(each.redis for each in self.nodes)
         is_nested = record.target.startswith(f"{record.source.rstrip('/')}/")
@@ -361,7 +397,7 @@ def plan_restore(
             2,
         )
     last, release = read_record(deployment.path), Release.at(package) if package else None
-    options = backup_options.read_text() if backup_options else ""
+    options = backup_environment.read(backup_options, deployment.report) if backup_options else ""
     is_old = last is not None and time.time() - last.saved_s > REPEAT_WITHIN_S
     if last and last.stage == BUILT and ((is_old and not request.at) or _has_leader(deployment)):
         last = None  # The old cluster may have been running since, so the backup may have a later point.
@@ -373,7 +409,17 @@ def plan_restore(
             "command, or to start over, pass --again"
         )
     if last is None or again or last.request != request:
-        return _plan_new(deployment, hosts, request, release, options, last)
+        make_plan = partial(_plan_new, deployment, hosts, request, release, options, last)
+        try:
+            return make_plan()
+        except NoProgramError as error:
+            return plan_reader(error.host, release, make_plan)
+    return _plan_rest(deployment, last, release, options, is_old=is_old)
+
+
+def _plan_rest(
+    deployment: Deployment, last: Record, release: Release | None, options: str, *, is_old: bool
+) -> Plan:
     assert last.restored is not None
     task, began = (
         _Restore(deployment, last, options),
@@ -386,9 +432,15 @@ def plan_restore(
             deployment.cluster.state()
         except CommandError as error:
             refuse(f"{began} had finished, but now {error}; {AGAIN_ADVICE}")
+        if not (found := _cluster_id(deployment)) or last.cluster_id not in ("", found):
+            refuse(f"{began} had finished, but the nodes no longer have its data; {AGAIN_ADVICE}")
+        if not last.cluster_id and backup_progress(deployment.cluster.url) is None:  # An earlier release's.
+            refuse(f"{began} had finished, but the nodes may have lost its data; {AGAIN_ADVICE}")
         task.plan.add("test the cluster", deployment.cluster.verify)
         task.plan.result = f"{began} has finished already; {AGAIN_ADVICE}"
         return task.plan
+    last.backup_host = deployment.chosen_backup_host or last.backup_host or deployment.logins.backup
+    deployment.logins.backup = last.backup_host
     task.plan.warnings.append(f"this continues {began}; to start over, pass --again")
     for node in task.nodes:
         checks.check_host(deployment, node, may_be_blank=True)
@@ -418,6 +470,11 @@ def _has_leader(deployment: Deployment) -> bool:
     return leader_among(deployment.cluster.statuses(), DEFAULT) is not None
 
 
+def _cluster_id(deployment: Deployment) -> str:
+    reply = deployment.cluster.execute("CONFIG", "GET", CLUSTER_ID_SETTING)
+    return str(reply[1]) if reply else ""
+
+
 def _change_target(last: Record, request: Request) -> None:
     """Accept a repeated command that corrects only --backup, which may be what has stopped the restore."""
     corrected = msgspec.structs.replace(last.request, target=request.target)
@@ -443,28 +500,40 @@ def _plan_new(
     options: str,
     last: Record | None,
 ) -> Plan:
-    stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    url = request.source or (last.source if last and last.stage != FINISHED else deployment.backup_target())
-    target = request.target or next_target(deployment.backup_target(), stamp)
+    stamp, recorded = time.strftime(STAMP_FORMAT, time.gmtime()), deployment.backup_target()
     try:
         at_ms = parse_time_ms(request.at) if request.at else None
-        local_path_of(url)
+        local_path_of(request.source or recorded)
     except (BackupError, ValueError) as error:
         refuse(str(error), 2)
-    _check_target(target, url, deployment.backup_target())
-    checks.check_directory(deployment, old := deployment.nodes())
-    chosen = _choose_nodes(deployment, hosts)
-    source = _find_backup(deployment, url, options, list(chosen), old)
+    running = {each.redis for each in deployment.cluster.statuses() if each.status}
+    old = [each for each in deployment.nodes() if each.redis in running]
+    hosts_to_ask = partial(readers, deployment, hosts, release, options)
+    survey = _survey(deployment, request, at_ms, hosts_to_ask, last)
+    url, found = survey.url, survey.found
+    present = deployment.backup_target() if request.source else survey.latest_url
+    target = request.target or next_target(present, stamp)
+    _check_target(target, url, recorded, deployment.backup_target())
+    old = list({each.place: each for each in (*old, *deployment.nodes())}.values())
+    checks.check_directory(deployment, old)
+    chosen = choose_nodes(deployment, hosts)
+    source = find_backup(deployment, url, survey.options, list(chosen), old, found.host if found else None)
     if source.archive.own_target:
         refuse(f"{BACKUP_OPTIONS_FILE} sets BACKUP_URL; remove that line, and pass its URL as --from")
-    is_default = not request.source and url == deployment.backup_target()
-    if is_default and (installed := source.archive.installed_target) not in ("", url):
+    if found is None and not request.source:  # It would be restored without a look at its successors.
+        refuse(f"{survey.error}; correct that, or choose a backup with --from")
+    installed = source.archive.installed_target.rstrip("/")
+    is_default = not request.source and not (last and last.stage != FINISHED)
+    if is_default and installed not in ("", present):
         refuse(
-            f"the backup on {source.host} goes to {installed}, but {deployment.path} names {url}; "
+            f"the backup on {source.host} goes to {installed}, but {deployment.path} leads to {present}; "
             f"{checks.OUTDATED_ADVICE}, or choose the backup with --from"
         )
-    if (spans_ms := source.archive.spans_ms) is not None and not (request.partial and at_ms):
+    listed_ms = found.generation.spans_ms if found else None
+    spans_ms = listed_ms if source.archive.spans_ms is None else source.archive.spans_ms
+    if spans_ms is not None and not (request.partial and at_ms):
         at_ms = choose_time_ms(url, spans_ms, at_ms)
+    until_ms = max(at_ms or 0, found.generation.last_ms if found and not request.at else 0)
     # The node on the backup's host needs no copy of it.
     nodes = sorted(chosen, key=lambda each: str(each.host) != str(source.host))
     addresses = {each.address for each in nodes}
@@ -475,69 +544,38 @@ def _plan_new(
         target=target,
         nodes=[(each.id, chosen[each]) for each in nodes],
         retired=[(each.id, each.address) for each in old if each.address not in addresses],
+        backup_host=deployment.logins.backup,
+        source_host=source.host.destination,
+        replaced={url: until_ms} | ({installed: 0} if installed else {}),
     )
     task = _Restore(deployment, record, options)
-    _check_hosts(task, source)
+    task.plan.warnings += survey.warnings
+    check_hosts(task.plan, deployment, nodes, source)
     task.plan_programs(release)
+    if request.target:
+        target_check.check_target(task.plan, deployment, task.backup_host, target, options, is_new=True)
     task.plan_build(source, release, at_ms)
     task.plan_swap(release, at_ms)
     task.plan_start()
     return task.plan
 
 
-def _choose_nodes(deployment: Deployment, hosts: Sequence[NewHost]) -> dict[Node, list[str]]:
-    """Return the new cluster's nodes, each with the names for its certificate.
+def _survey(
+    deployment: Deployment,
+    request: Request,
+    at_ms: int | None,
+    hosts_to_ask: Callable[[], Sequence[Access]],
+    last: Record | None,
+) -> Survey:
+    unfinished, is_running = last.source if last and last.stage != FINISHED else "", _has_leader(deployment)
 
-    A rebuilt node returns to the ID in its settings, because the later one was kept in its data.
-    """
-    pki, present = deployment.pki, {each.place: each for each in deployment.nodes()}
-    issued = {int(each.name): list(each.hosts) for each in pki.issued if each.kind == NODE}
-    named = {each.address: list(each.names) for each in hosts}
-    if len(named) < len(hosts):
-        refuse("name each host once", 2)
-    named = named or {each.address: [each.address] for each in present.values()}
-    chosen: dict[Node, list[str]] = {}
-    for (address, names), instance in itertools.product(named.items(), deployment.instances):
-        node = deployment.node_at(unused_id([*issued, *(each.id for each in chosen)], instance), address)
-        if error := deployment.login_error(node):
-            refuse(f"{error}\nif that host is lost, name all hosts of the new cluster as arguments")
-        is_installed = deployment.is_ours(deployment.facts(node).node.authority)
-        number = settings_on(deployment, node).get("node") if is_installed else None
-        old = present.get(node.place)
-        if not isinstance(number, int):
-            number = lineage_of(pki, old.id)[0] if old else node.id
-        if any(each.id == number for each in chosen):
-            refuse(f"two of the hosts are set up as node {number}; leave out one of them", 2)
-        node = deployment.node_at(number, address)
-        checks.check_host(deployment, node, may_be_blank=True)
-        chosen[node] = list(dict.fromkeys([*(issued[old.id] if old else ()), *names]))
-    return chosen
+    def choose(backups: Backups) -> str:
+        if request.source:
+            return backups.known
+        return backups.choose(at_ms, is_in_use=is_running or bool(unfinished))
 
-
-def _find_backup(
-    deployment: Deployment, url: str, options: str, nodes: list[Node], old: list[Node]
-) -> Source:
-    """Find a host that can read the backup, and choose the host of the new cluster's backup."""
-    places: dict[str, Node | Host] = {str(each.host): each for each in (*old, *nodes)}
-    known = deployment.backup_host([*nodes, *old])
-    home = places.get(str(known), known) if known else None
-    if home is not None and not deployment.chosen_backup_host and not deployment.can_reach(home):
-        home = None
-    candidates = {
-        place.host if isinstance(place, Node) else place: deployment.facts(place)
-        for place in ([home, *nodes] if home else nodes)
-    }
-    if home is not None and not options:
-        options = next(iter(candidates)).read(BACKUP_OPTIONS_FILE)
-    copy = deployment.path / backup.FOLDER / OPTIONS_COPY
-    options = options or (copy.read_text() if copy.exists() else "")
-    program_of = {host: facts.program if facts.version else "" for host, facts in candidates.items()}
-    source = find_source(deployment, url, options, program_of)
-    # An old node that is left out gives up the backup too.
-    is_kept = isinstance(home, Host) or home in nodes or deployment.chosen_backup_host
-    in_cluster = source.host if source.host in [each.host for each in nodes] else nodes[0].host
-    deployment.logins.backup = (next(iter(candidates)) if is_kept else in_cluster).destination
-    return source
+    known = request.source or unfinished or deployment.backup_target()
+    return survey_backups(deployment, known, hosts_to_ask, choose, learns=not is_running)
 
 
 def _check_target(target: str, *used: str) -> None:
@@ -547,22 +585,6 @@ def _check_target(target: str, *used: str) -> None:
         refuse(str(error), 2)
     if target.rstrip("/") in (each.rstrip("/") for each in used):
         refuse("a restored cluster needs a new target for its backup; correct --backup", 2)
-
-
-def _check_hosts(task: _Restore, source: Source) -> None:
-    deployment, nodes, plan = task.deployment, task.nodes, task.plan
-    services.backup_facts(deployment, task.backup_host, nodes)
-    checks.check_network(deployment, nodes)
-    plan.warnings += filter(None, [tolerance_warning(len(by_host(nodes)), deployment.per_host)])
-    old_bytes = max(sum(deployment.facts(each).node.data_bytes for each in own) for own in by_host(nodes))
-    for node in nodes:
-        facts, is_first = deployment.facts(node), node == nodes[0]
-        copy_bytes = source.archive.size_bytes if is_first and source.must_be_copied_to(node) else 0
-        checks.check_space(node, facts, copy_bytes)
-        # The old data includes a log, so this estimate must not prevent a restore.
-        if facts.node.free_bytes < (needed := copy_bytes + old_bytes * (2 if is_first else 1)):
-            free = f"{facts.node.free_bytes >> 20:,} MiB free"
-            plan.warnings.append(f"{node.address} has {free}, and may need {needed >> 20:,} MiB")
 
 
 def compare_counts(

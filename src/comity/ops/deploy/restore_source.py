@@ -13,17 +13,19 @@ from pathlib import PurePosixPath
 import msgspec
 
 from comity.backup.errors import format_time
+from comity.backup.lineage import root_of
 from comity.backup.targets import local_path_of
 from comity.ops.deploy import agent
+from comity.ops.deploy.agent_program import parse_environment
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import refuse
+from comity.ops.deploy.target_access import key_file
+from comity.ops.deploy.target_check import redacted
 from comity.ops.errors import CommandError
-from comity.ops.hosts import backup
-from comity.ops.hosts.nodes import MASTER_KEY_FILE
 from comity.ops.hosts.rendering import toml_string
 
-_RESTORED_SUFFIX = re.compile(r"/restored-\d{8}T\d{6}Z$")
+_ABOUT_CREDENTIALS = re.compile(r"credential|denied|accesskey|signature|token|auth|\b40[13]\b", re.IGNORECASE)
 
 
 class Archive(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +75,7 @@ def next_target(target: str, stamp: str) -> str:
     """Return the backup target for a restored cluster. It lies within the old one, because that may be the
     only place on its file server or in its bucket that the backup may write to.
     """
-    return f"{_RESTORED_SUFFIX.sub('', target.rstrip('/'))}/restored-{stamp}"
+    return f"{root_of(target)}/restored-{stamp}"
 
 
 def find_source(deployment: Deployment, url: str, options: str, programs: dict[Host, str]) -> Source:
@@ -87,14 +89,13 @@ def find_source(deployment: Deployment, url: str, options: str, programs: dict[H
         )
         if not archive.error:
             return Source(url, host, archive, options)
-        errors.append(f"\n  on {host}: {archive.error}")
-    advice = (
-        "mount or copy the backup there, or name its host with --backup-host"
-        if directory
-        else "pass the bucket's credentials as --backup-env FILE"
-    )
-    key = deployment.path / backup.FOLDER / "backup.key"
-    raise CommandError(f"cannot read {url} with the key in {key}:{''.join(errors)}\n{advice}", 1)
+        errors.append(f"\n  on {host}: {redacted(archive.error, parse_environment(options))}")
+    if directory:
+        errors.append("\nmount or copy the backup there, or name its host with --backup-host")
+    elif any(_ABOUT_CREDENTIALS.search(each.replace(url, "")) for each in errors):
+        errors.append("\npass the bucket's credentials as --backup-env FILE")
+    key = key_file(deployment.path)
+    raise CommandError(f"cannot read {url} with the key in {key}:{''.join(errors)}", 1)
 
 
 def choose_time_ms(url: str, spans_ms: Sequence[tuple[int, int]], at_ms: int | None) -> int:
@@ -128,8 +129,8 @@ def build_node(
     if own := settings_on(deployment, node):
         settings |= {name: str(own[name]) for name in (*settings, "encryption_key") if name in own}
     else:
-        settings["encryption_key"] = "env:DEPLOY_MASTER_KEY"
-        secrets["DEPLOY_MASTER_KEY"] = (deployment.path / MASTER_KEY_FILE).read_text().strip()
+        key_source, secrets["DEPLOY_MASTER_KEY"] = deployment.new_master_key(node)
+        settings["encryption_key"] = key_source or "env:DEPLOY_MASTER_KEY"
     settings["data"] = str(staging / "node")
     text = f"node = {node.id}\ninsecure = true\n" + "".join(
         f"{name} = {toml_string(each)}\n" for name, each in settings.items()
@@ -146,5 +147,5 @@ def settings_on(deployment: Deployment, node: Node) -> dict[str, object]:
 
 
 def _secrets(deployment: Deployment, options: str) -> dict[str, str]:
-    key = (deployment.path / backup.FOLDER / "backup.key").read_text().strip()
+    key = key_file(deployment.path).read_text().strip()
     return {"DEPLOY_BACKUP_KEY": key, "DEPLOY_BACKUP_OPTIONS": json.dumps(options)}

@@ -34,7 +34,7 @@ def check_target(
     def judge(found: TargetFacts, place: object) -> None:
         if found.error:
             advice = "" if directory else "\ncheck the URL, and the variables of --backup-env FILE"
-            refuse(f"on {place}: {_redacted(found.error, variables)}{advice}")
+            refuse(f"on {place}: {redacted(found.error, variables)}{advice}")
         if found.has_backup and is_new:
             refuse(f"{url} holds the backup of another cluster; choose a different target, or restore it")
 
@@ -72,7 +72,8 @@ def _try_from_here(url: str, variables: Mapping[str, str]) -> TargetFacts:
     return TargetFacts()
 
 
-def _redacted(text: str, variables: Mapping[str, str]) -> str:
+def redacted(text: str, variables: Mapping[str, str]) -> str:
+    """Hide the secrets of the backup's environment in a store's error."""
     secrets = [value for name, value in variables.items() if _SECRET_NAME.search(name)]
     for word in sorted(" ".join(secrets).split(), key=len, reverse=True):
         text = re.sub(rf"(?<!\w){re.escape(word)}(?!\w)", "***", text)

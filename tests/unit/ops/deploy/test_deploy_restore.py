@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from typer.testing import CliRunner
 
@@ -22,13 +23,16 @@ from comity.ops.deploy import (
     checks,
     membership,
     node_settings,
+    programs,
     restore,
+    target_check,
     undo,
 )
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostError, HostFacts, HostUnreachableError, ServiceFacts
 from comity.ops.deploy.restore import Request, compare_counts, plan_restore
 from comity.ops.deploy.restore_source import Archive, Restored, choose_time_ms, next_target
+from comity.ops.deploy.target_access import Listing
 from comity.ops.deploy.undo import choose_event
 from comity.ops.errors import CommandError
 from comity.ops.hosts.creation import create_directory
@@ -66,7 +70,8 @@ class World:
         self.voters: set[int] = set()
         self.promotions: list[list[int]] = []
         self.responding: list[NodeStatus] = []
-        self.installed_target = ""
+        self.installed_target, self.cluster_id = "", "restored"
+        self.objects = {"run-0000000001-1-2000.whole": (1, b"")}
         self.restored_keys: dict[str, int] = {}
         self.is_restorable, self.is_staged, self.changes_left, self.backed_up_to = True, False, -1, ""
         monkeypatch.setattr(Deployment, "cluster", self)
@@ -86,10 +91,12 @@ class World:
             (checks, "check_network"),
             (node_settings, "update_members"),
             (admin_profile, "saved_login"),
+            (admin_profile, "create_profile"),
+            (target_check, "check_target"),
             (restore, "execute"),
             (restore, "keyspace_statuses"),
         ]:
-            monkeypatch.setattr(module, name, lambda *_: [])
+            monkeypatch.setattr(module, name, lambda *_, **__: [])
 
     def plan(self, *hosts: str, again: bool = False, **options):
         deployment = Deployment(self.directory, lambda _: None, 1)
@@ -133,6 +140,10 @@ class World:
         machine = self.machines[place_of(host, arguments[0] if function.startswith("move") else "")]
         if function == "inspect":
             return Archive(spans_ms=[(1000, 2000)], installed_target=self.installed_target)
+        if function == "list_target":
+            return Listing(objects=self.objects)
+        if function == "put_object":
+            return None
         if function == "has_staged":
             return self.is_staged
         self.change()
@@ -169,6 +180,9 @@ class World:
         self.backed_up_to = target
 
     # -- the cluster
+
+    def execute(self, *words):
+        return [words[-1], self.cluster_id]
 
     def statuses(self):
         return self.responding
@@ -266,6 +280,37 @@ def test_restore_fails_as_long_as_a_keyspace_is_missing(world, monkeypatch):
     world.restore()
     assert "has finished already" in world.plan().result
     assert world.machines["host1"].aside == ["old"]
+
+
+@pytest.mark.slow
+def test_cluster_that_has_lost_its_data_is_not_taken_for_the_restored_one(world):
+    world.restore()
+    for world.cluster_id in ("", "another"):
+        with pytest.raises(CommandError, match=r"no longer have its data.*--again"):
+            world.plan()
+
+
+@pytest.mark.slow
+def test_blank_host_gets_the_program_for_a_bucket_before_the_restore_asks(world, monkeypatch):
+    shown, installed = [], []
+
+    def call(host, result, function, *arguments, **secrets):
+        if function == "list_target" and not installed:
+            return Listing(needs_program=True)
+        return world.call(host, result, function, *arguments, **secrets)
+
+    monkeypatch.setattr(agent, "call", call)
+    monkeypatch.setattr(programs.Release, "at", lambda _: SimpleNamespace(program="comity"))
+    monkeypatch.setattr(programs, "survey", lambda *_: SimpleNamespace(contents=None))
+    monkeypatch.setattr(programs, "check", lambda *_: None)
+    monkeypatch.setattr(programs, "put", lambda host, *_: installed.append(host))
+    deployment = Deployment(world.directory, shown.append, 1)
+    plan = plan_restore(deployment, [], Request(source="s3://bucket/kv"), package=Path("wheels"))
+    assert not installed
+    with pytest.raises(CommandError, match="cancelled"):
+        plan.run(shown.append, lambda: False, pytest.fail)
+    assert len(installed) == 1
+    assert "days ago) in s3://bucket/kv" in shown[-1]
 
 
 def run_until(plan, text: str) -> None:
@@ -413,7 +458,10 @@ def test_environment_files_are_read_as_systemd_does():
 
 
 def test_undo_takes_the_latest_event_unless_a_repeat_would_undo_the_undo():
-    flush, swap = SimpleNamespace(number=1, command="FLUSHALL"), SimpleNamespace(number=2, command="SWAPDB")
+    flush, swap = (
+        SimpleNamespace(flush=msgspec.UNSET, number=1, command="FLUSHALL"),
+        SimpleNamespace(flush=msgspec.UNSET, number=2, command="SWAPDB"),
+    )
     assert choose_event([flush], None) is choose_event([flush, swap], 1) is flush
     for events, number in (([flush, swap], None), ([flush], 2), ([], None)):
         with pytest.raises(CommandError):
@@ -421,7 +469,10 @@ def test_undo_takes_the_latest_event_unless_a_repeat_would_undo_the_undo():
 
 
 def test_undo_is_repeated_only_until_it_has_finished(world, monkeypatch):
-    events, cluster = [SimpleNamespace(number=1, command="FLUSHALL", token="a")], ["first"]
+    events, cluster = (
+        [SimpleNamespace(flush=msgspec.UNSET, number=1, command="FLUSHALL", token="a")],
+        ["first"],
+    )
 
     ending = [b""]
 
@@ -452,7 +503,7 @@ def test_undo_is_repeated_only_until_it_has_finished(world, monkeypatch):
     world.is_restorable = True
     assert [replaces_data("--database=1"), replaces_data("--database=1")] == [True, False]
     assert [replaces_data(), replaces_data(), replaces_data("--partial")] == [True, False, False]
-    events.append(SimpleNamespace(number=2, command="FLUSHALL", token="b"))
+    events.append(SimpleNamespace(flush=msgspec.UNSET, number=2, command="FLUSHALL", token="b"))
     assert [replaces_data(), replaces_data()] == [True, False]
     cluster[0] = "restored to before the undo"
     world.is_restorable, ending[0] = False, b"comity restore: the restore is incomplete"

@@ -1,0 +1,140 @@
+"""Follows a cluster's backups from each to its successor, and chooses the one that a restore reads."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from comity.backup.archive import Archive
+from comity.backup.errors import BackupError, NoBackupError, format_time
+from comity.backup.lineage import Generation, latest_among, read_generation, root_of
+from comity.backup.targets import local_path_of
+from comity.ops.deploy.host import Host
+from comity.ops.deploy.plan import refuse
+from comity.ops.deploy.target_access import Access
+from comity.ops.errors import CommandError
+
+
+class NoProgramError(CommandError):
+    """A backup is in a bucket, and no host has a comity to read it with."""
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(f"{host} has no working comity to read the bucket with", 1)
+        self.host = host
+
+
+class Found(NamedTuple):
+    """A backup, as the host with its newest copy sees it."""
+
+    generation: Generation
+    archive: Archive
+    host: Host
+
+
+def time_and_age(at_ms: int) -> str:
+    """Return a text such as "2026-12-17 10:31:05.000 UTC (3 days ago)"."""
+    age_s = max(0, int(time.time() - at_ms / 1000))
+    units = (("days", 86_400), ("hours", 3600), ("minutes", 60))
+    age = next((f"{age_s // size:,} {unit}" for unit, size in units if age_s >= 2 * size), f"{age_s} s")
+    return f"{format_time(at_ms)} UTC ({age} ago)"
+
+
+class Backups:
+    """The backup at `known`, the others in its target, and all to which their links lead."""
+
+    def __init__(self, known: str, accesses: Sequence[Access]) -> None:
+        """Read the targets. Raises `NoProgramError` or `CommandError`."""
+        self.known = known.rstrip("/")
+        self.found: dict[str, Found] = {}
+        self._errors: dict[str, str] = {}
+        roots = [root_of(known)]
+        for root in roots:
+            self._read(root, accesses)
+            linked = {root_of(link.url) for each in self.found.values() for link in each.generation.links}
+            roots += sorted(linked.difference(roots))
+        self.latest = latest_among([each.generation for each in self.found.values()], self.known)
+
+    def _read(self, root: str, accesses: Sequence[Access]) -> None:
+        unable = 0
+        for access in accesses:  # Each host may have another part of a directory, or an older copy.
+            listing = access.listing(root)
+            unable += listing.needs_program
+            if listing.error:
+                self._errors.setdefault(root, f"on {access.host}: {listing.error}")
+            elif not listing.needs_program:
+                for archive in access.archives(root, listing):
+                    self._add(archive, access.host)
+                if local_path_of(root) is None:
+                    return
+        if accesses and unable == len(accesses):
+            raise NoProgramError(accesses[0].host)
+
+    def _add(self, archive: Archive, host: Host) -> None:
+        try:
+            new = read_generation(archive)
+        except NoBackupError:
+            return
+        except BackupError as error:
+            self._errors[archive.url] = str(error)
+            return
+        copies = [*filter(None, [self.found.get(new.url)]), Found(new, archive, host)]
+        best = max(copies, key=lambda each: each.generation.last_ms)
+        links = tuple(link for each in copies for link in each.generation.links)
+        self.found[new.url] = best._replace(generation=best.generation._replace(links=links))
+
+    def choose(self, at_ms: int | None, *, is_in_use: bool) -> str:
+        """Return the URL of the backup to restore, or refuse if only the operator can tell.
+
+        If the known backup `is_in_use`, nothing has replaced it, even if its cluster has been idle.
+        """
+        urls = [each.url for each in self.latest]
+        if len(urls) > 1 or (is_in_use and urls and urls != [self.known]):
+            refuse(
+                "the backups have forked, as after a practice restore; choose one with --from:"
+                f"{self._lines([*urls, self.known] if is_in_use else urls)}"
+            )
+        if missing := self._missing():
+            refuse(
+                "the newest backup may be one that cannot be read; mount it, name its host with "
+                "--backup-host or pass its --backup-env, or else choose a backup with --from:"
+                f"{self._lines([*missing, *urls])}"
+            )
+        if at_ms and urls and at_ms < self.latest[0].first_ms:
+            all_found = [each.generation for each in self.found.values()]
+            begun = [each for each in all_found if 0 < each.first_ms <= at_ms]
+            urls = [each.url for each in latest_among(begun, self.known)] or urls
+            if len(urls) > 1:
+                refuse(f"several backups may have that time; choose one with --from:{self._lines(urls)}")
+        return urls[0] if urls else self.known
+
+    def _missing(self) -> list[str]:
+        """Return the backups without a readable recovery point that may be later than the latest."""
+        urls = [] if self.latest else [url for url in self._errors if url > self.known]
+        if not self.latest and self.known in self.found:
+            urls += [link.url for link in self.found[self.known].generation.links]
+        for last in self.latest:
+            urls += [link.url for link in last.links if last.last_ms <= link.until_ms]
+            beside = (url for url in (self.known, *self._errors) if root_of(url) == root_of(last.url))
+            urls += [url for url in beside if url > last.url]
+        return [url for url in urls if not self.last_ms(url)]
+
+    def last_ms(self, url: str) -> int:
+        """Return the time of a backup's last recovery point, or 0."""
+        return self.found[url].generation.last_ms if url in self.found else 0
+
+    def warnings(self, url: str) -> list[str]:
+        """Return what the operator should know about restoring the backup at `url`."""
+        texts = [f"the backup in {self.known} was continued in {url}"] if url != self.known else []
+        if newer := [each.url for each in self.latest if each.last_ms > self.last_ms(url)]:
+            texts = [f"other backups have later recovery points than {url}:{self._lines(newer)}"]
+        return texts
+
+    def _lines(self, urls: Iterable[str]) -> str:
+        return "".join(f"\n  {url}: {self.summary(url)}" for url in dict.fromkeys(urls))
+
+    def summary(self, url: str) -> str:
+        """Return the times that a backup covers, or why they are unknown."""
+        if last_ms := self.last_ms(url):
+            return f"from {format_time(self.found[url].generation.first_ms)} to {time_and_age(last_ms)}"
+        return self._errors.get(url) or self._errors.get(root_of(url)) or "no recovery point was found"
