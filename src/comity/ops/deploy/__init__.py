@@ -6,6 +6,9 @@
 | `ssh`, `login_shell` | log in once, and get past any login shell and greeting |
 | `backup_environment`, `target_check` | check the backup's variables, and try its target |
 | `deployment` | the PKI directory, its nodes and their hosts |
+| `description`, `own_settings` | what the cluster should be, and how two copies of that merge |
+| `records`, `observation`, `adoption` | update the description and its copies, before and after each task |
+| `node_folders`, `backup_service` | give a host its settings and master key, and change the backup |
 | `cluster` | query the running cluster, guard its majority, wait for it and test it |
 | `checks` | refuse a host that is the wrong one, or is not ready |
 | `programs` | put a release on a host, and select the one that its services run |

@@ -72,7 +72,6 @@ class ServiceFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The text of deployment.json."""
     target_line: str = ""
     """The line of the backup's backup.env that sets BACKUP_URL."""
-    has_master_key: bool = False
     has_files: bool = False
     """Whether there are secrets, settings or a unit."""
     has_unit: bool = False

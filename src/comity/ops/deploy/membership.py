@@ -165,12 +165,11 @@ def _plan_learners(
     facts = deployment.facts(joining[0])
     services.provide_programs(plan, deployment, {joining[0].host: facts}, package, survey.versions)
     checks.check_network(deployment, joining, others)
-    added = node_settings.additions(deployment.facts(others[0]).node.settings, others[0]) if others else []
     for new in joining:
-        if added:
+        if omitted := node_settings.not_inherited(deployment, new):
             plan.warnings.append(
-                f"{others[0]} also has the settings {', '.join(added)}; give node {new.id} its own in "
-                f"{new.service.settings}, and restart it"
+                f"{new} does not get the settings {', '.join(omitted)}, which each host has for itself; "
+                f"afterwards run comity deploy configure --on {new.id} NAME=VALUE"
             )
         plan.add(f"add {new} as a learner, and start it", partial(join, deployment, new, host.names))
     return nodes

@@ -8,20 +8,18 @@ from collections.abc import Sequence
 from typing import Any
 
 from comity.ops.deploy.deployment import Deployment, Node
-from comity.ops.hosts.nodes import GENERATED_SETTINGS, SHARED_HOST_SETTINGS, machine_label, members_setting
+from comity.ops.hosts.nodes import members_setting
 from comity.ops.hosts.rendering import toml_string
 
 _MEMBERS = re.compile(r"""^[ \t]*members[ \t]*=[ \t]*("{3}|'{3}|"|').*?\1""", re.MULTILINE | re.DOTALL)
 
 
-def additions(text: str, node: Node) -> list[str]:
-    """Return the names of a node's settings that the installer has not written."""
-    found, generated = _parsed(text), set(GENERATED_SETTINGS)
-    if node.instance.is_shared:
-        generated.update(SHARED_HOST_SETTINGS)
-        if found.get("labels") != machine_label(node.address):
-            generated.remove("labels")
-    return [name for name in found if name not in generated]
+def not_inherited(deployment: Deployment, new: Node) -> list[str]:
+    """Return the names of the operator's settings that members have, and that a new node will lack."""
+    names = {name for each in deployment.description.members for name in each.settings or ()}
+    if new.instance.is_shared:  # The installer divides the host's memory.
+        names.discard("memory_bytes")
+    return sorted(names - deployment.settings_for(new).keys())
 
 
 def configured_id(text: str) -> int:

@@ -54,7 +54,7 @@ def observe_settings(deployment: Deployment) -> list[str]:
         members.append(replace(member, login=node.host.destination, settings=new))
         before, after = old or {}, new or {}
         if names := [name for name in before | after if before.get(name) != after.get(name)]:
-            changes.append(f"{node} keeps the settings that were edited there: {', '.join(names)}")
+            changes.append(f"{node} keeps the settings that its host has: {', '.join(names)}")
     deployment.description = deployment.description.changed(members=tuple(members))
     return changes
 

@@ -182,7 +182,6 @@ def _service(name: str, secrets: str, settings: str, unit: str, data: str) -> di
         "settings_before": _text(f"{settings}.before") if settings else "",
         "description": _text(secrets, "deployment.json"),
         "target_line": "".join(re.findall("(?m)^BACKUP_URL=.*", _text(secrets, "backup.env"))[-1:]),
-        "has_master_key": os.path.exists(os.path.join(secrets, "master.key")),
         "has_files": bool(_entries(secrets)) or os.path.exists(unit) or os.path.exists(settings),
         "has_unit": os.path.exists(unit),
         "is_active": os.path.exists(unit) and _has_process(name),

@@ -73,8 +73,8 @@ def learn(deployment: Deployment, copy: Description) -> None:
     if copy.authority != own.authority:
         return
     found = (observation.installed(deployment, each) for each in deployment.nodes())
-    if copy.cluster_id != own.cluster_id and any(each and each.is_active for each in found):
-        # That cluster has revoked the running nodes, which must go on if the restore fails.
+    if copy.cluster_id != own.cluster_id and any(each and each.data_id for each in found):
+        # That cluster has revoked these nodes, which must go on if the restore fails.
         others = (at._replace(revoked=at.revoked and at.kind != NODE) for at in copy.certificates)
         deployment.pki.issued = list(merge_certificates(others, deployment.pki.issued))
         return
@@ -172,37 +172,31 @@ def _signature(deployment: Deployment, text: bytes) -> str:
 def _read_copies(deployment: Deployment) -> None:
     """Merge the hosts' copies, and then those of the further hosts that they name.
 
-    A former member's host may serve a practice restore by now. So only the copies of one cluster count: the
-    one that runs the most services, or else the latest.
+    A former member's host may serve a practice restore by now. So a later cluster counts only once the
+    copies of this one have nothing more to say, and if at least as many hosts belong to it.
     """
     while True:
-        own, copies = deployment.description, []
-        running: Counter[str] = Counter()
-        for text, is_active in _stored_copies(deployment):
-            with suppress(ValueError):
-                signed = msgspec.json.decode(text, type=_HostCopy)
-                body = bytes(signed.description)
-                is_signed = hmac.compare_digest(
-                    signed.signature.encode(), _signature(deployment, body).encode()
-                )
-                if is_signed and (copy := decode(body)).founded_s >= own.founded_s:
-                    copies.append(copy)
-                    running[copy.cluster_id] += is_active
-        chosen = max((own, *copies), key=lambda each: (running[each.cluster_id], each.founded_s))
-        for copy in copies:
-            if copy.cluster_id == chosen.cluster_id:
-                _accept(deployment, copy)
-        if deployment.description == own:
+        own = deployment.description
+        copies = [each for each in _signed_copies(deployment) if each.founded_s >= own.founded_s]
+        counts = Counter(each.cluster_id for each in copies)
+        unknown = (each for each in copies if each.cluster_id == own.cluster_id and not own.includes(each))
+        chosen = next(unknown, max((own, *copies), key=lambda at: (counts[at.cluster_id], at.founded_s)))
+        if own.includes(chosen):
             return
+        _accept(deployment, chosen)
 
 
-def _stored_copies(deployment: Deployment) -> Iterator[tuple[str, bool]]:
+def _signed_copies(deployment: Deployment) -> Iterator[Description]:
+    stored = {(str(host), found.description) for host, found in observation.backup_services(deployment)}
     for node in deployment.nodes():
         with suppress(CommandError):
-            found = deployment.facts(node).node
-            yield found.description, found.is_active
-    for _, found in observation.backup_services(deployment):
-        yield found.description, found.is_active
+            stored.add((str(node.host), deployment.facts(node).node.description))
+    for _, text in sorted(stored):
+        with suppress(ValueError):
+            signed = msgspec.json.decode(text, type=_HostCopy)
+            body = bytes(signed.description)
+            if hmac.compare_digest(signed.signature.encode(), _signature(deployment, body).encode()):
+                yield decode(body)
 
 
 def _accept(deployment: Deployment, copy: Description) -> None:

@@ -43,8 +43,6 @@ GENERATED_SETTINGS = (
     "encryption_key",
 )
 """The settings in a node's folder."""
-SHARED_HOST_SETTINGS = ("labels", "cluster_port", "memory_bytes")
-"""The further settings of a node that shares its host. The installer adds the last."""
 
 
 def nodes_per_host(directory: Path) -> int:

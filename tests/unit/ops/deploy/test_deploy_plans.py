@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from comity.ops.deploy import node_settings, probe, programs, rebuild, services
+from comity.ops.deploy import node_settings, own_settings, probe, programs, rebuild, services
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
@@ -28,7 +28,13 @@ from comity.ops.deploy.uninstall import plan_uninstall
 from comity.ops.errors import CommandError
 from comity.ops.hosts import backup
 from comity.ops.hosts.layout import NODE_SERVICE, Instance, Service
-from comity.ops.hosts.nodes import GENERATED_SETTINGS, current_hosts, instance_of, write_initial_folders
+from comity.ops.hosts.nodes import (
+    GENERATED_SETTINGS,
+    current_hosts,
+    generated_settings,
+    instance_of,
+    write_initial_folders,
+)
 from comity.ops.keyspace_status import KeyspaceStatus
 from comity.ops.member_checks import machine_risk, machines_in
 from comity.ops.node_status import NodeStatus
@@ -455,7 +461,7 @@ def test_members_are_edited_and_nothing_else(world: World, members: str) -> None
     text = f'node = 2\n# members = "x"\nmembers = {members} # why\nlabels = "zone=a"\n'
     edited = node_settings.with_members(text, nodes[0], nodes)
     assert edited == text.replace(members, '"2=h2:6479/h2:6379,1003=h3:6479/h3:6379"')
-    assert node_settings.additions(text, nodes[0]) == ["labels"]
+    assert list(own_settings.record(world.pki, text, {})) == ["labels"]
     assert node_settings.with_members("node = [", nodes[0], nodes) is None
     assert tuple(tomllib.loads((world.path / "node-1/comity.toml").read_text())) == GENERATED_SETTINGS
 
@@ -509,8 +515,11 @@ def test_nodes_of_a_host_share_only_their_label(world: World) -> None:
 
     nodes, text = Deployment(world.path, print, 1).nodes(), (world.path / "node-4/comity.toml").read_text()
     assert node_settings.with_members(text, nodes[3], nodes) == text
-    assert not node_settings.additions(text, nodes[3])
-    assert node_settings.additions(text.replace("machine=", "zone=a,machine="), nodes[3]) == ["labels"]
+    generated = generated_settings(nodes[3].address, nodes[3].instance)
+    assert not own_settings.record(world.pki, text, generated)
+    assert list(own_settings.record(world.pki, text.replace("machine=", "zone=a,machine="), generated)) == [
+        "labels"
+    ]
 
 
 @pytest.mark.slow
