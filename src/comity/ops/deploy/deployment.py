@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.ops.deploy import adoption, node_folders, own_settings
+from comity.ops.deploy import adoption, backup_environment, node_folders, own_settings
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.description import (
     DESCRIPTION_FILE,
@@ -151,6 +151,8 @@ class NewHost:
         """Parse [USER@]HOST[,NAME...]. `user` is the default, in place of that of `ssh`."""
         login, at, listed = text.rpartition("@")
         names = tuple(name.strip("[]") for name in listed.split(","))
+        host = Host(f"{login or user}@{names[0]}" if at or user else names[0])
+        names = (str(host), *names[1:])
         try:
             for name in names:
                 certificates.check_host(name)
@@ -158,7 +160,7 @@ class NewHost:
                 raise ValueError("it names no single host")
         except ValueError as error:
             refuse(f"{text!r} must be [USER@]HOST, such as root@10.0.0.1: {error}", 2)
-        return cls(Host(f"{login or user}@{names[0]}" if at or user else names[0]), names)
+        return cls(host, names)
 
     @property
     def address(self) -> str:
@@ -271,8 +273,12 @@ class Deployment:
         """How to reach the hosts."""
         found = self._stored_logins()
         if user := self.ssh_user:
-            former = [f"{user}@{Host(each)}" for each in found.former_backups]
-            found = Logins({}, found.backup and f"{user}@{Host(found.backup)}", user, former)
+
+            def changed(login: str) -> str:
+                return login and Host(login).with_user(user).destination
+
+            nodes = {address: changed(login) for address, login in found.nodes.items()}
+            found = Logins(nodes, changed(found.backup), user, [*map(changed, found.former_backups)])
         if found.backup:  # This task may move the backup.
             found.former_backups.append(found.backup)
         found.backup = self.chosen_backup_host or found.backup
@@ -492,6 +498,7 @@ class Deployment:
     def _deliver_backup(self, host: Host, options: bytes | None, *, start: bool) -> None:
         copy, present = self.path / backup.FOLDER / OPTIONS_COPY, host.read(BACKUP_OPTIONS_FILE).encode()
         options = options or present or (copy.read_bytes() if copy.exists() else b"")
+        options = backup_environment.without_ignored(options.decode(errors="replace"), "").encode()
         if options != present:
             host.run('if systemctl is-active --quiet "$1"; then systemctl stop "$1"; fi', BACKUP_SERVICE.name)
             host.write(BACKUP_OPTIONS_FILE, options)

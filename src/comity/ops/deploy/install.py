@@ -11,6 +11,7 @@ from comity.node.runtime.config import check_cluster_name
 from comity.ops.backup_control import backup_progress
 from comity.ops.deploy import (
     admin_profile,
+    backup_environment,
     backup_service,
     checks,
     expectations,
@@ -31,6 +32,7 @@ from comity.ops.deploy.deployment import (
 )
 from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, refuse
+from comity.ops.deploy.target_check import check_target
 from comity.ops.hosts import backup
 from comity.ops.hosts.creation import create_directory, tolerance_warning
 from comity.ops.hosts.nodes import have_own_places, initial_nodes
@@ -74,9 +76,10 @@ def plan_install(
         checks.check_space(node, facts[node])
     lacking = {node.host: facts[node] for node in nodes if node in blank or not facts[node].version}
     backup_host: Host | None = None
-    options = backup_options.read_bytes() if backup_options else None
+    options = backup_environment.read(backup_options, deployment.report).encode() if backup_options else None
+    is_new, changes_backup = len(blank) == len(nodes), target or options or deployment.chosen_backup_host
     if target := target or deployment.backup_target():
-        backup_host = _choose_backup_host(plan, deployment, nodes, target, is_new=len(blank) == len(nodes))
+        backup_host = _choose_backup_host(plan, deployment, nodes, target, is_new=is_new)
     elif options is not None or deployment.chosen_backup_host:
         refuse("--backup-env and --backup-host need --backup URL", 2)
     is_apart = all(str(each.host) != str(backup_host) for each in nodes)
@@ -86,9 +89,7 @@ def plan_install(
         f"record the hosts in {deployment.path}"
         if exists
         else f"create the keys and certificates in {deployment.path}",
-        partial(
-            _prepare, deployment, cluster, {} if exists else numbered, target, is_new=len(blank) == len(nodes)
-        ),
+        partial(_prepare, deployment, cluster, {} if exists else numbered, target, is_new=is_new),
     )
     versions = {found.version for node, found in facts.items() if node.host not in lacking}
     if package and not lacking:
@@ -97,13 +98,15 @@ def plan_install(
             complete[backup_host] = deployment.facts(backup_host)
         _check_installed(package, complete)
     services.provide_programs(plan, deployment, lacking, package, versions)
+    if backup_host and changes_backup:  # A bucket's outage must not keep nodes from being started.
+        check_target(plan, deployment, backup_host, target, (options or b"").decode(), is_new=is_new)
     if stopped:
         checks.check_network(deployment, nodes)
     for node in nodes:
         if node in stopped or not facts[node].node.installed_id:
             plan.add(f"install and start {node}", partial(_start, deployment, node, node in blank))
     if deployment.per_host > 1:
-        is_unfinished = len(blank) == len(nodes) or (deployment.path / UNFINISHED_FILE).exists()
+        is_unfinished = is_new or (deployment.path / UNFINISHED_FILE).exists()
         shared_hosts.plan_use(plan, deployment, nodes, is_new=is_unfinished)
     plan.add("write and read through each node", partial(_verify, deployment))
     fallback = ", with a further password if no saved one works" if exists else ""

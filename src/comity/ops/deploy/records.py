@@ -203,6 +203,6 @@ def _accept(deployment: Deployment, copy: Description) -> None:
     deployment.description = merged = merge(copy, deployment.description)
     deployment.pki.issued = list(merge_certificates(merged.certificates, deployment.pki.issued))
     for member in merged.members:
-        if member.login and not deployment.ssh_user:
-            deployment.logins.nodes.setdefault(member.address, member.login)
+        if member.login:
+            deployment.logins.nodes.setdefault(member.address, deployment.host_of(member.login).destination)
     deployment.follow_backup()

@@ -13,7 +13,7 @@ from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, Report, refuse
 from comity.ops.deploy.programs import Release
 from comity.ops.hosts import backup
-from comity.ops.hosts.layout import BACKUP_SERVICE, Service
+from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, Service
 from comity.server.certificates import NODE
 
 # The secrets go last, because they mark the host as ours until all else is done. A mount point cannot be
@@ -41,9 +41,8 @@ sync -f /etc /var/lib"""
 def remove_service(host: Host, service: Service, report: Report) -> None:
     """Stop a service for good, and move its data, settings and keys aside."""
     suffix = time.strftime(".removed-%Y%m%dT%H%M%SZ", time.gmtime())
-    moved = host.run(
-        _REMOVE, service.name, service.unit, service.data, service.settings, service.secrets, suffix
-    )
+    settings = BACKUP_OPTIONS_FILE if service == BACKUP_SERVICE else service.settings
+    moved = host.run(_REMOVE, service.name, service.unit, service.data, settings, service.secrets, suffix)
     report(f"  kept on {host}: {', '.join(moved.split())}")
 
 

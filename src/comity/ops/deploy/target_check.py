@@ -54,11 +54,15 @@ def check_target(
 
 
 def _present_options(deployment: Deployment, host: Host) -> str:
-    source, copy = f"{BACKUP_OPTIONS_FILE} on {host}", deployment.path / backup.FOLDER / OPTIONS_COPY
-    if text := host.read(BACKUP_OPTIONS_FILE):
-        deployment.report(f"the backup uses the variables in {source}; to replace them, pass --backup-env")
-    elif copy.exists():
-        source, text = str(copy), copy.read_text(errors="replace")
+    """Return the variables of the host, or else those that it will inherit."""
+    copy = deployment.path / backup.FOLDER / OPTIONS_COPY
+    for each in (host, *filter(deployment.can_reach, deployment.former_backup_hosts())):
+        if text := each.read(BACKUP_OPTIONS_FILE):
+            source = f"{BACKUP_OPTIONS_FILE} on {each}"
+            deployment.report(f"the backup uses {source}; to replace that file, pass --backup-env")
+            break
+    else:
+        source, text = str(copy), copy.read_text(errors="replace") if copy.exists() else ""
     return backup_environment.without_ignored(text, source, deployment.report)
 
 

@@ -71,4 +71,5 @@ def _remove_backup(deployment: Deployment, host: Host, *, is_running: bool) -> N
             deployment.cluster.wait_for_recovery_point(timeout_s=RECOVERY_POINT_TIMEOUT_S)
         except CommandError as error:  # A broken cluster must be removable, and its data is kept.
             deployment.report(f"  the backup may lack the last writes: {error}")
+    deployment.fetch_backup_options(host)  # A restore needs them.
     services.remove_service(host, BACKUP_SERVICE, deployment.report)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 import tomllib
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from comity.ops.deploy import node_settings, own_settings, probe, programs, rebuild, services
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.deployment import Deployment, NewHost
-from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts
+from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts, TargetFacts
 from comity.ops.deploy.install import UNFINISHED_FILE, plan_install
 from comity.ops.deploy.membership import allowed_nodes_after, join, next_change, plan_add, plan_replace
 from comity.ops.deploy.plan import Plan
@@ -151,6 +152,8 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, per_host: int) -> Wor
     monkeypatch.setattr(
         Host, "facts", lambda host, _="", service=NODE_SERVICE, *__: made.facts(host, service)
     )
+    monkeypatch.setattr(Host, "read", lambda *_: "")
+    monkeypatch.setattr(Host, "try_target", lambda *_: TargetFacts())
     monkeypatch.setattr(Host, "listening", lambda *_: nullcontext())
     monkeypatch.setattr(Host, "connect_errors", lambda _, targets: errors(targets))
     monkeypatch.setattr(Host, "_execute", lambda *_: pytest.fail("a script ran"))
@@ -160,6 +163,13 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, per_host: int) -> Wor
         Cluster, "statuses", lambda _: [NodeStatus(n, "", None) for n in made.members["voters"]]
     )
     return made
+
+
+def test_install_tries_the_target_with_its_variables_while_planning(world: World, monkeypatch) -> None:
+    (file := world.path.parent / "bucket.env").write_text("export AWS_REGION=moon\n")
+    monkeypatch.setattr(Host, "try_target", lambda _, url, __, given: TargetFacts(error=f"{url} {given}"))
+    options = {"path": world.path.parent / "new", "target": "s3://kv", "backup_options": file}
+    assert "s3://kv {'AWS_REGION': 'moon'}" in world.refusal(plan_install, [FOURTH], **options)
 
 
 def unfit_hosts() -> Iterator[tuple[HostFacts | None, str]]:
@@ -480,7 +490,9 @@ def test_text_stays_text_and_secrets_stay_out_of_the_arguments(world: World, mon
     monkeypatch.setattr(Host, "_execute", lambda _, *call: calls.append(call))
     Host("h").run("true", text, secrets={"URL": "hidden"})
     ((command, stdin),) = calls
-    assert (shlex.split(command[-1])[-1], stdin) == (text, b"hidden\n")
+    script = re.sub(r"\\0(\d{3})", lambda found: chr(int(found[1], 8)), shlex.split(command[-1])[-1])
+    assert text in shlex.split(script.encode("latin-1").decode())
+    assert stdin == b"hidden\n"
     assert "hidden" not in json.dumps(command)
     backup.write_backup_folder(world.pki, text)
     assert backup.target_of(world.path) == text

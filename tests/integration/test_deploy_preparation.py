@@ -1,0 +1,167 @@
+"""The check of a backup's target, and the versions that pip installs. The host is a folder."""
+
+import os
+import re
+import subprocess
+import sys
+import tomllib
+import zipfile
+from importlib.metadata import requires
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from tests.releases.old_sources import ROOT
+from tests.support.faulty_bucket import error_reply, faulty_bucket
+from tests.support.host_image import write
+
+from comity.ops.deploy import probe, programs, services
+from comity.ops.deploy.deployment import Deployment
+from comity.ops.deploy.host import Host, TargetFacts
+from comity.ops.deploy.plan import Plan
+from comity.ops.deploy.target_check import check_target
+from comity.ops.errors import CommandError
+from comity.ops.hosts.layout import BACKUP_SERVICE
+
+pytestmark = pytest.mark.no_processes
+HOST = Host("root@127.0.0.1")
+
+
+@pytest.fixture
+def bucket(monkeypatch):
+    with faulty_bucket(monkeypatch) as served:
+        yield served
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, bucket):
+    """Return a function that plans for a host whose only program is `tmp_path`/comity."""
+    names = ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "REGION", "ENDPOINT_URL", "METADATA_ENDPOINT")
+    options = "".join(f"AWS_{name}={os.environ[f'AWS_{name}']}\n" for name in names)
+    write(tmp_path / "comity", f"#!{sys.executable}\n", 0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(
+        Host, "try_target", lambda _, *given: TargetFacts(**probe.try_target(*given, "unused", "/secrets"))
+    )
+
+    def run(url="s3://bucket", more="", *, is_new=True):
+        check_target(
+            plan := Plan(""), Deployment(tmp_path, print, 1), HOST, url, options + more, is_new=is_new
+        )
+        return plan
+
+    return run
+
+
+def test_bucket_must_take_writes_and_its_error_shows_no_secret(check, bucket):
+    assert check() == Plan("")
+    assert not bucket.objects
+    denial = error_reply(403, "AccessDenied", "not with dummy-secret")
+    bucket.fault = lambda method, _: denial if method == "PUT" else ""
+    with pytest.raises(CommandError, match=r"AccessDenied: not with \*\*\*:"):
+        check()
+    assert "has not been tried" in check(more="SSL_CERT_FILE=/secrets/ca.crt").warnings[0]
+
+
+def test_host_without_comity_tries_the_bucket_once_it_has_it(check, bucket, tmp_path):
+    (tmp_path / "comity").chmod(0o644)
+    bucket.fault = lambda *_: error_reply(404, "NoSuchBucket")
+    with pytest.raises(CommandError, match=r"on this machine: .*NoSuchBucket"):
+        check()
+    bucket.fault = lambda *_: error_reply(403, "AccessDenied")  # A policy may admit only the hosts.
+    (step,) = check().steps
+    (tmp_path / "comity").chmod(0o755)
+    with pytest.raises(CommandError, match=r"on 127.0.0.1: .*AccessDenied"):
+        step.action()
+
+
+def test_directory_must_be_usable_and_free(check, tmp_path):
+    assert check(f"file://{tmp_path}/new/backup") == Plan("")
+    assert not (tmp_path / "new").exists()
+    with pytest.raises(CommandError, match="is not a directory"):
+        check(f"file://{tmp_path}/comity/backup")
+    write(tmp_path / "used/label", "")
+    assert check(f"file://{tmp_path}/used", is_new=False) == Plan("")
+    with pytest.raises(CommandError, match="another cluster"):
+        check(f"file://{tmp_path}/used")
+
+
+@pytest.fixture
+def folder_as_host(tmp_path, monkeypatch):
+    """Run scripts with their absolute arguments below `tmp_path`, and with this environment's pip."""
+    python = f"""#!/bin/sh
+root=${{0%/bin/python}}
+case "$2 $3" in
+    venv*) mkdir "$3/bin"; cp "$0" "$3/bin/python" ;;
+    "pip install") exec {sys.executable} "$@" --no-index --target "$root/lib" ;;
+    *) exec {sys.executable} "$@" --path "$root/lib" ;;
+esac"""
+    write(tmp_path / "python", python, 0o755)
+
+    def run(_, script, *arguments, stdin=b""):
+        script = script.replace("    find_python\n", f"python={tmp_path}/python\n")
+        moved = [re.sub("^/", f"{tmp_path}/", each) for each in arguments]
+        command = ["sh", "-ec", f"sync() {{ :; }}; systemctl() {{ :; }}; {script}", "sh", *moved]
+        return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, check=True).stdout.decode()
+
+    monkeypatch.setattr(Host, "run", run)
+
+
+@pytest.mark.usefixtures("folder_as_host")
+def test_removed_backup_leaves_no_variables_for_the_next_cluster(tmp_path):
+    write(tmp_path / "etc/comity-backup.env", "A=1")
+    services.remove_service(HOST, BACKUP_SERVICE, print)
+    (kept,) = (tmp_path / "etc").iterdir()
+    assert kept.name.startswith("comity-backup.env.removed-")
+
+
+def write_wheel(folder: Path, name: str, version: int, metadata: str = "", constraints: str = "") -> None:
+    info = f"{name}-{version}.dist-info"
+    with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(
+            f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{metadata}"
+        )
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{info}/RECORD", "")
+        if constraints:
+            wheel.writestr(programs.CONSTRAINTS, constraints)
+
+
+@pytest.mark.usefixtures("folder_as_host")
+@pytest.mark.parametrize(("offered", "installed", "untested"), [((1, 2), 1, []), ((2,), 2, ["a-part 2"])])
+def test_host_gets_the_tested_version_if_pip_finds_it(tmp_path, offered, installed, untested):
+    write_wheel(
+        tmp_path, "comity", 1, "Provides-Extra: backup\nRequires-Dist: a_part\n", "a-part==1\nother==1\n"
+    )
+    for version in offered:
+        write_wheel(tmp_path, "a_part", version)
+    release = programs.Release.at(tmp_path)
+    assert programs._install_wheels(HOST, release, ()) == untested
+    assert Path(f"{tmp_path}{release.folder}/lib/a_part-{installed}.dist-info").exists()
+
+
+def test_wheel_pins_all_that_a_host_needs_and_a_wheelhouse_suits_every_patch_release():
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    project, shipped = (
+        settings["project"],
+        settings["tool"]["hatch"]["build"]["targets"]["wheel"]["force-include"],
+    )
+    (lock,) = [(ROOT / name).read_text() for name, path in shipped.items() if path == programs.CONSTRAINTS]
+    assert set((ROOT / "requirements.lock").read_text().splitlines()) <= set(lock.splitlines())
+
+    def needed(patch: int, *extras: str) -> set[str]:
+        python = {"python_full_version": f"3.{sys.version_info.minor}.{patch}"}
+        own = [line for extra in extras for line in project["optional-dependencies"][extra]]
+        found, pending = set(), [(line, "") for line in project["dependencies"] + own]
+        for line, extra in pending:
+            if not (each := Requirement(line)).marker or each.marker.evaluate(python | {"extra": extra}):
+                found.add(canonicalize_name(each.name))
+                pending += [
+                    (more, name) for more in requires(each.name) or () for name in each.extras or [""]
+                ]
+        return found
+
+    pinned = {canonicalize_name(Requirement(line).name) for line in lock.splitlines()}
+    assert needed(0, "backup", "etcd", "postgresql") <= pinned
+    assert needed(0, "backup") <= needed(99, "wheelhouse")
