@@ -179,6 +179,7 @@ class Deployment:
         self.ssh_user, self.chosen_backup_host = ssh_user, backup_host
         self.former_members: list[Member] = []
         """Members of related clusters, whose settings a restore can use."""
+        self._has_seen_leader = False
         self._lock: int | None = None
         self._facts: dict[tuple[Host, tuple[str, Instance] | None], HostFacts] = {}
         self._unreachable: dict[Host, HostUnreachableError] = {}
@@ -223,9 +224,14 @@ class Deployment:
         """What the cluster should be. `records` keeps it up to date."""
         return adoption.load(self.pki, self.per_host, self._stored_logins().backup)
 
+    @property
+    def has_formed(self) -> bool:
+        """Whether the installation has got as far as a leader."""
+        return self._has_seen_leader or not (self.path / adoption.UNFINISHED_FILE).exists()
+
     def save(self) -> None:
-        """Store the description and the logins. A cluster that has yet to work has no description."""
-        if not (self.path / adoption.UNFINISHED_FILE).exists():
+        """Store the description and the logins. A cluster that has yet to form has no description."""
+        if self.has_formed:
             # `comity certs` takes no lock, and may have run during the task.
             issued = merge_certificates(self.pki.issued, PkiDirectory(self.path).issued)
             self.description, self.pki.issued = self.description.changed(certificates=issued), list(issued)
@@ -336,6 +342,7 @@ class Deployment:
         leader, described = leader_among(self.cluster.statuses(), DEFAULT), self.description
         if leader is None:
             return False
+        self._has_seen_leader = True
         if not described.is_restoring:
             named = all_hosts(self.pki)
             seen = (self.node_at(each, named[each]) for each in sorted(leader.addresses) if named.get(each))
@@ -380,6 +387,11 @@ class Deployment:
                 self._unreachable[key[0]] = error
                 raise
         return self._facts[key]
+
+    @property
+    def unreachable(self) -> set[Host]:
+        """The hosts at which `facts` could not log in."""
+        return set(self._unreachable)
 
     def forget_facts(self) -> None:
         """Let `facts` ask the reachable hosts again."""

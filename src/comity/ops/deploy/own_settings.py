@@ -20,6 +20,8 @@ from comity.server.pki_dir import PkiDirectory
 _MANAGED = ("node", "cluster", "members", "data", "secrets", "joining", "join_token", "invitation")
 """A task decides these for a new node."""
 _OF_ONE_HOST = ("redis", "peer", "admin", "labels")
+_PATHS = ("audit", "export_dir", "charters", "protocol", "cluster_key_file", "key_file")
+"""A new host lacks these files, and its node would not start."""
 _HARMLESS = (*_OF_ONE_HOST, "bounds", "raft", "log_level", "log_format", "engine", "tls", "key_browser")
 """Any other text may hold a secret, such as a password in a URL or a token in a command."""
 _ENCRYPTED = "encrypted:"
@@ -64,7 +66,7 @@ def inherited(records: Sequence[Mapping[str, Any]], *, shares_host: bool) -> dic
     return {
         name: value
         for name, value in (records[0] if records else {}).items()
-        if name not in own and all(each.get(name) == value for each in records)
+        if name not in (*own, *_PATHS) and all(each.get(name) == value for each in records)
     }
 
 

@@ -74,7 +74,7 @@ def learn(deployment: Deployment, copy: Description) -> None:
         return
     found = (observation.installed(deployment, each) for each in deployment.nodes())
     if copy.cluster_id != own.cluster_id and any(each and each.data_id for each in found):
-        # That cluster has revoked these nodes, which must go on if the restore fails.
+        # That cluster has revoked these nodes, which must keep running if the restore fails.
         others = (at._replace(revoked=at.revoked and at.kind != NODE) for at in copy.certificates)
         deployment.pki.issued = list(merge_certificates(others, deployment.pki.issued))
         return
@@ -131,10 +131,10 @@ def run(deployment: Deployment, task: str, plan: Plan, agrees: Callable[[], bool
 
 
 def _record_result(deployment: Deployment, before: Sequence[Node]) -> None:
-    if (deployment.path / UNFINISHED_FILE).exists():
-        return
     deployment.forget_facts()
     has_leader = deployment.observe_members()
+    if not deployment.has_formed:
+        return
     observation.observe_settings(deployment)
     observation.observe_backup(deployment)
     deployment.save()
@@ -149,6 +149,10 @@ def _record_result(deployment: Deployment, before: Sequence[Node]) -> None:
                     node.host.write(f"{node.service.secrets}/{DESCRIPTION_FILE}", copy)
                 if has_leader and node in members:
                     expectations.record(node.host, node.service, has_backup=bool(deployment.backup_target()))
+    if missed := sorted(map(str, deployment.unreachable & {each.host for each in members})):
+        deployment.report(
+            f"warning: the description has not reached {', '.join(missed)}; the next task retries"
+        )
     services = [] if deployment.description.is_restoring else list(observation.backup_services(deployment))
     with _warning(deployment, "the backup keeps an older description until the next task"):
         for host, _ in services:
