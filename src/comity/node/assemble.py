@@ -683,10 +683,7 @@ class Components:
             messages.KIND_CLIENT_QUERY_RESULT: decoding_handler(
                 messages.ClientQueryResult, queries.on_result
             ),
-            messages.KIND_WRITES_QUERY: decoding_handler(
-                messages.WritesQuery, self.recorder.repeats.on_query
-            ),
-            messages.KIND_LAST_WRITES: decoding_handler(messages.LastWrites, self.recorder.repeats.on_answer),
+            **self.recorder.repeats.peer_handlers(),
             **self.sentinel.peer_handlers(),
             messages.KIND_BARRIER: decoding_handler(messages.BarrierNotice, self.backup.barrier.on_notice),
             messages.KIND_EXPORT_REQUEST: decoding_handler(messages.ExportRequest, self.exports.on_request),

@@ -23,6 +23,7 @@ from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
 from comity.keyspaces.destructive_events import log_of, marker_of
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import read_from_groups
+from comity.node.groups.peer_input import PeerHandler, decoding_handler
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
@@ -115,6 +116,13 @@ class RepeatedFlushes:
         digest = digest_of([self.context.incarnation, query.groups, [each.last_write for each in replicas]])
         is_writing = any(each.is_writing() for each in replicas)
         return messages.LastWrites(query.incarnation, query.number, b"" if is_writing else digest)
+
+    def peer_handlers(self) -> dict[int, PeerHandler]:
+        """Return the handler of each kind of message."""
+        return {
+            messages.KIND_WRITES_QUERY: decoding_handler(messages.WritesQuery, self.on_query),
+            messages.KIND_LAST_WRITES: decoding_handler(messages.LastWrites, self.on_answer),
+        }
 
     def on_query(self, peer: int, number: int, query: messages.WritesQuery) -> None:
         """Answer a peer."""

@@ -8,6 +8,7 @@ import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.formats.versions import SUPPORTED, Formats
+from comity.keyspaces.destructive_events import log_of
 from comity.protocols.engine.contract import Abilities
 
 pytestmark = pytest.mark.slow
@@ -40,6 +41,14 @@ def cluster() -> BackendCluster:
         cluster.migrate(f"ALTER {step}")
     cluster.pipe(("FUNCTION", "LOAD", LIBRARY))
     return cluster
+
+
+def test_flushes_are_one_event_unless_the_backend_was_written_in_between(cluster: BackendCluster) -> None:
+    for write in in_every_form("SET a 1"):
+        assert b"\n-" not in cluster.pipe("SELECT 1", "FLUSHDB", *write, "FLUSHDB", "FLUSHDB")
+        cluster.run(60)
+        log = log_of(cluster.hosts[1].metadata_group.catalogue)
+        assert log.events[-1].number == log.last_number - 1, write
 
 
 @pytest.mark.parametrize("node", [1, 2])
