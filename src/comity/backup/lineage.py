@@ -28,7 +28,7 @@ MAX_RESTORE_MS = 86_400_000
 """How long after the time in its name a folder is taken to have begun, if its first points have expired."""
 
 
-class Link(msgspec.Struct, frozen=True):
+class Link(msgspec.Struct, frozen=True, array_like=True):
     """Says that the backup at `url` replaces the one that holds this object, as that was at `until_ms`."""
 
     url: str

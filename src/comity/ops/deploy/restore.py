@@ -48,6 +48,7 @@ from comity.ops.deploy.deployment import (
     failure_among,
 )
 from comity.ops.deploy.host import Host
+from comity.ops.deploy.node_folders import NEXT_KEY_FILE
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.programs import Release
 from comity.ops.deploy.restore_choice import Backups, NoProgramError, time_and_age
@@ -181,6 +182,10 @@ class _Restore:
         program = release.program if release else self.deployment.facts(first).program
 
         def build() -> None:
+            # The key of a failed attempt may be retired by now. Data that is staged elsewhere still needs it.
+            last = read_record(self.deployment.path)
+            if last is None or last.stage != BUILT or _has_leader(self.deployment):
+                (self.deployment.path / NEXT_KEY_FILE).unlink(missing_ok=True)
             self.record.restored = restored = build_node(self.deployment, source, first, program, options)
             if source.options:  # For the backup's next host.
                 replace_file(self.deployment.path / backup.FOLDER / OPTIONS_COPY, source.options.encode())
