@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 CONNECT_TIMEOUT_S = 5.0
-NO_PROGRAM = "comity is not installed there with pip"
+NO_PROGRAM = "no comity with the backup extra was found there"
 # Runs in other releases too. Under a retention rule, a backup works without the right to delete.
 TRY_BUCKET = """
 import contextlib, json, sys
@@ -83,7 +83,7 @@ def try_target(
         obstacle = f"a drop-in file changes the environment of {service}"
     elif any(each.startswith(f"{secrets}/") and not os.path.exists(each) for each in variables.values()):
         obstacle = f"a variable names a file that is not yet in {secrets}"
-    elif not python:
+    elif not python or not _succeeds(*python[1].split(), "-I", "-c", "import obstore"):
         obstacle = NO_PROGRAM
     else:
         inherited = dict(re.findall(r"(?m)^(\w+)=(?:\$')?(.*?)'?$", _output("systemctl", "show-environment")))

@@ -46,11 +46,11 @@ def check_target(
 
     if (found := host.try_target(url, directory, variables)).is_tried:
         judge(found, host)
-        return
-    plan.warnings.append(f"{url} has not been tried on {host}, because {found.error}")
-    if found.error == probe.NO_PROGRAM:
+    elif found.error == probe.NO_PROGRAM:
         judge(_try_from_here(url, variables), "this machine")
         plan.add(f"try {url} on {host}", try_on_host)
+    else:
+        plan.warnings.append(f"{url} has not been tried on {host}, because {found.error}")
 
 
 def _present_options(deployment: Deployment, host: Host) -> str:
