@@ -156,7 +156,7 @@ def _check_options(options: Mapping[str, Any]) -> None:
         raise UrlError("ssl_check_hostname needs a verified certificate; remove ssl_cert_reqs=none")
     if "ssl_certfile" in options:
         try:
-            ssl.create_default_context().load_cert_chain(
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(
                 options["ssl_certfile"], options.get("ssl_keyfile"), password=""
             )
         except OSError:
