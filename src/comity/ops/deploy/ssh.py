@@ -31,7 +31,7 @@ rm -r "$0\""""
 def options_for(destination: str) -> list[str]:
     """Return the options for a call. None has a space."""
     options, settings = [*OPTIONS], _settings_of(destination)
-    if not (sys.stdin and sys.stdin.isatty()):  # Nobody could answer a question about a new host key.
+    if not (sys.stdin and sys.stdin.isatty()):  # A question about a new host key needs a terminal.
         options.append("-oBatchMode=yes")
     # The user may have opened a connection beforehand, because the login needs a second factor.
     if not os.path.exists(settings.get("controlpath", "")):
