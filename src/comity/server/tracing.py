@@ -63,7 +63,7 @@ class Exporter:
         self._give_up_s = self._paused_until_s = 0.0
         """The loop's time from which a failure drops the batch, and before which nothing is sent."""
         self._backoff_s = FIRST_BACKOFF_S
-        self._last_failure: tuple[bool, bool] | None = None
+        self._last_failure: tuple[bool, bool, bool] | None = None
         """The kind of the last export's failure. Only the first of a series of one kind is logged."""
         self._scheduled = False
         """Whether the next export is scheduled. Without a collector, no timer runs."""
@@ -136,12 +136,13 @@ class Exporter:
             backoff_s = random.uniform(0.5, 1.0) * self._backoff_s
             self._paused_until_s = now_s + max(backoff_s, outcome.retry_after_s)
         self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S) if outcome.is_retryable else FIRST_BACKOFF_S
-        failure = (outcome.is_retryable, outcome.rejected_spans is None) if outcome.error else None
-        if failure is None:
-            self._context.events.failing_tasks.end(TRACE_EXPORT)
-        elif failure != self._last_failure:
+        works = not outcome.error or (outcome.rejected_spans is not None and outcome.rejected_spans < count)
+        failure = (outcome.is_retryable, outcome.rejected_spans is None, works) if outcome.error else None
+        if failure not in (None, self._last_failure):
             self.driver.log_event("traces failed to be sent", to=collector.host, error=outcome.error)
         self._last_failure = failure
+        if works:
+            self._context.events.failing_tasks.end(TRACE_EXPORT)
 
 
 def encode(spans: Sequence[Span], resource: Mapping[str, str]) -> dict[str, Any]:

@@ -100,6 +100,16 @@ def test_failing_export_is_reported_until_it_works_or_is_turned_off(server, monk
     assert not node.events.failing_tasks.report(60 * SECOND_NS)
 
 
+@pytest.mark.parametrize("rejected", [[0], [1], [2], [0, 2], [2, 1]])
+def test_export_is_failing_only_if_the_collector_takes_no_span(server, monkeypatch, rejected):
+    outcomes = iter(Outcome("attribute too long", rejected_spans=count) for count in rejected)
+    monkeypatch.setattr(Collector, "export", lambda *_: next(outcomes))
+    node = Node(monkeypatch, server.url)
+    for _ in rejected:
+        node.run(spans=2)
+    assert bool(node.events.failing_tasks.report(60 * SECOND_NS)) == (rejected[-1] == 2)
+
+
 def test_spans_wait_for_a_slow_collector(server, monkeypatch):
     node = Node(monkeypatch, server.url)
     for node.worker.pending_tasks, sent, unsent in [(0, 1, 0), (1, 1, 1), (0, 2, 0)]:
