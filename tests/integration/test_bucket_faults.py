@@ -112,6 +112,13 @@ def test_client_options_of_the_environment_apply(server, monkeypatch):
         assert (server.objects, endpoint.objects) == ({"prefix/a": b"1"}, {})
 
 
+@pytest.mark.parametrize("value", ["5", "2.5", "0", "5s"])
+def test_connect_timeout_of_another_program_does_not_stop_the_backup(server, monkeypatch, value):
+    monkeypatch.setenv("AWS_CONNECT_TIMEOUT", value)
+    Bucket(URL).put("a", b"1")
+    assert server.objects == {"prefix/a": b"1"}
+
+
 def test_host_without_ca_certificates_is_told_to_install_them(server, monkeypatch, tmp_path):
     monkeypatch.setenv("SSL_CERT_FILE", "/dev/null")
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))

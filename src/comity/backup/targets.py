@@ -294,6 +294,8 @@ def _client_options(url: str) -> dict[str, str]:
     """Return the HTTP options that the environment sets. An endpoint with http:// implies `allow_http`."""
     prefix = VARIABLE_PREFIXES.get(urlsplit(url).scheme)
     found = {name: value for name in CLIENT_OPTIONS if (value := os.environ.get(f"{prefix}_{name.upper()}"))}
+    if found.get("connect_timeout", "")[-1:].isdigit():
+        del found["connect_timeout"]  # obstore requires a unit, so this is meant for another program.
     if (os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")).startswith("http://"):
         found["allow_http"] = "true"
     return found
