@@ -465,7 +465,7 @@ class Components:
             unavailable,
             hooks.send_alert,
             local.is_open,
-            (self.history.tick, FullShardNotices(context, self.router, peers).tick),
+            (self.history.tick, FullShardNotices(context, self.router, peers, self.disk).tick),
         )
 
     def _build_sentinel(self, locator: NodeLocator) -> PortRoles:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from comity.observe.refusals import POLICIES, REFUSAL_REMEDIES
+from comity.observe.refusals import REFUSAL_REMEDIES
 
 MAX_LISTED_KEYSPACES = 10
 
@@ -21,19 +21,21 @@ class Availability(msgspec.Struct, frozen=True):
     reason: str = ""
     """Why it cannot read, or else why it cannot write."""
     is_intended: bool = False
-    """Whether only a write block, the role of standby or a brief pause is in the way."""
+    """Whether only one of the `POLICIES` is in the way. Earlier releases wait for any other cause to end."""
     cause: str = ""
     """The `Refusal` that `reason` describes. An earlier release reports none."""
+    needs_attention: bool = False
+    """Whether that policy is a fault all the same, as `maxmemory` is."""
 
     @property
     def is_operational(self) -> bool:
         """Whether at most a policy, such as `maxmemory`, is in the way. Maintenance need not wait for it."""
-        return not self.is_faulty or self.cause in POLICIES
+        return (self.reads and self.writes) or self.is_intended
 
     @property
     def is_faulty(self) -> bool:
         """Whether an operator must act."""
-        return not ((self.reads and self.writes) or self.is_intended)
+        return self.needs_attention or not self.is_operational
 
 
 def describe_faults(keyspaces: Mapping[str, Availability]) -> list[str]:

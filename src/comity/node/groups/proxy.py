@@ -71,6 +71,7 @@ TROUBLE_TTL_NS = 10_000_000_000
 """How long a replica's notice of its backend's trouble counts. It repeats the notice after each check."""
 FULL_TTL_NS = 12_000_000_000
 """How long a `ShardFull` counts. That covers one lost notice."""
+NOT_FULL = messages.ShardFull(is_at_maxmemory=False, is_disk_full=False)
 NODE_REJECTIONS = (STOPPING, DISK_STALLED, REPLICA_DAMAGED, LOADING)
 """The errors with which one replica rejects commands that another may accept."""
 
@@ -107,7 +108,8 @@ class GroupProxy(RemoteGroup):
         self._avoided_until_ns: dict[int, int] = {}
         """For each replica that has lagged or been cut off, when it may be tried again."""
         self._next_check_ns = 0
-        self._full_until_ns = 0
+        self._full: dict[int, tuple[int, messages.ShardFull]] = {}
+        """For each replica that lacks room, the time of its last notice, and that notice."""
         self._troubles: dict[int, tuple[int, messages.BackendTrouble]] = {}
         """For each replica whose external backend fails, the time of its last notice, and that notice."""
 
@@ -136,7 +138,21 @@ class GroupProxy(RemoteGroup):
 
     @property
     def is_full(self) -> bool:
-        return self.context.now_ns < self._full_until_ns
+        return any(each.is_at_maxmemory for each in self._notices_of_write_targets())
+
+    @property
+    def are_disks_full(self) -> bool:
+        """Whether no replica to which a write could go has a disk that accepts it."""
+        return any(each.is_disk_full for each in self._notices_of_write_targets())
+
+    def _notices_of_write_targets(self) -> list[messages.ShardFull]:
+        able = self._candidate_replicas() if self._full else ()
+        targets = [self.preferred_leader] if self.preferred_leader in able else able
+        return [self._fullness_at(node) for node in targets]
+
+    def _fullness_at(self, node: int) -> messages.ShardFull:
+        at_ns, notice = self._full.get(node, (0, NOT_FULL))
+        return notice if self.context.now_ns - at_ns < FULL_TTL_NS else NOT_FULL
 
     def _trouble_at(self, node: int) -> messages.BackendTrouble:
         at_ns, trouble = self._troubles.get(node, (0, messages.NO_BACKEND_TROUBLE))
@@ -400,7 +416,8 @@ class GroupProxy(RemoteGroup):
 
     def _candidate_replicas(self) -> Sequence[int]:
         """Return the replicas that are likely to answer soon: responsive members that have been connected
-        for a while, reach their backend and do not lag. Each criterion is dropped if no replica meets it.
+        for a while, reach their backend, do not lag and have disk space. Each criterion is dropped if no
+        replica meets it.
         """
         peers, now = self.peers, self.context.now_ns
         linked: Sequence[int] = self.replica_nodes
@@ -414,10 +431,12 @@ class GroupProxy(RemoteGroup):
         linked = [
             node for node in linked if now - peers.connected_since_ns.get(node, 0) >= WARM_UP_NS
         ] or linked
-        if not self._avoided_until_ns:
-            return linked
-        late = {node for node, until_ns in self._avoided_until_ns.items() if now < until_ns}
-        return [node for node in linked if node not in late] or linked[:1]
+        if self._avoided_until_ns:
+            late = {node for node, until_ns in self._avoided_until_ns.items() if now < until_ns}
+            linked = [node for node in linked if node not in late] or linked[:1]
+        if self._full:
+            linked = [node for node in linked if not self._fullness_at(node).is_disk_full] or linked
+        return linked
 
     def _choose_replica(self, able: Sequence[int], request: ClientRequest, level: str) -> int:
         """Choose the replica for a batch: the preferred leader, if it is a candidate, for a log's writes and
@@ -447,8 +466,9 @@ class GroupProxy(RemoteGroup):
                 self._on_replica_cut_off(peer)
             return True
         if kind == messages.KIND_SHARD_FULL:
-            is_full = messages.decode(messages.ShardFull, body).is_full
-            self._full_until_ns = self.context.now_ns + FULL_TTL_NS if is_full else 0
+            self._full.pop(peer, None)
+            if (fullness := messages.decode(messages.ShardFull, body)) != NOT_FULL:
+                self._full[peer] = (self.context.now_ns, fullness)
             return True
         if kind == messages.KIND_BACKEND_TROUBLE:
             self._troubles.pop(peer, None)

@@ -414,11 +414,13 @@ class KeyChanges(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShardFull(msgspec.Struct, frozen=True, array_like=True):
-    """Whether `maxmemory` rejects new data. Since cluster format 13, a leader repeats this to the nodes
+    """Whether a replica lacks room for new data. Since cluster format 13, it repeats this to the nodes
     without a replica while it holds, and sends it once when it ends.
     """
 
-    is_full: bool
+    is_at_maxmemory: bool
+    is_disk_full: bool
+    """Also set if the disk rejects writes for another reason."""
 
 
 class BackendTrouble(msgspec.Struct, frozen=True, array_like=True):

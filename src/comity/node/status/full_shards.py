@@ -1,23 +1,27 @@
-"""Tells the nodes without a replica of a shard that it is at `maxmemory`, so that they report that too."""
+"""Tells the nodes without a replica of a shard that this one is at `maxmemory`, or has a full disk."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from comity.formats.versions import WITH_FULL_SHARD_NOTICES
+from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
+from comity.node.storage.health import DiskHealth
 
 
 @dataclass(eq=False)
 class FullShardNotices:
-    """Sends a `ShardFull` for the shards that this node leads."""
+    """Sends a `ShardFull` for this node's replicas."""
 
     context: NodeContext
     router: KeyRouter
     peers: Peers
+    disk: DiskHealth
     _announced: set[int] = field(default_factory=set)
 
     def tick(self) -> None:
@@ -25,12 +29,16 @@ class FullShardNotices:
         if self.context.format < WITH_FULL_SHARD_NOTICES:
             return
         before, self._announced = self._announced, set()
-        for replica in self.router.log_replicas():
-            if not replica.is_leader:
-                continue
-            if is_full := replica.is_full:
-                self._announced.add(replica.number)
-            if is_full or replica.number in before:
-                body = messages.encode(messages.ShardFull(is_full))
-                for peer in sorted(self.peers.up.difference(replica.core.members.everyone())):
-                    self.context.send(peer, replica.number, messages.KIND_SHARD_FULL, body)
+        for number, replica in self.router.replicas.items():
+            notice = messages.ShardFull(replica.is_full, bool(self.disk.write_rejection_reason))
+            if notice.is_at_maxmemory or notice.is_disk_full:
+                self._announced.add(number)
+            if number in self._announced or number in before:
+                for peer in sorted(self.peers.up.difference(_nodes_of(replica))):
+                    self.context.send(peer, number, messages.KIND_SHARD_FULL, messages.encode(notice))
+
+
+def _nodes_of(replica: Replica) -> Iterable[int]:
+    if replica.has_log:
+        return replica.core.members.everyone()
+    return replica.view.nodes if replica.view else ()

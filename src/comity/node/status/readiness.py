@@ -29,7 +29,7 @@ from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, LOADING_ERROR
 from comity.observe.availability import Availability
-from comity.observe.refusals import Refusal
+from comity.observe.refusals import POLICIES, Refusal
 from comity.replica import EVENTUAL, LINEARIZABLE
 from comity.replica.guarantees import ANYWHERE, MAJORITY, PRIMARY, QUORUM, STAND_INS
 from comity.units import SECOND_NS
@@ -69,12 +69,12 @@ class Readiness:
         found = []
         for cause in Refusal:
             if each := self._checks[cause](shards):
-                found.append(replace(each, cause=cause.value))
+                found.append(replace(each, cause=cause.value, is_intended=cause in POLICIES))
                 if not (each.reads or each.writes):
                     break
-        # A policy must not hide a defect, nor what is intended a fault.
+        # A policy must not hide a defect, nor a harmless policy one that needs attention.
         worst = min(
-            found, key=lambda it: (it.is_operational, it.is_intended, it.reads), default=Availability()
+            found, key=lambda it: (it.is_operational, not it.is_faulty, it.reads), default=Availability()
         )
         return replace(worst, reads=all(it.reads for it in found), writes=all(it.writes for it in found))
 
@@ -105,6 +105,8 @@ class Readiness:
     def _check_disk(self, shards: Sequence[GroupHandle]) -> Availability | None:
         disk = self.reconciler.disk
         if not disk.write_rejection_reason:
+            if any(isinstance(group, GroupProxy) and group.are_disks_full for group in shards):
+                return Availability(writes=False, reason="the disks of the replicas are full or failing")
             return None
         reads = not disk.rejection(write=False, keyed=any(group.keyed for group in shards))
         return Availability(reads, False, "the disk is full or failing")
@@ -119,18 +121,18 @@ class Readiness:
         pause = self.clients.pause
         if not pause.until_ns:
             return None
-        is_brief = pause.until_ns - pause.since_ns <= MAX_BRIEF_PAUSE_NS
-        return Availability(pause.writes_only, False, "CLIENT PAUSE is in effect", is_intended=is_brief)
+        is_long = pause.until_ns - pause.since_ns > MAX_BRIEF_PAUSE_NS
+        return Availability(pause.writes_only, False, "CLIENT PAUSE is in effect", needs_attention=is_long)
 
     def _check_write_block(self, _: Sequence[GroupHandle]) -> Availability | None:
         if not self.access.gate.state.is_blocked:
             return None
-        return Availability(writes=False, reason="writes are blocked for a cutover", is_intended=True)
+        return Availability(writes=False, reason="writes are blocked for a cutover")
 
     def _check_standby(self, _: Sequence[GroupHandle]) -> Availability | None:
         if not self.access.gate.state.follower:
             return None
-        return Availability(writes=False, reason="this cluster is a standby", is_intended=True)
+        return Availability(writes=False, reason="this cluster is a standby")
 
     # -- probes
 
@@ -264,7 +266,9 @@ def _check_backend(shards: Sequence[GroupHandle]) -> Availability | None:
 def _check_maxmemory(shards: Sequence[GroupHandle]) -> Availability | None:
     if not any(group.is_full for group in shards):
         return None
-    return Availability(writes=False, reason="maxmemory is reached, and no key may be evicted")
+    return Availability(
+        writes=False, reason="maxmemory is reached, and no key may be evicted", needs_attention=True
+    )
 
 
 def _requirement(group: GroupHandle, writes: bool) -> tuple[str, int]:

@@ -77,7 +77,8 @@ def _availability(survey: Survey, unserved: list[str]) -> str:
         can_read = all(each[name].reads for each in known.values() for name in unserved if name in each)
         return f"{name_nodes(known)} cannot {'write' if can_read else 'serve'} {list_keyspaces(unserved)}"
     text = "all keyspaces can be read and written"
-    if intended := [each for keyspaces in known.values() for each in keyspaces.values() if each.is_intended]:
+    found = [each for keyspaces in known.values() for each in keyspaces.values()]
+    if intended := [each for each in found if each.is_intended and not each.is_faulty]:
         first = min(intended, key=lambda each: each.reads)
         text = f"all keyspaces can be read; {first.reason}" if first.reads else first.reason
     faulty = [node for node, keyspaces in known.items() if any(each.is_faulty for each in keyspaces.values())]

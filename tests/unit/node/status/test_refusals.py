@@ -12,7 +12,7 @@ from comity.node.clients.error_texts import ERROR_TEXTS
 from comity.node.status.verdict import HEALTHY, judge
 from comity.node.txn.lua.statuses import busy_error
 from comity.observe.metrics import render
-from comity.observe.refusals import Refusal
+from comity.observe.refusals import POLICIES, Refusal
 from comity.ops.doctor.cluster import check_verdict
 from comity.ops.settled import narrowed_to, unsettled_reasons
 from comity.protocols.engine.contract import ERASED
@@ -159,6 +159,8 @@ def test_refusal_is_reported_everywhere_until_it_ends(cause):
         assert Client(cluster).pipeline("SET q:a 1", within_ms=200) != [OK]
         assert ("keyspace-unavailable node 1" in alerts_of(host)) == is_problem
     assert readyz(host, "writes") == readyz(host, "writes&keyspace=q") == 503
+    # Unless this is set, the commands of earlier releases wait for the keyspace until they time out.
+    assert all(each["is_intended"] for each in host.status()["availability"].values()) == (cause in POLICIES)
     assert readyz(host) == (503 if cause in (Refusal.NODE, Refusal.REPLICAS) else 200)
     assert f'comity_unwritable_keyspaces{{cause="{cause}"}} 1' in render(host)
     findings = [each for each in check_verdict(reports_of(cluster)) if word in each.text]
@@ -203,6 +205,25 @@ def test_full_keyspace_is_known_without_a_replica_and_delays_no_change(mode):
     assert Client(cluster)("DEL q:a") == 1
     cluster.run(5100)
     assert readyz(host, "writes") == 200
+
+
+@pytest.mark.slow
+def test_node_without_a_replica_takes_writes_until_every_replica_has_a_full_disk():
+    cluster, modes = started(4), ("raft", "chain", "primary-backup", "quorum", "gossip", "paxos")
+    run(cluster, *(f"KEYSPACE CREATE {mode} REPLICATION {mode} REPLICAS 3 NODES 2,3,4" for mode in modes))
+
+    def check(works):
+        cluster.run(5100)
+        for mode in modes:
+            assert {Client(cluster)(f"SET {mode}:a 1") == OK for _ in range(3)} == {works}, mode
+            assert Client(cluster)(f"GET {mode}:a") == b"1"
+            assert readyz(cluster.hosts[1], f"writes&keyspace={mode}") == (200 if works else 503), mode
+
+    for node in 2, 3, 4:
+        cluster.hosts[node].disk.on_space_low("no space")
+        check(works=node < 4)
+    cluster.hosts[3].on_disk_space_restored()
+    check(works=True)
 
 
 @pytest.mark.slow
