@@ -28,6 +28,11 @@ x-client: &client
   environment:
     COMITY_CA: /secrets/ca.crt
 
+# For a bucket, change the URL and add the provider's variables.
+x-backup-environment: &backup-environment
+  BACKUP_URL: &backup-url file:///data/archive
+  COMITY_CA: /secrets/ca.crt
+
 services:
   # Creates the CA, the users and the keys once, and gives each service only its own.
   setup:
@@ -61,8 +66,8 @@ services:
     volumes: ["node3:/data", "node3-secrets:/secrets:ro", /tmp]
   backup:
     <<: *client
-    command: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
-              --linger]
+    environment: *backup-environment
+    command: [backup, run, *backup-url, --spool, /data/spool, --encryption-key, "file:/secrets/backup.key", --linger]
     depends_on:
       node1: {condition: service_healthy}
       node2: {condition: service_healthy}
@@ -81,6 +86,18 @@ services:
     profiles: [admin]
     healthcheck: {disable: true}
     volumes: ["admin-secrets:/secrets:ro", /tmp]
+  # Undoes the event with the given number, which needs both the user admin and the backup.
+  undo:
+    <<: *container
+    profiles: [admin]
+    entrypoint:
+      - sh
+      - -ec
+      - COMITY_URL=$$(cat /secrets/url) exec comity restore "$$BACKUP_URL" --encryption-key file:/setup/backup/backup.key --before "$$@"
+      - comity
+    environment: *backup-environment
+    healthcheck: {disable: true}
+    volumes: ["backup:/data:ro", "admin-secrets:/secrets:ro", "backup-secrets:/setup/backup:ro", /tmp]
 
 volumes:
   node1:

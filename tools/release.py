@@ -26,6 +26,7 @@ VERSIONED = {
     Path("deploy/kubernetes/tasks/admin.yaml"): "/comity:",
     Path("deploy/kubernetes/tasks/rebuild.yaml"): "/comity:",
     Path("deploy/kubernetes/tasks/restore.yaml"): "/comity:",
+    Path("deploy/kubernetes/tasks/undo.yaml"): "/comity:",
 }
 """The files that contain the version, each with the text that precedes it."""
 

@@ -1,15 +1,4 @@
-# A continuous, encrypted backup to a volume of its own. To survive the loss of the site, use a bucket instead: see
-# docs/operating/kubernetes.md.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: comity-backup
-spec:
-  accessModes: [ReadWriteOnce]
-  resources:
-    # For the nodes' 10 GiB: nine daily snapshots, two copies for a test restore, the spool, and 32 GiB of logs.
-    requests: {storage: 150Gi}
----
+# A continuous, encrypted backup to the target in backup-target.yaml.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -35,8 +24,11 @@ spec:
       containers:
         - name: backup
           image: localhost/comity:0.5.0
-          args: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
+          args: [backup, run, "$(BACKUP_URL)", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
                  --snapshot-every, 1d, --linger]
+          envFrom:
+            - configMapRef: {name: comity-backup}
+            - secretRef: {name: comity-bucket, optional: true}
           env:
             - name: COMITY_URL
               valueFrom:

@@ -170,7 +170,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: data, mountPath: /data}
+            - {name: data, mountPath: /data}  # claim name
             - {name: secrets, mountPath: /secrets, readOnly: true}
             - {name: join, mountPath: /join, readOnly: true}
             - {name: tmp, mountPath: /tmp}
@@ -183,8 +183,9 @@ spec:
         - name: secrets
           emptyDir: {medium: Memory, sizeLimit: 16Mi}
   volumeClaimTemplates:
+    # A restore gets new volumes by changing each line that is marked like this one.
     - metadata:
-        name: data
+        name: data  # claim name
       spec:
         accessModes: [ReadWriteOnce]
         resources:

@@ -12,12 +12,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.support.containers import Engine
+from tests.support.containers import DEPLOY, Engine
 from tests.support.orchestrators import Compose, Kubernetes, Pod, manifests
 from tests.support.waiting import until
 
 from comity.parsing.scalars import parse_size
 
+PAGE = (DEPLOY.parent / "docs/operating/kubernetes.md").read_text()
 TIMEOUT_S = 60
 PROBE_PERIOD_S = 0.3
 CLIENT = """
@@ -107,6 +108,32 @@ def test_every_container_has_a_memory_limit_above_its_budget() -> None:
             variables = {entry["name"]: entry.get("value") for entry in container.get("env", ())}
             budget = parse_size(variables.get("COMITY_MEMORY_BYTES", "0"))
             assert parse_size(container["resources"]["limits"]["memory"] + "B") >= 1.5 * budget
+
+
+def with_new_claims(directory: Path, name: str) -> dict:
+    """Run the commands with which the manual renames the claims on a copy of the manifests, and load that."""
+    if not (directory / "deploy").exists():
+        shutil.copytree(DEPLOY / "kubernetes", directory / "deploy/kubernetes")
+    script = "\n".join([f"NEW={name}", *re.findall(r'sed -i.bak "/# claim[^&\n]*', PAGE)])
+    subprocess.run(["sh", "-ec", script], cwd=directory, check=True)
+    return manifests(directory / "deploy")
+
+
+def test_each_restore_of_the_manual_uses_new_claims_and_deletes_none(tmp_path: Path) -> None:
+    assert not re.search(r"delete.* pvc|rm -r", PAGE)
+    for name in ("data1", "data22"):
+        objects = with_new_claims(tmp_path, name)
+        nodes = objects["StatefulSet", "comity"]["spec"]
+        assert "persistentVolumeClaimRetentionPolicy" not in nodes
+        assert nodes["volumeClaimTemplates"][0]["metadata"]["name"] == name
+        assert {"name": name, "mountPath": "/data"} in nodes["template"]["spec"]["containers"][0][
+            "volumeMounts"
+        ]
+        assert re.findall(r"(\w+)-comity-\d", str([*objects.values()])) == [name] * 3
+
+
+def test_backup_target_is_named_once() -> None:
+    assert str(manifests()).count("file:///") == (DEPLOY / "compose.yaml").read_text().count("file:///") == 1
 
 
 @pytest.mark.soak
@@ -226,7 +253,7 @@ def test_fourth_pod_joins_with_its_token_and_is_removed(engine: Engine) -> None:
 
 
 @pytest.mark.soak
-def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: Engine) -> None:
+def test_flush_is_undone_and_a_restore_to_new_volumes_can_be_reversed(engine: Engine) -> None:
     deployment = Deployment(engine)
     deployment.start()
     kubernetes, pods = deployment.kubernetes, deployment.pods
@@ -234,17 +261,21 @@ def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: En
     kubernetes.apply_secrets("--namespace", "shop", "--installed")
     backup = kubernetes.create_pod("Deployment", "comity-backup")
     wait_for("the backup is ready", lambda: backup.passes("readinessProbe"))
+    assert deployment.call("FLUSHALL") == ["True"]
+    (undo,) = re.findall(r"comity-undo -- sh -c '(.*)'", PAGE)
+    kubernetes.create_pod("Pod", "comity-undo").exec("sh", "-c", f"{undo} --yes")
     backup.delete()
+    assert deployment.call("GET order", "SET order old") == ["paid", "True"]
     for ordinal in range(3):
-        pods[ordinal].crash()
-        shutil.rmtree(pods.pop(ordinal).volumes["data"])
-        shutil.rmtree(kubernetes.authority / f"node-{ordinal + 1}")
+        pods.pop(ordinal).crash()
 
-    kubernetes.apply_secrets("--namespace", "shop")
-    empty = kubernetes.create_pod("StatefulSet", "comity", 1)
-    assert empty.process.wait(TIMEOUT_S) == 1, "a pod without data forms no new cluster"
-    empty.delete()
+    old = kubernetes.objects, dict(kubernetes.secrets)
+    assert kubernetes.create_pod("Pod", "comity-restore").process.wait(TIMEOUT_S) != 0, "the claim has data"
+    kubernetes.objects = with_new_claims(engine.directory, "data1")
     assert kubernetes.create_pod("Pod", "comity-restore").process.wait(TIMEOUT_S) == 0
+    for ordinal in range(3):
+        shutil.rmtree(kubernetes.authority / f"node-{ordinal + 1}")
+    kubernetes.apply_secrets("--namespace", "shop", "--installed")
     deployment.create(0).publish_name()
     deployment.wait_until_all_are_ready()
     deployment.add(1)
@@ -256,6 +287,12 @@ def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: En
     for ordinal in (0, 1):
         deployment.create(ordinal).publish_name()
     deployment.wait_until_all_are_ready()
+
+    for ordinal in range(3):
+        pods.pop(ordinal).crash()
+    kubernetes.objects, kubernetes.secrets = old
+    deployment.start()
+    assert deployment.call("GET order") == ["old"]
 
 
 @pytest.mark.soak
@@ -274,6 +311,10 @@ def test_compose_services_become_healthy_and_rebuild_a_lost_volume(engine: Engin
     wait_for("the backup is healthy", lambda: compose.is_healthy("backup"))
     verify = ("backup", "verify", "file:///data/archive", "--encryption-key", "file:/secrets/backup.key")
     assert "match" in compose.run("backup", *verify)
+    compose.run("admin", "cli", "SET", "order", "paid")
+    compose.run("admin", "cli", "FLUSHALL")
+    compose.run("undo", "1", "--yes")
+    assert "paid" in compose.run("admin", "cli", "GET", "order")
 
     certificate = engine.directory / "volumes/node1-secrets/node.crt"
     old_certificate = certificate.read_bytes()

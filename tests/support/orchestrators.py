@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -15,9 +16,9 @@ import yaml
 from tests.support.containers import COMMAND_TIMEOUT_S, DEPLOY, Container, Engine
 
 
-def manifests() -> dict[tuple[str, str], dict[str, Any]]:
+def manifests(deploy: Path = DEPLOY) -> dict[tuple[str, str], dict[str, Any]]:
     """Return all Kubernetes objects of deploy/, by kind and name."""
-    files = sorted((DEPLOY / "kubernetes").rglob("*.yaml"))
+    files = sorted((deploy / "kubernetes").rglob("*.yaml"))
     objects = [each for path in files for each in yaml.safe_load_all(path.read_text())]
     return {(each["kind"], each["metadata"]["name"]): each for each in objects}
 
@@ -84,6 +85,13 @@ class Pod:
 
     def _container(self, spec: dict[str, Any]) -> Container:
         environment = {}
+        for source in spec.get("envFrom", ()):
+            if "configMapRef" in source:
+                environment |= self.cluster.objects["ConfigMap", source["configMapRef"]["name"]]["data"]
+            elif (name := source["secretRef"]["name"]) in self.cluster.secrets or not source["secretRef"].get(
+                "optional"
+            ):
+                environment |= {key: data.decode() for key, data in self.cluster.secrets[name].items()}
         for variable in spec.get("env", ()):
             match variable:
                 case {"value": value}:
@@ -98,9 +106,11 @@ class Pod:
             each["mountPath"]: (self.volumes[each["name"]], each.get("readOnly", False))
             for each in spec["volumeMounts"]
         }
-        return Container(
-            [*spec.get("command", self.engine.image.entrypoint), *spec.get("args", ())], environment, mounts
-        )
+        words = [*spec.get("command", self.engine.image.entrypoint), *spec.get("args", ())]
+        expanded = [
+            re.sub(r"\$\((\w+)\)", lambda found: environment.get(found[1], found[0]), each) for each in words
+        ]
+        return Container(expanded, environment, mounts)
 
     def publish_name(self) -> None:
         """Make the pod's name in the headless Service resolve to its address."""

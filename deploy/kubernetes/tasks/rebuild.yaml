@@ -49,6 +49,6 @@ spec:
         - {name: secrets, mountPath: /secrets, readOnly: true}
   volumes:
     - name: data
-      persistentVolumeClaim: {claimName: data-comity-2}
+      persistentVolumeClaim: {claimName: data-comity-2}  # claim name
     - name: secrets
       secret: {secretName: comity-admin, defaultMode: 288}  # 0440

@@ -1,9 +1,10 @@
 # Restores the backup into a new volume for comity-0, which becomes the first node of a new cluster.
-# Stop the old cluster first: see docs/operating/kubernetes.md.
+# The old cluster keeps its volumes. First stop it, and rename the claim: see docs/operating/kubernetes.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: data-comity-0  # The StatefulSet adopts the claim by this name. Keep its spec equal to the template's.
+  # The StatefulSet adopts the claim by its name. Keep its spec equal to the template's.
+  name: data-comity-0  # claim name
 spec:
   accessModes: [ReadWriteOnce]
   resources:
@@ -38,8 +39,12 @@ spec:
     - name: restore
       image: localhost/comity:0.5.0
       # Add --at for an earlier recovery point than the latest.
-      args: [restore, "file:///backup/archive", --encryption-key, "env:BACKUP_KEY", --config, /config/comity.toml]
+      args: [restore, "$(BACKUP_URL)", --encryption-key, "env:BACKUP_KEY", --config, /config/comity.toml]
+      envFrom:
+        - configMapRef: {name: comity-backup}
+        - secretRef: {name: comity-bucket, optional: true}
       env:
+        - {name: COMITY_DATA, value: /restored}
         - name: BACKUP_KEY
           valueFrom:
             secretKeyRef: {name: comity-backup, key: backup.key}
@@ -54,12 +59,12 @@ spec:
         readOnlyRootFilesystem: true
         capabilities: {drop: [ALL]}
       volumeMounts:
-        - {name: data, mountPath: /data}
-        - {name: backup, mountPath: /backup, readOnly: true}
+        - {name: data, mountPath: /restored}
+        - {name: backup, mountPath: /data, readOnly: true}
         - {name: config, mountPath: /config, readOnly: true}
   volumes:
     - name: data
-      persistentVolumeClaim: {claimName: data-comity-0}
+      persistentVolumeClaim: {claimName: data-comity-0}  # claim name
     - name: backup
       persistentVolumeClaim: {claimName: comity-backup}
     - name: config
