@@ -296,6 +296,21 @@ def test_flush_is_undone_and_a_restore_to_new_volumes_can_be_reversed(engine: En
 
 
 @pytest.mark.soak
+def test_containers_of_an_installed_cluster_do_not_start_on_empty_volumes(engine: Engine) -> None:
+    kubernetes, compose = Deployment(engine).kubernetes, Compose(engine)
+    kubernetes.apply_secrets("--namespace", "shop", "--installed")
+    assert kubernetes.create_pod("StatefulSet", "comity", 0).process.wait(TIMEOUT_S) == 1
+    compose.run("setup", "--installed")
+    compose.run("setup")
+    compose.start("node1")
+    assert compose.processes["node1"].wait(TIMEOUT_S) == 1
+    compose.run("setup", "--no-installed")
+    compose.start("node2")
+    second = compose.sandboxes["node2"]
+    wait_for("node2 is alive", lambda: engine.http_status(second, "https", 6579, "/livez", 2) == 200)
+
+
+@pytest.mark.soak
 def test_compose_services_become_healthy_and_rebuild_a_lost_volume(engine: Engine) -> None:
     compose, nodes = Compose(engine), ("node1", "node2", "node3")
     compose.run("setup")
