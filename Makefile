@@ -17,7 +17,7 @@ PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
 PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 10 --cpu-times 15
 SLOW = $(PYTEST) $(ARGS) -m "slow and not soak"
 UNITS := tests/unit tests/papers tests/scenarios
-SIMULATIONS := tests/simulation tests/conformance
+SIMULATIONS := tests/simulation tests/conformance tests/deployments
 # Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer

@@ -1,0 +1,400 @@
+"""An operator who runs random tasks of `comity deploy`, and checks the deployment after each."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import re
+import shutil
+import time
+import zipfile
+from subprocess import CompletedProcess
+
+from tests.deployments import truth as checks
+from tests.deployments.machines import BACKUP, certificate_in, comity
+from tests.deployments.site import Killed, Site
+from tests.deployments.truth import Truth, call, check_keys, check_verdict, url_of
+
+from comity.ops.deploy.host import HostUnreachableError
+from comity.ops.deploy.programs import Release
+from comity.ops.hosts import backup
+from comity.ops.hosts.layout import NODE_SERVICE
+from comity.version import __version__
+
+ADDRESSES = [f"192.0.2.{number}" for number in range(1, 8)]
+STEPS = []
+
+
+def step(method):
+    STEPS.append(method.__name__)
+    return method
+
+
+class Interruption:
+    """After `count` events, it kills the task, or ends the connection to one host for good."""
+
+    def __init__(self, count, kills):
+        self.count, self.kills, self.host = count, kills, ""
+
+    def __call__(self, host, is_change):
+        self.count -= is_change
+        if self.count < 0:
+            self.host = self.host or host
+            if self.kills:
+                raise Killed
+            if host == self.host:
+                raise HostUnreachableError(f"ssh {host} failed: connection closed")
+
+
+class Life:
+    """The shares say how many tasks are interrupted, and how many get an outdated copy of the secrets."""
+
+    def __init__(self, root, seed, monkeypatch, interrupted_share=0.4, outdated_share=0.3):
+        self.root, self.random, self.numbers = root, random.Random(seed), itertools.count(1)
+        self.interrupted_share, self.outdated_share = interrupted_share, outdated_share
+        self.site = Site(root, ADDRESSES, seed, monkeypatch)
+        self.machines, self.network = self.site.machines, self.site.network
+        self.secrets, self.copies, self.wheel = root / "secrets", [], self._new_wheel()
+        self.truth = Truth(ADDRESSES[:3], self._new_target(), Release.at(self.wheel).program)
+        self.has_fork = False
+
+    def run(self, steps):
+        truth = self.truth
+        try:
+            self.task("install", *truth.hosts, "--package", self.wheel, "--backup", truth.target)
+            self.check()
+            for name in steps:
+                print(f"== {name}")
+                self.copies.append(self._copy(self.secrets))
+                getattr(self, name)()
+                self.check()
+        finally:
+            self.site.close()
+
+    def check(self):
+        """Compare everything with the truth, and write another key."""
+        truth, key = self.truth, f"key-{next(self.numbers)}"
+        check_verdict(truth, is_healthy=True)
+        check_keys(truth.hosts, truth.keys)
+        call(truth.hosts, "SET", key, "value")
+        truth.keys.add(key)
+        time.sleep(3)
+        checks.check_nodes(truth, self.machines)
+        checks.check_backup(truth, self.machines)
+        if truth.is_backup_wanted:
+            truth.backed_up_keys = set(truth.keys)
+        self.check_description()
+
+    def check_description(self):
+        assert backup.target_of(self.secrets) == self.truth.target, "wrong record: the backup's target"
+        checks.check_description(self.truth, self.secrets, self.machines)
+
+    # -- running tasks
+
+    def deploy(self, secrets, *words, fault=None):
+        self.site.fault = fault
+        try:
+            done = comity("deploy", *words, "--secrets", secrets, "--yes", "--timeout", 30)
+        except Killed:
+            done = CompletedProcess(words, -9, "", "")
+        finally:
+            self.site.fault = None
+        text = f"$ deploy {' '.join(map(str, words))} --secrets {secrets}\n{done.stdout}{done.stderr}"
+        print(f"{text.replace(str(self.root), '')}exit code {done.returncode}")
+        time.sleep(1)
+        return done
+
+    def task(self, *words, first_time=(), may_refuse=False):
+        """Run a task that must succeed, at the latest when it is repeated with the newest secrets. Return
+        whether it has. `first_time` has the options that a repeat omits.
+        """
+        if self.copies and self.random.random() < self.outdated_share:
+            copy = self._copy(self.random.choice(self.copies))
+            if self._attempt(copy, words, first_time, may_refuse=True):
+                self.secrets = copy
+                return True
+        return self._attempt(self.secrets, words, first_time, may_refuse=may_refuse)
+
+    def _attempt(self, secrets, words, first_time, *, may_refuse):
+        fault, before = None, self._services()
+        if self.random.random() < self.interrupted_share:
+            fault = Interruption(
+                self.random.randrange(self.random.choice((8, 25, 70))), self.random.random() < 0.5
+            )
+        done = self.deploy(secrets, *words, *first_time, fault=fault)
+        if fault and fault.host:
+            if not done.returncode:  # It has left out a host, which it must say.
+                assert fault.host in done.stdout, "silent omission: exit code 0"
+            done = self.deploy(secrets, *words, *(first_time if before == self._services() else ()))
+        if done.returncode:
+            assert may_refuse, f"failed task: {words[0]}: {done.stderr}"
+            assert before == self._services(), f"late refusal: {words[0]}: {done.stderr}"
+        return not done.returncode
+
+    def failing_task(self, *words):
+        assert self.deploy(self.secrets, *words).returncode, f"false success: {words}"
+
+    def _services(self):
+        return [
+            (each.read(NODE_SERVICE.settings), [one for one in each.processes.values() if one.is_alive])
+            for each in self.machines.values()
+        ]
+
+    def _copy(self, secrets):
+        return shutil.copytree(secrets, self.root / f"secrets-{next(self.numbers)}")
+
+    def _new_target(self):
+        return (self.root / f"backups-{next(self.numbers)}").as_uri()
+
+    def _new_wheel(self):
+        wheel = self.root / f"comity-{__version__}-{next(self.numbers)}-py3-none-any.whl"
+        with zipfile.ZipFile(wheel, "w") as archive:
+            archive.writestr(wheel.name, "")
+        return wheel
+
+    def _spare_hosts(self, count):
+        return self.random.sample([each for each in ADDRESSES if each not in self.truth.hosts], count)
+
+    def _member(self):
+        return self.machines[self.random.choice(self.truth.hosts)]
+
+    def _retire(self, machine):
+        """Expect the host's node to leave, and return its ID."""
+        self.truth.revoked.add(certificate_in(machine.path(NODE_SERVICE.secrets)).serial_number)
+        self.truth.retired_ids.add(node := self.truth.ids.pop(machine.address))
+        return node
+
+    def _lose_data(self, machines, *, wipes):
+        for machine in machines:
+            machine.power_off()
+            if wipes:
+                machine.wipe()
+            else:
+                shutil.rmtree(machine.path(NODE_SERVICE.data))
+                machine.path(NODE_SERVICE.data).mkdir(0o750)
+        print(f"lost the {'hosts' if wipes else 'data of'} {[each.address for each in machines]}")
+        for machine in machines:
+            machine.boot()
+        time.sleep(6)
+        check_verdict(self.truth, is_healthy=False)
+
+    # -- members
+
+    @step
+    def add(self):
+        if len(self.truth.hosts) > 3:
+            self.remove()
+            self.check()
+        (address,) = self._spare_hosts(1)
+        self.task("add", address, "--package", self.wheel)
+        self.truth.hosts.append(address)
+
+    def _take_out(self, task, *words):
+        machine = self._member()
+        node = self._retire(machine)
+        if self.random.random() < 0.4:
+            self._lose_data([machine], wipes=True)
+            self.network.hidden.add(machine.address)
+        self.task(task, node, *words)
+        self.network.hidden.clear()
+        self.truth.hosts.remove(machine.address)
+        self.truth.timeouts_s.pop(machine.address, None)
+
+    def _grow_to_four(self):
+        if len(self.truth.hosts) < 4:
+            self.add()
+            self.check()
+
+    @step
+    def remove(self):
+        self._grow_to_four()
+        self._take_out("remove")
+
+    @step
+    def remove_by_hand(self):
+        self._grow_to_four()
+        truth = self.truth
+        address = next(each for each in reversed(truth.hosts) if BACKUP not in self.machines[each].enabled)
+        truth.retired_ids.add(node := truth.ids.pop(address))
+        done = comity("member", "remove", node, "--url", url_of(truth.hosts))
+        assert not done.returncode, done
+        time.sleep(3)
+        self.machines[address].wipe()
+        truth.hosts.remove(address)
+        truth.timeouts_s.pop(address, None)
+        self.install_again()
+
+    @step
+    def replace(self):
+        (address,) = self._spare_hosts(1)
+        self._take_out("replace", address, "--package", self.wheel)
+        self.truth.hosts.append(address)
+
+    @step
+    def rebuild(self):
+        node = self._retire(machine := self._member())
+        self._lose_data([machine], wipes=self.random.random() < 0.6)
+        self.task("rebuild", node, "--package", self.wheel)
+
+    @step
+    def add_unreachable_host(self):
+        self.network.hidden.update(spare := self._spare_hosts(1))
+        self.failing_task("add", *spare, "--package", self.wheel)
+        self.network.hidden.clear()
+
+    # -- settings, programs and keys
+
+    @step
+    def configure(self):
+        timeout_s, hosts, options = 100 + next(self.numbers), self.truth.hosts, ()
+        if self.random.random() < 0.5:
+            hosts = [self._member().address]
+            options = "--on", self.truth.ids[hosts[0]]
+        self.task("configure", f"stop_timeout_s={timeout_s}", *options)
+        self.truth.timeouts_s |= dict.fromkeys(hosts, timeout_s)
+
+    @step
+    def configure_wrongly(self):
+        before = self._services()
+        self.failing_task("configure", self.random.choice(("stop_timeuot_s=5", "stop_timeout_s=soon")))
+        assert before == self._services(), "late refusal: configure"
+
+    @step
+    def configure_by_hand(self):
+        for address in self.truth.hosts:
+            machine, timeout_s = self.machines[address], 100 + next(self.numbers)
+            text = re.sub(r"stop_timeout_s.*\n", "", machine.read(NODE_SERVICE.settings))
+            machine.write(NODE_SERVICE.settings, f"stop_timeout_s = {timeout_s}\n{text}".encode())
+            machine.systemctl("restart", NODE_SERVICE)
+            time.sleep(1)
+            self.truth.timeouts_s[address] = timeout_s
+        self.task("renew")  # Any task takes note of the settings.
+
+    @step
+    def rotate_master_keys(self):
+        path, key = f"{NODE_SERVICE.secrets}/master.key", f"{self.random.randbytes(32).hex()}\n".encode()
+        for machine in map(self.machines.get, self.truth.hosts):
+            self.truth.retired_master_keys.add(machine.read(path))
+            machine.write("/run/new.key", key)
+            words = f"--data={NODE_SERVICE.data}", f"--encryption-key=file:{path}", "--to=file:/run/new.key"
+            done = comity("encryption-keys", "rotate", *map(machine.localized, words))
+            assert not done.returncode, done
+            machine.write(path, key)
+            machine.systemctl("restart", NODE_SERVICE)
+            time.sleep(1)
+        self.task("renew")
+
+    @step
+    def restart(self):
+        before = list(self.network.nodes.values())
+        self.task("restart")
+        assert not any(each.is_alive for each in before), "false success: restart"
+
+    @step
+    def renew(self):
+        folders = [self.machines[each].path(NODE_SERVICE.secrets) for each in self.truth.hosts]
+        before = set(map(certificate_in, folders))
+        self.task("renew", "--within", 10_000)
+        assert before.isdisjoint(map(certificate_in, folders)), "false success: renew"
+
+    @step
+    def upgrade(self):
+        self.wheel = self._new_wheel()
+        self.task("upgrade", self.wheel)
+        self.truth.program = Release.at(self.wheel).program
+
+    @step
+    def upgrade_at_maxmemory(self):
+        call(self.truth.hosts, "CONFIG", "SET", "maxmemory", "1")
+        time.sleep(2)
+        self.upgrade()
+        check_verdict(self.truth, is_healthy=False)
+        call(self.truth.hosts, "CONFIG", "SET", "maxmemory", "0")
+
+    # -- the backup
+
+    @step
+    def install_again(self):
+        self.task("install")
+        self.truth.is_backup_wanted = True
+
+    def _stop_backup(self):
+        done = comity("backup", "stop", "--url", url_of(self.truth.hosts))
+        assert not done.returncode, done
+        time.sleep(4)
+        self.truth.is_backup_wanted = False
+        self.check()
+
+    @step
+    def change_target(self):
+        self._stop_backup()
+        self.task("install", "--backup", target := self._new_target())
+        self.truth.target, self.truth.is_backup_wanted = target, True
+
+    @step
+    def change_to_unusable_target(self):
+        self._stop_backup()
+        earlier_clusters = self.truth.replaced_targets[-1:]
+        self.failing_task(
+            "install", "--backup", self.random.choice([f"{self.wheel.as_uri()}/x", *earlier_clusters])
+        )
+        self.check_description()
+        self.install_again()
+
+    @step
+    def move_backup(self):
+        machine = self._member()
+        self.task("install", "--backup-host", machine.address)
+        assert machine.is_active(BACKUP), "false success: --backup-host"
+
+    @step
+    def lose_backup_process(self):
+        for machine in self.machines.values():
+            machine.stop(BACKUP)
+        check_verdict(self.truth, is_healthy=False)
+        self.install_again()
+
+    # -- restores
+
+    def _restore(self, first_time=()):
+        truth = self.truth
+        words = "restore", *truth.hosts, "--package", self.wheel
+        if not self.task(*words, first_time=first_time, may_refuse=self.has_fork):
+            self.task(*words, "--from", truth.target, first_time=first_time)
+        self.truth.replaced_targets.append(truth.target)
+        truth.keys, truth.target, truth.ids = set(truth.backed_up_keys), None, {}
+        truth.retired_ids.clear()  # It is a new cluster.
+
+    @step
+    def restore(self):
+        self._restore(["--again"])
+
+    @step
+    def lose_all_data(self):
+        self._lose_data([self.machines[each] for each in self.truth.hosts], wipes=False)
+        self._restore(["--again"])
+
+    @step
+    def lose_all_hosts(self):
+        self._lose_data([self.machines[each] for each in self.truth.hosts], wipes=True)
+        self._restore(["--again"])
+
+    @step
+    def restore_from_nowhere(self):
+        self.failing_task("restore", "--from", self._new_target(), "--backup-host", self._member().address)
+
+    @step
+    def practise_restore(self):
+        """Restore a copy of the secrets on spare hosts, from a machine that cannot reach the cluster."""
+        truth, spare = self.truth, self._spare_hosts(self.random.choice((1, 3)))
+        self.network.hidden.update(truth.hosts)
+        words = "restore", *spare, "--package", self.wheel, "--from", truth.target, "--again"
+        done = self.deploy(self._copy(self.secrets), *words)
+        assert not done.returncode, f"failed task: practice: {done.stderr}"
+        self.network.hidden.clear()
+        check_keys(spare, truth.backed_up_keys)
+        call(spare, "SET", "key-of-the-practice", "value")
+        time.sleep(3)
+        for address in spare:
+            self.machines[address].wipe()
+        self.has_fork = True

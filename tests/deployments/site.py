@@ -1,0 +1,123 @@
+"""Leads everything that `comity deploy` asks of a host to a `Machine`, and injects failures there."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import sys
+import time
+from concurrent.futures import Future
+from contextlib import nullcontext
+from datetime import datetime
+from importlib import import_module
+
+import argon2
+import msgspec
+from tests.deployments.machines import Machine, certificate_in
+from tests.deployments.network import Network, replace_function
+
+from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError
+
+
+class Killed(BaseException):
+    """The task's process has ended."""
+
+
+class Site:
+    """Hosts that share a file server for backups."""
+
+    def __init__(self, root, addresses, seed, monkeypatch):
+        self.network = Network()
+        self.machines = {each: Machine(self.network, root / each, each) for each in addresses}
+        self.network.each_second = lambda: [each.each_second() for each in self.machines.values()]
+        self.fault = None
+        """Called with a host's address before and after each request that may change it."""
+        self.network.attach(monkeypatch)
+        self._attach(monkeypatch)
+        _isolate(root, seed, monkeypatch)
+
+    def close(self):
+        for each in self.machines.values():
+            each.power_off()
+
+    def _request(self, action, *, is_change=True):
+        def request(host, *arguments, **options):
+            if str(host) in self.network.hidden:
+                raise HostUnreachableError(f"ssh {host} failed: no route to host")
+            if self.fault:
+                self.fault(str(host), is_change)
+            result = action(self.machines[str(host)], *arguments, **options)
+            if self.fault:
+                self.fault(str(host), is_change)
+            return result
+
+        return request
+
+    def _attach(self, monkeypatch):
+        def call_agent(machine, result, function, *arguments, **secrets):
+            return msgspec.json.decode(
+                json.dumps(machine.call_agent(function, arguments, secrets)), type=result
+            )
+
+        def old_certificate(deployment, node):
+            installed = certificate_in(self.machines[node.address].path(node.service.secrets))
+            return (
+                "" if installed == certificate_in(deployment.folder(node)) else "it has its old certificate"
+            )
+
+        questions = {
+            "facts": lambda machine, *given: msgspec.convert(machine.facts(*given), HostFacts),
+            "_probe": Machine.call_probe,
+            "read": Machine.read,
+            "failure_of": Machine.failure_of,
+            "listening": lambda *_: nullcontext(),
+            "connect_errors": lambda _, targets: [""] * len(targets),
+        }
+        for name, action in questions.items():
+            monkeypatch.setattr(Host, name, self._request(action, is_change=False))
+        for name in ("run", "write", "install", "systemctl"):
+            monkeypatch.setattr(Host, name, self._request(getattr(Machine, name)))
+        monkeypatch.setattr("comity.ops.deploy.agent.call", self._request(call_agent))
+        monkeypatch.setattr("comity.ops.deploy.probe.connect", lambda targets: [""] * len(targets))
+        monkeypatch.setattr("comity.ops.deploy.renew._old_certificate", old_certificate)
+        # Every host sees the file server.
+        monkeypatch.setattr("comity.ops.deploy.restore_source.Source.must_be_copied_to", lambda *_: False)
+        monkeypatch.setattr("comity.ops.hosts.backup._HIDDEN", ())
+
+
+class _VirtualDatetime(datetime):
+    @classmethod
+    def now(cls, tz=None):
+        return datetime.fromtimestamp(time.time(), tz)
+
+
+def _isolate(root, seed, monkeypatch):
+    """Keep a run off the real machine, repeatable and cheap."""
+
+    def forbidden(*arguments, **_):
+        raise AssertionError(f"fake hosts do not cover this call: {arguments}")
+
+    def submit(_pool, function, *arguments, **options):
+        future = Future()
+        future.set_result(function(*arguments, **options))
+        return future
+
+    for name in ("subprocess.Popen.__init__", "socket.socket.connect", "socket.socket.bind", "os.setuid"):
+        monkeypatch.setattr(name, forbidden)
+    monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor.submit", submit)
+    replace_function(monkeypatch, "os.urandom", random.Random(seed).randbytes)
+    for name in {"fsync", "fdatasync"} & vars(os).keys():
+        replace_function(monkeypatch, f"os.{name}", lambda _: None)
+    monkeypatch.setattr("comity.security.passwords._hasher", argon2.PasswordHasher(1, 8, 1))
+    monkeypatch.setattr("comity.server.wal_files.PREALLOCATE_BYTES", 1 << 16)
+    monkeypatch.setattr("comity.server.node.Node._fit_descriptors", lambda _, config: config)
+    monkeypatch.setattr("comity.ops.admin_http._token_header", {})
+    monkeypatch.setenv("COMITY_PROFILE", str(root / "profile.json"))
+    import_module("comity.ops.deploy.restore")
+    for name, module in list(sys.modules.items()):
+        if (
+            name.startswith(("comity.server.", "comity.ops.deploy."))
+            and vars(module).get("datetime") is datetime
+        ):
+            monkeypatch.setattr(module, "datetime", _VirtualDatetime)
