@@ -6,13 +6,12 @@ import json
 import re
 import shutil
 import sys
-import time
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.hosts import Hosts, can_run
+from tests.support.hosts import Hosts, can_run, wait_for_the_backup
 from tests.support.runbooks import commands
 from tests.support.waiting import until
 from tests.support.write_load import Load
@@ -124,18 +123,6 @@ def undo_a_flush(hosts: Hosts) -> None:
     hosts.interrupt(f"{undo} --yes", lambda output: "[1/" in output)
     hosts.run(f"{undo} --yes")
     assert values(hosts, "a b") == ["1", "2"]
-
-
-def wait_for_the_backup(hosts: Hosts) -> float:
-    """Return the Unix time of a recovery point that has all writes so far."""
-
-    def newest_s() -> float:
-        output = hosts.run("comity backup status --json")  # A note about the profile may come first.
-        return json.loads(output[output.index("{") :])["newest_ms"] / 1000
-
-    written_s = time.time() + 1.5
-    until("the backup has the writes", lambda: newest_s() > written_s, pause_s=1)
-    return newest_s()
 
 
 def restore_from_the_backups_own_host(hosts: Hosts) -> None:

@@ -24,6 +24,7 @@ SIGKILL. No mount is visible outside them, so it is safe to delete the directory
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import shlex
 import shutil
@@ -31,6 +32,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -285,6 +287,18 @@ class Hosts:
         """Print the end of what comity's services have logged on each host that is on."""
         for host in self._booted:
             self.on(host, f"journalctl -q -u 'comity*' --lines {lines} || true")
+
+
+def wait_for_the_backup(hosts: Hosts) -> float:
+    """Return the Unix time of a recovery point that has all writes so far."""
+
+    def newest_s() -> float:
+        output = hosts.run("comity backup status --json")  # A note about the profile may come first.
+        return json.loads(output[output.index("{") :])["newest_ms"] / 1000
+
+    written_s = time.time() + 1.5
+    until("the backup has the writes", lambda: newest_s() > written_s, pause_s=1)
+    return newest_s()
 
 
 @contextmanager
