@@ -6,7 +6,7 @@ groups:
         expr: "up{job='comity'} == 0"
         for: 15s
         annotations:
-          summary: "A cluster member is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`."
+          summary: "A cluster member is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its data is lost, run `comity deploy rebuild NODE`. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`."
       - alert: ComityNodeLostData
         expr: "max(comity_absent_peers{cause='lost-data'}) > 0"
         for: 0s
@@ -32,6 +32,16 @@ groups:
         for: 15s
         annotations:
           summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Remove the cause that is named. If it is in an external backend, repair that; the nodes need no restart. Until then, send clients to any node that can serve the keyspace."
+      - alert: ComityTaskFailing
+        expr: "comity_task_failing{task!='backend-cleanup'} > 0"
+        for: 15s
+        annotations:
+          summary: "A background task of a node keeps failing, such as compaction or the reload of certificates. Remove the cause that is named. `comity logs` has the errors."
+      - alert: ComityCleanupFailing
+        expr: "comity_task_failing{task='backend-cleanup'} > 0"
+        for: 15s
+        annotations:
+          summary: "The data of a dropped or moved keyspace cannot be deleted from its external backend. Repair the backend. If it is gone for good, add the alert to `comity-alerts-off`."
       - alert: ComityCatchUpStuck
         expr: "comity_stuck_replicas > 0"
         for: 30s
