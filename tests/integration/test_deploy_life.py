@@ -94,5 +94,6 @@ def test_first_copy_of_the_secrets_restores_every_key_and_setting(hosts: Hosts) 
     for host in (1, 2, 3):
         hosts.on(host, "systemctl start comity || true")
     hosts.run("comity status", fails=True)
-    hosts.run("comity deploy restore --yes")
+    assert "--again" in hosts.run("comity deploy restore --yes", fails=True)
+    hosts.run("comity deploy restore --again --yes")
     assert not missing(hosts, keys)
