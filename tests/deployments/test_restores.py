@@ -8,10 +8,12 @@ import time
 
 import pytest
 from tests.deployments.life import ADDRESSES, Life
-from tests.deployments.machines import comity
+from tests.deployments.machines import BACKUP, comity
+from tests.deployments.site import Killed
 from tests.deployments.truth import call, check_keys
 
 from comity.backup.archive import Archive
+from comity.backup.errors import format_time
 from comity.backup.targets import target_at
 from comity.ops.hosts.creation import create_directory
 from comity.ops.hosts.layout import NODE_SERVICE
@@ -108,3 +110,99 @@ def test_new_secrets_with_the_old_backup_key_restore_without_the_old_ca(operator
     operator.run("restore", secrets=new)
     check_keys([SECOND], {"key-1"})
     assert life.machines[SECOND].read(f"{NODE_SERVICE.secrets}/ca.crt") == authority
+
+
+def restore_beside_production(operator, secrets, *options):
+    operator.life.network.hidden.add(FIRST)
+    operator.run("restore", SPARE, *options, secrets=secrets)
+    operator.life.network.hidden.clear()
+    operator.write(SPARE, "key-practice")
+
+
+def test_restore_that_never_saw_the_old_hosts_is_not_taken_for_their_successor(operator):
+    life = operator.life
+    operator.write(FIRST, "key-real")
+    life.machines[FIRST].power_off()
+    restore_beside_production(operator, life.secrets)
+    restore_beside_production(operator, life.secrets, "--from", operator.target)
+    original = life.secrets
+    operator.lose_everything()
+    for secrets in (original, life.secrets):
+        assert f"  {operator.target}: from" in operator.run("restore", FIRST, secrets=secrets, fails=True)
+    operator.run("restore", "--from", operator.target)
+    operator.write(FIRST, "key-later")
+    operator.lose_everything()
+    operator.run("restore", "--again")
+    check_keys([FIRST], {"key-real", "key-later"})
+
+
+@pytest.mark.soak
+def test_restore_beside_production_that_is_killed_as_its_backup_starts_is_no_successor(operator):
+    life = operator.life
+
+    def kill(*_):
+        if life.machines[SPARE].is_active(BACKUP):
+            raise Killed
+
+    life.machines[FIRST].power_off()
+    life.network.hidden.add(FIRST)
+    assert life.deploy(life.secrets, "restore", SPARE, "--package", life.wheel, fault=kill).returncode
+    operator.write(SPARE, "key-practice")
+    life.network.hidden.clear()
+    operator.lose_everything()
+    assert "forked" in operator.run("restore", FIRST, fails=True)
+
+
+def test_directory_that_has_moved_to_another_target_sees_the_fork(operator):
+    original = operator.life.secrets
+    restore_beside_production(operator, original, "--backup", f"{operator.target}-practice")
+    operator.write(FIRST, "key-real")
+    operator.lose_everything()
+    assert "forked" in operator.run("restore", FIRST, secrets=original, fails=True)
+    operator.run("restore", FIRST, "--from", operator.target, secrets=original)
+    check_keys([FIRST], {"key-real"})
+
+
+def test_practice_changes_neither_the_cluster_nor_its_records(operator):
+    life = operator.life
+
+    def records():
+        return {at: at.read_bytes() for at in (profile_path(), *life.secrets.rglob("*")) if at.is_file()}
+
+    operator.write(FIRST, "key-1")
+    before, processes = records(), dict(life.machines[FIRST].processes)
+    for host in (SPARE, FIRST):
+        assert ": 1 restored" in operator.run("restore", host, "--practice")
+        assert not list(life.machines[host].path("/var/lib").glob("*restore*"))
+    assert "leave out" in operator.run("restore", "--practice", "--engines", fails=True)
+    assert records() == before
+    assert all(each.is_alive for each in processes.values())
+    operator.write(FIRST, "key-2")
+    operator.lose_everything()
+    operator.run("restore")
+    check_keys([FIRST], {"key-1", "key-2"})
+
+
+def test_writes_during_a_restore_and_a_return_to_an_earlier_backup_leave_no_fork(operator):
+    def after_a_write(function):
+        return lambda *arguments: operator.write(FIRST, "key-lost") or function(*arguments)
+
+    operator.write(FIRST, "key-1")
+    at, agent = format_time(int(time.time() * 1000)), operator.life.machines[SECOND].agent
+    time.sleep(2)
+    list_target = agent.list_target
+
+    def build(*arguments, original=agent.build):
+        agent.list_target, agent.build = list_target, original
+        return original(*arguments)
+
+    agent.list_target, agent.build = after_a_write(list_target), after_a_write(build)
+    operator.run("restore", SECOND)
+    newest = operator.life.secrets
+    operator.lose_everything()
+    operator.run("restore", "--dry-run")
+    operator.run("restore", "--at", at, secrets=newest)
+    operator.write(SECOND, "key-2")
+    operator.lose_everything()
+    operator.run("restore")
+    check_keys([SECOND], {"key-1", "key-2"})

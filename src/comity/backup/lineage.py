@@ -33,6 +33,8 @@ class Link(msgspec.Struct, frozen=True, array_like=True):
 
     url: str
     until_ms: int
+    is_certain: bool = True
+    """False if the restore reached none of the old hosts, so that it may have been a practice."""
 
     @property
     def name(self) -> str:
@@ -96,8 +98,11 @@ def latest_among(generations: Collection[Generation], known: str) -> list[Genera
     linked = {link.url for each in generations for link in each.links}
 
     def is_replaced(old: Generation) -> bool:
-        if any(link.url in present and old.last_ms <= link.until_ms for link in old.links):
+        links = [link for link in old.links if link.url in present and (link.is_certain or link.url == known)]
+        if any(old.last_ms <= link.until_ms for link in links):
             return True
+        if not all(link.is_certain for link in links):  # It went on, whatever the other hosts' clocks say.
+            return False
         return any(
             old.last_ms < new.began_ms
             for url, new in present.items()

@@ -131,6 +131,9 @@ def restore(
     again: Annotated[
         bool, typer.Option("--again", help="Begin a new restore instead of continuing the last one.")
     ] = False,
+    practice: Annotated[
+        bool, typer.Option("--practice", help="Only restore into a temporary directory, and stop nothing.")
+    ] = False,
 ) -> Planner:
     """Replace the whole cluster with one that is restored from its backup.
 
@@ -148,7 +151,13 @@ def restore(
         named = [NewHost.parse(each, deployment.ssh_user) for each in hosts or ()]
         addresses = tuple(sorted(each.address for each in named))
         request = Request(
-            hosts=addresses, source=source, at=at, target=backup, partial=partial, engines=engines
+            hosts=addresses,
+            source=source,
+            at=at,
+            target=backup,
+            partial=partial,
+            engines=engines,
+            practice=practice,
         )
         return plan_restore(
             deployment, named, request, package=package, backup_options=backup_env, again=again

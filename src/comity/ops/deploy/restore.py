@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -32,6 +33,7 @@ from comity.ops.deploy import (
     checks,
     membership,
     node_settings,
+    observation,
     programs,
     records,
     services,
@@ -51,7 +53,7 @@ from comity.ops.deploy.host import Host
 from comity.ops.deploy.node_folders import NEXT_KEY_FILE
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.programs import Release
-from comity.ops.deploy.restore_choice import Backups, NoProgramError, time_and_age
+from comity.ops.deploy.restore_choice import Backups, NoProgramError, addresses_in, time_and_age
 from comity.ops.deploy.restore_hosts import check_hosts, choose_nodes, find_backup, readers
 from comity.ops.deploy.restore_source import (
     Restored,
@@ -60,7 +62,7 @@ from comity.ops.deploy.restore_source import (
     choose_time_ms,
     next_target,
 )
-from comity.ops.deploy.restore_survey import Survey, plan_reader, survey_backups
+from comity.ops.deploy.restore_survey import Survey, past_targets, plan_reader, survey_backups
 from comity.ops.deploy.target_access import Access
 from comity.ops.errors import CommandError
 from comity.ops.hosts import backup
@@ -94,6 +96,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     partial: bool = False
     engines: bool = False
+    practice: bool = False
 
 
 class Record(msgspec.Struct, kw_only=True):
@@ -115,6 +118,8 @@ class Record(msgspec.Struct, kw_only=True):
     """The SSH destinations of the hosts that run the new backup, and that read the old one."""
     replaced: dict[str, int] = {}
     """The `Link.until_ms` for each old backup, or 0 for one that this restore stops."""
+    unseen: list[str] = []
+    """Those of the old backups whose clusters may still run, because none of their hosts was reached."""
     cluster_id: str = ""
     """The restored cluster's ID in its backup. Nodes that have lost their data no longer have it."""
 
@@ -151,7 +156,11 @@ class _Restore:
         """The hosts of the new cluster, each with the argument for `Deployment.facts`."""
         found: dict[Host, Node | Host] = {each.host: each for each in self.nodes}
         is_shared = str(self.backup_host) in map(str, found)
-        return found if is_shared else found | {self.backup_host: self.backup_host}
+        return (
+            found
+            if is_shared or self.record.request.practice
+            else found | {self.backup_host: self.backup_host}
+        )
 
     def save(self, stage: str) -> None:
         self.record.stage, self.record.saved_s = stage, time.time()
@@ -172,7 +181,7 @@ class _Restore:
             put = partial(programs.put, host, release, found.contents, self.deployment.report)
             self.plan.add(f"put {release} on {host}", put)
 
-    def plan_build(self, source: Source, release: Release | None, at_ms: int | None) -> None:
+    def _builder(self, source: Source, release: Release | None, at_ms: int | None) -> Callable[[], Restored]:
         first, request = self.nodes[0], self.record.request
         options = [f"--at={format_time(at_ms)}"] if at_ms else []
         if request.partial:
@@ -181,17 +190,54 @@ class _Restore:
             options.append("--engines")
         program = release.program if release else self.deployment.facts(first).program
 
+        def build() -> Restored:
+            restored = build_node(self.deployment, source, first, program, options)
+            self.deployment.report(f"  restored {format_time(restored.at_ms)} UTC")
+            for note in restored.notes:
+                self.deployment.report(f"  note: {note}")
+            return restored
+
+        return build
+
+    def plan_practice(self, source: Source, release: Release | None, at_ms: int | None) -> None:
+        first, restore = self.nodes[0], self._builder(source, release, at_ms)
+
+        def practise() -> None:
+            try:
+                restored = restore()
+            finally:
+                (self.deployment.path / NEXT_KEY_FILE).unlink(missing_ok=True)
+                agent.call(first.host, type(None), "end_staging", first.service.data)
+            for name, count in restored.keys.items():
+                self.deployment.report(f"  {name}: {count:,} restored")
+            self.plan.result = (
+                f"{source.url} can be restored to {time_and_age(restored.at_ms)}; the cluster is unchanged"
+            )
+
+        self.plan.add(
+            f"restore the backup in a temporary directory on {first.host}, and delete that", practise
+        )
+
+    def plan_replacement(self, source: Source, release: Release | None, at_ms: int | None) -> None:
+        if target := self.record.request.target:
+            target_check.check_target(
+                self.plan, self.deployment, self.backup_host, target, self.options, is_new=True
+            )
+        self.plan_build(source, release, at_ms)
+        self.plan_swap(release, at_ms)
+        self.plan_start()
+
+    def plan_build(self, source: Source, release: Release | None, at_ms: int | None) -> None:
+        first, restore = self.nodes[0], self._builder(source, release, at_ms)
+
         def build() -> None:
             # The key of a failed attempt may be retired by now. Data that is staged elsewhere still needs it.
             last = read_record(self.deployment.path)
             if last is None or last.stage != BUILT or _has_leader(self.deployment):
                 (self.deployment.path / NEXT_KEY_FILE).unlink(missing_ok=True)
-            self.record.restored = restored = build_node(self.deployment, source, first, program, options)
+            self.record.restored = restore()
             if source.options:  # For the backup's next host.
                 replace_file(self.deployment.path / backup.FOLDER / OPTIONS_COPY, source.options.encode())
-            self.deployment.report(f"  restored {format_time(restored.at_ms)} UTC")
-            for note in restored.notes:
-                self.deployment.report(f"  note: {note}")
             self.save(BUILT)
 
         copy = f"fetch a copy from {source.host}, and " if source.must_be_copied_to(first) else ""
@@ -210,7 +256,7 @@ class _Restore:
         ):
             self.plan.losses.append(
                 f"the new hosts replace all old ones, also in {deployment.path} and in your profile; to "
-                "practise, use a copy of that directory on a machine that cannot reach the cluster"
+                "leave the cluster as it is, pass --practice"
             )
         point = time_and_age(at_ms) if at_ms else "the latest recovery point"
         self.plan.losses.append(
@@ -351,11 +397,23 @@ class _Restore:
         directory = backup.archive_directory(self.record.target)
         if directory and not self.record.request.target:  # It is in the old backup, which may be root's copy.
             host.run('[ ! -d "$1" ] || chmod go+x "$1" || :', str(Path(directory).parent))
+        for old in self.record.unseen:  # Without a link, the new folder would pass for its successor.
+            self._link(old, is_certain=False)
         deployment.install_backup(host, self.record.target, options=self.options.encode())
-        for old, until_ms in self.record.replaced.items():
-            writer = Host(self.record.source_host) if local_path_of(old) else host
-            if old != self.record.target.rstrip("/"):
-                target_copy.link(deployment, writer, old, self.record.target, self.options, until_ms)
+        for old in self.record.replaced:
+            if old not in self.record.unseen:
+                self._link(old, is_certain=True)
+
+    def _link(self, old: str, *, is_certain: bool) -> None:
+        new, until_ms = self.record.target, self.record.replaced[old]
+        writer = Host(self.record.source_host) if local_path_of(old) else self.backup_host
+        if old != new.rstrip("/"):
+            options = self.options or self._stored_options()
+            target_copy.link(self.deployment, writer, old, new, options, until_ms, is_certain=is_certain)
+
+    def _stored_options(self) -> str:
+        copy = self.deployment.path / backup.FOLDER / OPTIONS_COPY
+        return copy.read_text() if copy.exists() else ""
 
     def _finish(self) -> None:
         record, restored = self.record, self.record.restored
@@ -394,6 +452,7 @@ def plan_restore(
     again: bool = False,
 ) -> Plan:
     """Plan a restore, or what remains of the last one if that had the same `request`."""
+    logins = deepcopy(deployment.logins)
     deployment.logins.nodes |= {each.address: each.host.destination for each in hosts}
     if not backup.target_of(deployment.pki.path):
         refuse(
@@ -403,6 +462,18 @@ def plan_restore(
         )
     last, release = read_record(deployment.path), Release.at(package) if package else None
     options = backup_environment.read(backup_options, deployment.report) if backup_options else ""
+    if request.practice:
+        if request.target or request.engines:
+            refuse("--practice starts no cluster; leave out --backup and --engines", 2)
+        require_finished(deployment)
+        last = None
+
+    def make_plan() -> Plan:
+        plan = _plan_new(deployment, hosts, request, release, options, last)
+        if request.practice:  # Later tasks must not look for the spare hosts.
+            deployment.logins = logins
+        return plan
+
     is_old = last is not None and time.time() - last.saved_s > REPEAT_WITHIN_S
     if last and last.stage == BUILT and ((is_old and not request.at) or _has_leader(deployment)):
         last = None  # The old cluster may have been running since, so the backup may have a later point.
@@ -414,7 +485,6 @@ def plan_restore(
             "command, or to start over, pass --again"
         )
     if last is None or again or last.request != request:
-        make_plan = partial(_plan_new, deployment, hosts, request, release, options, last)
         try:
             return make_plan()
         except NoProgramError as error:
@@ -538,7 +608,6 @@ def _plan_new(
     spans_ms = listed_ms if source.archive.spans_ms is None else source.archive.spans_ms
     if spans_ms is not None and not (request.partial and at_ms):
         at_ms = choose_time_ms(url, spans_ms, at_ms)
-    until_ms = max(at_ms or 0, found.generation.last_ms if found and not request.at else 0)
     # The node on the backup's host needs no copy of it.
     nodes = sorted(chosen, key=lambda each: str(each.host) != str(source.host))
     addresses = {each.address for each in nodes}
@@ -551,18 +620,34 @@ def _plan_new(
         retired=[(each.id, each.address) for each in old if each.address not in addresses],
         backup_host=deployment.logins.backup,
         source_host=source.host.destination,
-        replaced={url: until_ms} | ({installed: 0} if installed else {}),
+        replaced={url: at_ms or 0},
     )
+    _note_replaced(record, deployment, survey, old, nodes)
     task = _Restore(deployment, record, options)
     task.plan.warnings += survey.warnings
     check_hosts(task.plan, deployment, nodes, source)
     task.plan_programs(release)
-    if request.target:
-        target_check.check_target(task.plan, deployment, task.backup_host, target, options, is_new=True)
-    task.plan_build(source, release, at_ms)
-    task.plan_swap(release, at_ms)
-    task.plan_start()
+    if request.practice:
+        task.plan_practice(source, release, at_ms)
+    else:
+        task.plan_replacement(source, release, at_ms)
     return task.plan
+
+
+def _note_replaced(
+    record: Record, deployment: Deployment, survey: Survey, old: Sequence[Node], new: Sequence[Node]
+) -> None:
+    """Record which backups the restore ends, and which of them it cannot be sure of."""
+    reached = {each.address for each in (*old, *new) if deployment.can_reach(each)}
+    for found in survey.replaced:
+        url = found.generation.url
+        if url == record.source or not record.request.source:
+            record.replaced[url] = max(record.replaced.get(url, 0), found.generation.last_ms)
+            if reached.isdisjoint(addresses_in(found) or (each.address for each in old)):
+                record.unseen.append(url)
+    for _, service in observation.backup_services(deployment):
+        if installed := backup.target_in(service.target_line).rstrip("/"):
+            record.replaced[installed] = 0
 
 
 def _survey(
@@ -577,10 +662,12 @@ def _survey(
     def choose(backups: Backups) -> str:
         if request.source:
             return backups.known
-        return backups.choose(at_ms, is_in_use=is_running or bool(unfinished))
+        return backups.choose(at_ms, is_in_use=is_running or bool(unfinished), hosts=request.hosts)
 
     known = request.source or unfinished or deployment.backup_target()
-    return survey_backups(deployment, known, hosts_to_ask, choose, learns=not is_running)
+    past = [] if request.source else past_targets(deployment)
+    learns = not is_running and not request.practice
+    return survey_backups(deployment, known, hosts_to_ask, choose, learns=learns, past=past)
 
 
 def _check_target(target: str, *used: str) -> None:

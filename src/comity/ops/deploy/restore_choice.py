@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, NoBackupError, format_time
 from comity.backup.lineage import Generation, latest_among, read_generation, root_of
 from comity.backup.targets import local_path_of
+from comity.ops.deploy import target_copy
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import refuse
 from comity.ops.deploy.target_access import Access
@@ -32,6 +34,14 @@ class Found(NamedTuple):
     host: Host
 
 
+def addresses_in(found: Found) -> set[str]:
+    """Return the addresses of the cluster that wrote a backup, if it has a valid description."""
+    with suppress(BackupError):
+        if described := target_copy.read(found.archive):
+            return {each.address for each in described.members}
+    return set()
+
+
 def time_and_age(at_ms: int) -> str:
     """Return a text such as "2026-12-17 10:31:05.000 UTC (3 days ago)"."""
     age_s = max(0, int(time.time() - at_ms / 1000))
@@ -43,8 +53,12 @@ def time_and_age(at_ms: int) -> str:
 class Backups:
     """The backup at `known`, the others in its target, and all to which their links lead."""
 
-    def __init__(self, known: str, accesses: Sequence[Access]) -> None:
-        """Read the targets. Raises `NoProgramError` or `CommandError`."""
+    def __init__(self, known: str, accesses: Sequence[Access], past: Sequence[str] = ()) -> None:
+        """Read the targets, and those of the `past` backups, whose clusters may have gone on.
+
+        Raises `NoProgramError` or `CommandError`.
+        """
+        self._past = [each.rstrip("/") for each in past]
         self.known = known.rstrip("/")
         self.found: dict[str, Found] = {}
         self._errors: dict[str, str] = {}
@@ -52,6 +66,8 @@ class Backups:
         for root in roots:
             self._read(root, accesses)
             linked = {root_of(link.url) for each in self.found.values() for link in each.generation.links}
+            if any(map(self.last_ms, self.found)):
+                linked.update(map(root_of, past))
             roots += sorted(linked.difference(roots))
         self.latest = latest_among([each.generation for each in self.found.values()], self.known)
 
@@ -83,18 +99,21 @@ class Backups:
         links = tuple(link for each in copies for link in each.generation.links)
         self.found[new.url] = best._replace(generation=best.generation._replace(links=links))
 
-    def choose(self, at_ms: int | None, *, is_in_use: bool) -> str:
+    def choose(self, at_ms: int | None, *, is_in_use: bool, hosts: Sequence[str] = ()) -> str:
         """Return the URL of the backup to restore, or refuse if only the operator can tell.
 
         If the known backup `is_in_use`, nothing has replaced it, even if its cluster has been idle.
+        `hosts` are the addresses that the operator has named.
         """
         urls = [each.url for each in self.latest]
+        if urls == [self.known]:
+            urls += self._left_behind_on(hosts)
         if len(urls) > 1 or (is_in_use and urls and urls != [self.known]):
             refuse(
-                "the backups have forked, as after a practice restore; choose one with --from:"
+                "the backups may have forked, as after a practice restore; choose one with --from:"
                 f"{self._lines([*urls, self.known] if is_in_use else urls)}"
             )
-        if missing := self._missing():
+        if missing := self._missing(is_in_use=is_in_use):
             refuse(
                 "the newest backup may be one that cannot be read; mount it, name its host with "
                 "--backup-host or pass its --backup-env, or else choose a backup with --from:"
@@ -108,15 +127,28 @@ class Backups:
                 refuse(f"several backups may have that time; choose one with --from:{self._lines(urls)}")
         return urls[0] if urls else self.known
 
-    def _missing(self) -> list[str]:
+    def _left_behind_on(self, hosts: Sequence[str]) -> list[str]:
+        """Return the backups of clusters on these hosts, of which the known one may be a practice restore."""
+        others = set(hosts) - addresses_in(self.found[self.known])
+        return [
+            url
+            for url, each in self.found.items()
+            if any(link.url == self.known and not link.is_certain for link in each.generation.links)
+            if others & addresses_in(each)
+        ]
+
+    def _missing(self, *, is_in_use: bool) -> list[str]:
         """Return the backups without a readable recovery point that may be later than the latest."""
         urls = [] if self.latest else [url for url in self._errors if url > self.known]
         if not self.latest and self.known in self.found:
             urls += [link.url for link in self.found[self.known].generation.links]
         for last in self.latest:
-            urls += [link.url for link in last.links if last.last_ms <= link.until_ms]
+            links = (link for link in last.links if link.is_certain or not is_in_use)
+            urls += [link.url for link in links if last.last_ms <= link.until_ms]
             beside = (url for url in (self.known, *self._errors) if root_of(url) == root_of(last.url))
             urls += [url for url in beside if url > last.url]
+            if last.url in self._past:
+                urls.append(self.known)
         return [url for url in urls if not self.last_ms(url)]
 
     def last_ms(self, url: str) -> int:
@@ -128,6 +160,8 @@ class Backups:
         texts = [f"the backup in {self.known} was continued in {url}"] if url != self.known else []
         if newer := [each.url for each in self.latest if each.last_ms > self.last_ms(url)]:
             texts = [f"other backups have later recovery points than {url}:{self._lines(newer)}"]
+        if unread := [each for each in self._past if self._errors.keys() & {each, root_of(each)}]:
+            texts.append(f"earlier backups were not checked for later recovery points:{self._lines(unread)}")
         return texts
 
     def _lines(self, urls: Iterable[str]) -> str:

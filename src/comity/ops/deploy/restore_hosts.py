@@ -79,7 +79,9 @@ def find_backup(
     home = places.get(str(known), known) if known else None
     if home is not None and not deployment.chosen_backup_host and not deployment.can_reach(home):
         home = None
-    candidates = [places.get(str(holder), holder)] if holder else [*filter(None, [home]), *nodes]
+    candidates: list[Node | Host] = (
+        [places.get(str(holder), holder)] if holder else [*([home] if home else []), *nodes]
+    )
     programs = {_host_of(each): _program(deployment.facts(each)) for each in candidates}
     source = find_source(deployment, url, options, programs)
     # An old node that is left out gives up the backup too.

@@ -29,6 +29,8 @@ class Survey(NamedTuple):
     warnings: list[str]
     error: str
     """Why the backup was not `found`."""
+    replaced: tuple[Found, ...] = ()
+    """The backups at `url` and `latest_url`."""
 
 
 def survey_backups(
@@ -38,13 +40,14 @@ def survey_backups(
     choose: Callable[[Backups], str],
     *,
     learns: bool,
+    past: Sequence[str] = (),
 ) -> Survey:
     """Choose a backup. If the deployment `learns`, it catches up with that backup's description, which may
     name further `readers` with later backups. Raises `NoProgramError` or `CommandError`.
     """
     accesses = {str(each.host): each for each in readers()}
     while True:
-        backups = Backups(known, list(accesses.values()))
+        backups = Backups(known, list(accesses.values()), past)
         url = choose(backups)
         found, warnings = backups.found.get(url), backups.warnings(url)
         if found and learns:
@@ -54,8 +57,15 @@ def survey_backups(
             options = next((each.options for each in accesses.values()), "")
             error = "" if found else f"cannot list {url}: {backups.summary(url)}"
             latest_url = backups.latest[0].url if len(backups.latest) == 1 else url
-            return Survey(url, latest_url, found, options, warnings, error)
+            replaced = tuple(each for at, each in backups.found.items() if at in (url, latest_url))
+            return Survey(url, latest_url, found, options, warnings, error, replaced)
         accesses = further | {name: each for name, each in accesses.items() if name not in further}
+
+
+def past_targets(deployment: Deployment) -> list[str]:
+    """Return the URLs of the backups that the deployment had before its present one."""
+    urls = [each.target for each in deployment.description.backups]
+    return [each for each in urls if each != urls[-1]]
 
 
 def _learn(deployment: Deployment, backups: Backups, chosen: Found) -> list[str]:

@@ -36,7 +36,14 @@ def read(archive: Archive) -> Description | None:
 
 
 def link(
-    deployment: Deployment, host: Host, old: str, new: str, options: str = "", until_ms: int = 0
+    deployment: Deployment,
+    host: Host,
+    old: str,
+    new: str,
+    options: str = "",
+    until_ms: int = 0,
+    *,
+    is_certain: bool = True,
 ) -> None:
     """Note in the backup at `old` that the one at `new` replaces it, or warn. Without `until_ms`, the old
     one must have stopped. `options` are the environment variables with which `host` reaches it.
@@ -47,7 +54,7 @@ def link(
             if (listing := access.listing(old)).error:
                 raise BackupError(listing.error)
             until_ms = read_generation(access.archives(old, listing)[0]).last_ms
-        found = Link(new.rstrip("/"), until_ms)
+        found = Link(new.rstrip("/"), until_ms, is_certain)
         access.archive(old).write_object(found.name, found)
     except (CommandError, BackupError) as error:
         deployment.report(

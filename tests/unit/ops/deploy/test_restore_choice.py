@@ -166,3 +166,27 @@ def test_only_older_folders_get_a_warning(targets):
 def test_recovery_point_is_shown_with_its_age(monkeypatch):
     monkeypatch.setattr(time, "time", lambda: 3 * 86_400 + 5)
     assert time_and_age(1000) == "1970-01-01 00:00:01.000 UTC (3 days ago)"
+
+
+def test_missing_backup_whose_name_has_an_earlier_time_is_not_passed_over(targets):
+    targets.follow(targets.first)
+    known = next_target(targets.first, "20200101T000000Z")
+    with pytest.raises(CommandError, match=f"--from:\n  {known}: "):
+        Backups(known, [targets.access], list(targets.points)).choose(None, is_in_use=False)
+
+
+def test_past_target_does_not_stand_in_for_a_missing_one(targets):
+    known = f"{targets.first}-moved"
+    assert Backups(known, [targets.access], [targets.first]).choose(None, is_in_use=False) == known
+
+
+def test_clock_that_is_ahead_on_the_spare_hosts_hides_no_fork(targets):
+    until_ms = targets.now_ms
+    targets.now_ms += 3_600_000
+    link = Link(targets.follow(targets.first, links=False), until_ms, is_certain=False)
+    targets.access.archive(targets.first).write_object(link.name, link)
+    assert targets.choose(link.url) == link.url
+    targets.now_ms = until_ms
+    targets.write(targets.first)
+    with pytest.raises(CommandError, match="forked"):
+        targets.choose(link.url)
