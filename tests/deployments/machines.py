@@ -270,6 +270,8 @@ class Machine:
 
     def run(self, script, *arguments, stdin=b"", secrets=None):
         """Do what a script would. It is recognized by a part of its text."""
+        if script.startswith('[ ! -e "$1" ] || echo'):
+            return "." if self.path(arguments[0]).exists() else ""
         if "nsenter" in script:
             return self._settings_error(stdin.decode())
         if "-print -quit" in script:  # The folder is on the file server.
@@ -355,7 +357,8 @@ class Machine:
             elif file.stem in ("ca", "node", "revoked", "expect-backup") or (
                 is_put_once and not self.path(path).exists()
             ):
-                self.write(path, file.read_bytes())
+                newer = file.with_name(f"newer-{file.name}")
+                self.write(path, (newer if newer.exists() and newer.name in script else file).read_bytes())
         if join_token:
             self._put_stopped(service, JOIN_FILE, f"COMITY_JOIN_TOKEN={join_token}\n")
         elif service is NODE_SERVICE:
