@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,7 +20,10 @@ from tests.support.real_nodes import running_cluster
 from tests.support.settling import is_settled
 from tests.support.waiting import until
 
+from comity.ops.deploy import membership
+from comity.ops.deploy.cluster import Cluster as DeployedCluster
 from comity.ops.local.data_dir import node_directories, supervisor_pid
+from comity.ops.login import Login
 from comity.server.datadir import lock_holder
 
 KINDS = {
@@ -181,3 +185,28 @@ def test_cluster_restarts_after_every_node_is_rebuilt(tmp_path: Path, flags: tup
 def test_failed_detached_start_reports_reason_and_exit_code(tmp_path: Path) -> None:
     assert "nonsense" in output_of("up", "--detach", "--data", tmp_path, "--keyspace", "a=nonsense", code=2)
     assert "found no `comity up` cluster" in output_of("down", "--data", tmp_path, code=1)
+
+
+@pytest.mark.soak
+def test_leader_leaves_a_cluster_at_maxmemory_and_every_keyspace_keeps_its_keys(tmp_path):
+    """The steps of `comity deploy remove` that change the cluster."""
+    with detached(tmp_path, "--nodes", "4") as base:
+        cluster = DeployedCluster(Login(), lambda: [f"127.0.0.1:{base + n}" for n in range(4)], print, 60)
+        cluster.open_admin_ports = lambda: None  # There are no users.
+        leader = cluster.state().leader.node
+        others = sorted({1, 2, 3, 4} - {leader})
+        port, deployment = base + others[0] - 1, SimpleNamespace(cluster=cluster, per_host=1)
+        kinds = KINDS | {"pinned": f"REPLICATION raft NODES {leader},{others[0]},{others[1]}"}
+        for name, words in kinds.items():
+            execute(port, "KEYSPACE", "CREATE", name, *words.split())
+        cluster.verify()
+        for name in ("default", *kinds):
+            execute(port, "SET", f"{name}:key", name)
+        execute(port, "CONFIG", "SET", "maxmemory", "1")
+
+        cluster.require_majority_without([leader])
+        membership.promote(deployment, [], [leader])
+        membership._move_replicas(deployment, [], [], set())
+        cluster.verify()
+        assert voters(port) == others
+        assert [execute(port, "GET", f"{name}:key") for name in kinds] == list(kinds)

@@ -44,7 +44,6 @@ EXCEPTIONS = {
     "node/txn/execute/replica.py:ReplicaExecutor._speculate": 83,
     "observe/metrics.py:_Collector._node_metrics": 128,
     "ops/deploy/install.py:plan_install": 79,
-    "ops/deploy/rebuild.py:plan_rebuild": 72,
     "server/node.py:Node.open": 87,
     "server/node.py:serve": 72,
     "simulator/rounds/plan.py:generated_case": 75,

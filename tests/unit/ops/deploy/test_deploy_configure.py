@@ -8,8 +8,8 @@ import tomllib
 
 import pytest
 from msgspec.structs import replace
-from tests.unit.ops.deploy import test_deploy_upgrade as fakes
-from tests.unit.ops.deploy.test_deploy_upgrade import NODES, SECOND_NODES
+from tests.support import upgrade_hosts as fakes
+from tests.support.upgrade_hosts import NODES, SECOND_NODES
 
 from comity.ops.deploy import settings_probe, startup
 from comity.ops.deploy.configure import plan_configure, plan_restart

@@ -21,7 +21,14 @@ from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError, ServiceFacts, TargetFacts
 from comity.ops.deploy.install import UNFINISHED_FILE, plan_install
-from comity.ops.deploy.membership import allowed_nodes_after, join, next_change, plan_add, plan_replace
+from comity.ops.deploy.membership import (
+    allowed_nodes_after,
+    join,
+    next_change,
+    plan_add,
+    plan_remove,
+    plan_replace,
+)
 from comity.ops.deploy.plan import Plan
 from comity.ops.deploy.rebuild import plan_rebuild
 from comity.ops.deploy.renew import plan_renew
@@ -675,3 +682,28 @@ def test_removal_warns_once_a_machine_has_half_of_the_voters(hosts: int, per_hos
     assert not machine_risk(voters[:-1], machines)
     assert f"machine 0 has {per_host} of" in machine_risk(voters[: 2 * per_host], machines)
     assert not machine_risk([1, 2], {})
+
+
+# -- remove
+
+
+@two_per_host
+@pytest.mark.slow
+def test_all_nodes_of_a_host_leave_and_stop_only_after_their_replicas_have_moved(world):
+    plan = world.plan(plan_remove, 5)
+    assert [each.text.split()[0] for each in plan.steps[:5]] == ["remove", "wait", "stop", "stop", "revoke"]
+    assert "nodes 5, 6" in plan.losses[0]
+    assert "two hosts" in plan.warnings[0]
+
+
+@pytest.mark.slow
+def test_node_of_a_lost_host_can_leave_but_not_one_that_the_majority_needs(world):
+    world.hosts[3] = None
+    world.down.add(3)
+    assert "needs node 2" in world.refusal(plan_remove, 2)
+    assert "there is no node 9" in world.refusal(plan_remove, 9)
+    assert "stays off" in world.plan(plan_remove, 3).warnings[0]
+    world.members["voters"].remove(3)
+    steps = world.steps(plan_remove, 3)
+    assert "from the members" not in steps
+    assert "revoke the certificate of node 3" in steps
