@@ -159,3 +159,42 @@ def test_practice_restore_on_a_former_members_host_misleads_no_outdated_director
     life.secrets = outdated
     life.task("renew")
     assert (described(life).cluster_id, [each.id for each in described(life).members]) == (cluster, [1, 2, 4])
+
+
+def test_reinstalled_hosts_get_no_setting_that_stops_their_restore(life, capsys):
+    life.check()
+    for address in life.truth.hosts:
+        edit(life, address, 'export_dir = "/var/lib/dumps"\ncluster_key_file = "/etc/cluster.key"')
+        edit(life, address, 'charters = "/etc/charters"\ncharters_only = true\nprotocol = ["/etc/plugins"]')
+        edit(life, address, 'keyspaces = "static"\naudit = "/var/lib/comity/trail"')
+    life.task("renew")
+    for address in life.truth.hosts:
+        life.machines[address].wipe()
+    life.machines[SECOND].path("/var/lib/dumps").mkdir()
+    life.restore()
+    life.check()
+    assert f"node 1 on {FIRST} lacks /var/lib/dumps" in capsys.readouterr().out
+    found = [settings_on(life, each) for each in life.truth.hosts]
+    assert ["export_dir" in each for each in found] == [False, True, False]
+    assert {each["audit"] for each in found} == {"/var/lib/comity/trail"}
+
+
+def test_restore_leaves_the_master_keys_that_earlier_releases_use(life):
+    """They encrypt restored data with the directory's key, and install that of the node's folder."""
+    life.lose_all_hosts()
+    first, present = (life.secrets / "master.key").read_text(), life.machines[FIRST].read(MASTER_KEY)
+    assert {each.read_text() for each in life.secrets.glob("node-*/master.key")} == {first} != {present}
+    assert present in [each.read_text() for each in life.secrets.glob("node-1/*.key")]
+
+
+def test_init_returns_to_a_former_target_also_after_a_failed_task(life):
+    former = life.truth.target
+    life.change_target()
+    life.network.hidden.add(THIRD)
+    life.failing_task("renew")
+    life.network.hidden.clear()
+    assert not comity("backup", "stop", "--url", url_of(life.truth.hosts)).returncode
+    time.sleep(4)
+    assert not comity("init", life.secrets, "--backup", former).returncode
+    life.task("install")
+    assert life.machines[FIRST].processes[BACKUP].target == described(life).backup.target == former

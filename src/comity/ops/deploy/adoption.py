@@ -5,7 +5,10 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
+from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from comity.ops.deploy.description import DESCRIPTION_FILE, Backup, Description, Member, decode
@@ -24,6 +27,20 @@ disk looks like one that was never installed, and must not start under its old I
 """
 
 
+class Intention(msgspec.Struct):
+    """The contents of `INTENTION_FILE`."""
+
+    task: str
+    steps: list[str]
+
+
+def unfinished_task(directory: Path) -> str:
+    """Return the name of the task in `INTENTION_FILE`, or ""."""
+    with suppress(FileNotFoundError, ValueError):
+        return msgspec.json.decode((directory / INTENTION_FILE).read_bytes(), type=Intention).task
+    return ""
+
+
 def public_url(target: str) -> str:
     """Return a backup's URL as the description has it."""
     return (
@@ -33,23 +50,23 @@ def public_url(target: str) -> str:
 
 def load(pki: PkiDirectory, per_host: int, backup_host: str) -> Description:
     """Return the description. What is adopted makes no new version, so any newer copy prevails over it."""
-    file = pki.path / DESCRIPTION_FILE
+    file, task = pki.path / DESCRIPTION_FILE, ""
     if file.exists():
         try:
             found = decode(file.read_bytes())
         except ValueError as error:
             refuse(f"{file} is damaged: {error}; delete it to use the hosts' copies", 2)
-        if (pki.path / INTENTION_FILE).exists():  # The other files may have what that task attempted.
-            return found
-        has_backup = bool(found.backups)
+        task = unfinished_task(pki.path)  # The other files may have what it attempted.
+        has_backup = bool(found.backups) and task not in ("install", "restore")
     else:
         authority = hashlib.sha256(pki.authority.certificate.strip()).hexdigest()
         found = Description(authority=authority, cluster_id=authority[:32])
         has_backup = not (pki.path / UNFINISHED_FILE).exists()
     target = public_url(backup.target_of(pki.path))
-    if has_backup and target and all(each.target != target for each in found.backups):
-        found = replace(found, backups=(*found.backups, Backup(target, backup_host)))
-    return replace(found, members=_members(found, pki, per_host))
+    if has_backup and target and (found.backup is None or found.backup.target != target):
+        present = Backup(target, backup_host)
+        found = replace(found, backups=(*(each for each in found.backups if each != present), present))
+    return found if task else replace(found, members=_members(found, pki, per_host))
 
 
 def _members(found: Description, pki: PkiDirectory, per_host: int) -> tuple[Member, ...]:

@@ -179,6 +179,8 @@ class Deployment:
         self.ssh_user, self.chosen_backup_host = ssh_user, backup_host
         self.former_members: list[Member] = []
         """Members of related clusters, whose settings a restore can use."""
+        self.task = ""
+        """The name of the task whose plan is running."""
         self._has_seen_leader = False
         self._lock: int | None = None
         self._facts: dict[tuple[Host, tuple[str, Instance] | None], HostFacts] = {}
@@ -236,9 +238,10 @@ class Deployment:
             issued = merge_certificates(self.pki.issued, PkiDirectory(self.path).issued)
             self.description, self.pki.issued = self.description.changed(certificates=issued), list(issued)
             self.pki.save()
-            replace_file(self.path / DESCRIPTION_FILE, encode(self.description))
+            # The folder comes first, because a target that is left there would be adopted.
             if backup.target_of(self.path) not in ("", self.backup_target()):
                 self._write_backup_folder(self.backup_target())
+            replace_file(self.path / DESCRIPTION_FILE, encode(self.description))
         self.save_logins()
 
     @cached_property
@@ -434,9 +437,24 @@ class Deployment:
         key = node_folders.next_key(self.path, others)
         return source if node_folders.has_key_source(node.host, source) else "", key
 
+    def _usable_settings(self, node: Node) -> dict[str, Any]:
+        """Return the operator's settings for a node without data, except those with which it cannot start."""
+        settings = own_settings.reveal(self.pki, self.settings_for(node))
+        for name, path in list(own_settings.needed_paths(settings, node.service.data)):
+            if not node.host.has_path(path) and not node.host.read(node.service.settings):
+                settings.pop(name, None)
+                self.report(
+                    f"  warning: {node} lacks {path}, and does not get the setting {name}; "
+                    "put that back, and run comity deploy configure"
+                )
+        if "charters" not in settings:
+            settings.pop("charters_only", None)
+        omitted = own_settings.NOT_RESTORED if self.task == "restore" else ()
+        return {name: value for name, value in settings.items() if name not in omitted}
+
     def equip(self, node: Node) -> None:
         """Put the settings and the master key for a node without data into its folder."""
-        settings = own_settings.reveal(self.pki, self.settings_for(node))
+        settings = self._usable_settings(node)
         source, key = self.new_master_key(node)
         if not source and settings.pop("encryption_key", "") and not node.host.read(node.service.settings):
             self.report(

@@ -177,6 +177,10 @@ class Host:
         """
         self.run(_WRITE, path, str(len(data)), owner, stdin=data)
 
+    def has_path(self, path: str) -> bool:
+        """Return whether a file or a directory exists."""
+        return bool(self.run('[ ! -e "$1" ] || echo .', path))
+
     def has_files_in(self, directory: str) -> bool:
         """Return whether a directory has anything but lost+found, or exists and cannot be listed."""
         script = '[ ! -e "$1" ] || find "$1/" -mindepth 1 -maxdepth 1 ! -name lost+found -print -quit || echo'

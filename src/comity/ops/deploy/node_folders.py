@@ -21,6 +21,10 @@ from comity.system.files import replace_file
 
 NEXT_KEY_FILE = "next-master.key"
 """The master key for the new hosts of one task. It outlasts an interrupted restore, whose data needs it."""
+NEWER_KEY_FILE = "newer-master.key"
+"""The installer prefers it to a folder's `MASTER_KEY_FILE`. That one never changes, because the restore of an
+earlier release needs it to be the directory's key.
+"""
 SETTINGS_FILE = "comity.toml"
 
 
@@ -84,6 +88,9 @@ def equip(pki: PkiDirectory, node: int, folder: Path, settings: Mapping[str, Any
     write_node_folder(pki, node)
     generated = tomllib.loads((folder / SETTINGS_FILE).read_text())
     replace_file(folder / SETTINGS_FILE, own_settings.to_toml({**generated, **settings}).encode())
-    if (former := (folder / MASTER_KEY_FILE).read_bytes()).strip() != key.encode():
-        replace_file(folder / f"former-{hashlib.sha256(former).hexdigest()[:8]}.key", former)
-        replace_file(folder / MASTER_KEY_FILE, f"{key}\n".encode())
+    newer = folder / NEWER_KEY_FILE
+    former = (newer if newer.exists() else folder / MASTER_KEY_FILE).read_bytes()
+    if former.strip() != key.encode():
+        if newer.exists():
+            replace_file(folder / f"former-{hashlib.sha256(former).hexdigest()[:8]}.key", former)
+        replace_file(newer, f"{key}\n".encode())

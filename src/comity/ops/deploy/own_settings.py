@@ -7,7 +7,7 @@ import hmac
 import json
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -22,6 +22,8 @@ _MANAGED = ("node", "cluster", "members", "data", "secrets", "joining", "join_to
 _OF_ONE_HOST = ("redis", "peer", "admin", "labels")
 _PATHS = ("audit", "export_dir", "charters", "protocol", "cluster_key_file", "key_file")
 """A new host lacks these files, and its node would not start."""
+NOT_RESTORED = ("keyspaces", "engine")
+"""A restore makes static keyspaces ordinary ones, and stores its data on disk."""
 _HARMLESS = (*_OF_ONE_HOST, "bounds", "raft", "log_level", "log_format", "engine", "tls", "key_browser")
 """Any other text may hold a secret, such as a password in a URL or a token in a command."""
 _ENCRYPTED = "encrypted:"
@@ -68,6 +70,16 @@ def inherited(records: Sequence[Mapping[str, Any]], *, shares_host: bool) -> dic
         for name, value in (records[0] if records else {}).items()
         if name not in (*own, *_PATHS) and all(each.get(name) == value for each in records)
     }
+
+
+def needed_paths(settings: Mapping[str, Any], data: str) -> Iterator[tuple[str, str]]:
+    """Yield each absolute path that a node needs to start, after its setting. `data` is its directory."""
+    for name in _PATHS:
+        value = settings.get(name, [])
+        for path in map(str, value if isinstance(value, list) else [value]):
+            is_created = path.rstrip("/") == data or (name == "audit" and path.startswith(f"{data}/"))
+            if path.startswith("/") and not is_created:
+                yield name, path
 
 
 def to_toml(settings: Mapping[str, Any]) -> str:

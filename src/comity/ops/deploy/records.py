@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 import msgspec
 
 from comity.ops.deploy import expectations, observation, target_copy
-from comity.ops.deploy.adoption import INTENTION_FILE, UNFINISHED_FILE
+from comity.ops.deploy.adoption import INTENTION_FILE, UNFINISHED_FILE, Intention, unfinished_task
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.description import (
     DESCRIPTION_FILE,
@@ -34,13 +34,6 @@ from comity.system.files import replace_file
 TASKS_DURING_A_RESTORE = ("restore", "renew", "uninstall")
 
 
-class Intention(msgspec.Struct):
-    """The contents of `INTENTION_FILE`."""
-
-    task: str
-    steps: list[str]
-
-
 class _HostCopy(msgspec.Struct):
     """It is signed, because it decides which hosts get certificates."""
 
@@ -52,9 +45,8 @@ def catch_up(deployment: Deployment) -> None:
     """Learn what the hosts and the cluster know, before a plan is made. This writes nothing."""
     if not deployment.exists:
         return
-    with suppress(FileNotFoundError, ValueError):
-        last = msgspec.json.decode((deployment.path / INTENTION_FILE).read_bytes(), type=Intention)
-        deployment.report(f"note: the last task, comity deploy {last.task}, did not finish")
+    if task := unfinished_task(deployment.path):
+        deployment.report(f"note: the last task, comity deploy {task}, did not finish")
     own = deployment.description
     _read_copies(deployment)
     if not own.includes(deployment.description):
@@ -100,7 +92,7 @@ def record_restore(deployment: Deployment, nodes: Sequence[Node]) -> None:
 def run(deployment: Deployment, task: str, plan: Plan, agrees: Callable[[], bool]) -> None:
     """Run a plan. Record the intention first, and afterwards what the cluster has become."""
     before = deployment.nodes() if deployment.exists else []
-    has_begun = False
+    deployment.task, has_begun = task, False
 
     def forget_key() -> None:
         if task not in TASKS_DURING_A_RESTORE:

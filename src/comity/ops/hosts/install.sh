@@ -173,7 +173,7 @@ expect_data() { put /dev/null "$secrets/expect-data"; }
 
 install_node() {
     # Settings that do not name the first master key have retired it.
-    if [ ! -e "$settings" ] || grep -q '^[^#]*master\.key' "$settings"; then put_once master.key "$secrets/master.key"; fi
+    if [ ! -e "$settings" ] || grep -q '^[^#]*master\.key' "$settings"; then put_once $master_key "$secrets/master.key"; fi
     for name in cluster.key users.acl; do put_once $name "$secrets/$name"; done
     install_settings
     if [ -e revoked.crl ]; then put revoked.crl "$secrets/revoked.crl"; fi
@@ -245,7 +245,9 @@ CDPATH='' cd -- "$(dirname -- "$0")"
 if [ "$id" = backup ]; then
     role=backup files='backup.env backup.key'
 else
-    role=node files='comity.toml master.key cluster.key users.acl node.crt node.key'
+    master_key=master.key
+    [ ! -e newer-master.key ] || master_key=newer-master.key
+    role=node files="comity.toml $master_key cluster.key users.acl node.crt node.key"
 fi
 files="$files ca.crt $service.service"
 for name in revoked.crl expect-backup; do [ ! -e $name ] || files="$files $name"; done
