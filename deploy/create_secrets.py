@@ -195,6 +195,8 @@ def main() -> None:
 
     authority = Authority(options.authority, hosts_of)
     try:
+        if options.installed is not None and not (authority.path / "ca.crt").exists():
+            raise SecretsError(f"{authority.path} has no CA; pass the cluster's directory as --authority")
         authority.create_missing(options.node)
         if options.installed is not None:
             authority.set_installed(options.installed)

@@ -300,6 +300,7 @@ def test_containers_of_an_installed_cluster_do_not_start_on_empty_volumes(engine
     kubernetes, compose = Deployment(engine).kubernetes, Compose(engine)
     kubernetes.apply_secrets("--namespace", "shop", "--installed")
     assert kubernetes.create_pod("StatefulSet", "comity", 0).process.wait(TIMEOUT_S) == 1
+    compose.run("setup")
     compose.run("setup", "--installed")
     compose.run("setup")
     compose.start("node1")

@@ -82,3 +82,10 @@ def test_health_check_without_an_admin_port_says_so() -> None:
     done = run("healthy.py", COMITY_ADMIN="")
     assert done.returncode == 1
     assert "needs an admin port" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--installed", "--no-installed"])
+def test_installed_cluster_gets_no_new_keys_from_a_missing_directory(tmp_path, option):
+    done = run("create_secrets.py", "kubernetes", "--authority", tmp_path / "elsewhere", option)
+    assert (done.returncode, bool(done.stdout), list(tmp_path.iterdir())) == (1, False, [])
