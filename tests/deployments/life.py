@@ -73,17 +73,21 @@ class Life:
 
     def check(self):
         """Compare everything with the truth, and write another key."""
-        truth, key = self.truth, f"key-{next(self.numbers)}"
+        truth = self.truth
         check_verdict(truth, is_healthy=True)
         check_keys(truth.hosts, truth.keys)
+        self._write()
+        checks.check_nodes(truth, self.machines)
+        self.check_description()
+
+    def _write(self):
+        truth, key = self.truth, f"key-{next(self.numbers)}"
         call(truth.hosts, "SET", key, "value")
         truth.keys.add(key)
         time.sleep(3)
-        checks.check_nodes(truth, self.machines)
         checks.check_backup(truth, self.machines)
         if truth.is_backup_wanted:
             truth.backed_up_keys = set(truth.keys)
-        self.check_description()
 
     def check_description(self):
         assert backup.target_of(self.secrets) == self.truth.target, "wrong record: the backup's target"
@@ -108,28 +112,46 @@ class Life:
         """Run a task that must succeed, at the latest when it is repeated with the newest secrets. Return
         whether it has. `first_time` has the options that a repeat omits.
         """
-        if self.copies and self.random.random() < self.outdated_share:
-            copy = self._copy(self.random.choice(self.copies))
-            if self._attempt(copy, words, first_time, may_refuse=True):
-                self.secrets = copy
-                return True
+        if self._is_outdated() and self._attempt(self._outdated_copy(), words, first_time, may_refuse=True):
+            return True
         return self._attempt(self.secrets, words, first_time, may_refuse=may_refuse)
 
+    def _is_outdated(self):
+        return self.copies and self.random.random() < self.outdated_share
+
+    def _outdated_copy(self):
+        return self._copy(self.random.choice(self.copies))
+
+    def _interruption(self):
+        count = self.random.randrange(self.random.choice((8, 25, 70)))
+        return Interruption(count, kills=self.random.random() < 0.5)
+
     def _attempt(self, secrets, words, first_time, *, may_refuse):
-        fault, before = None, self._services()
-        if self.random.random() < self.interrupted_share:
-            fault = Interruption(
-                self.random.randrange(self.random.choice((8, 25, 70))), self.random.random() < 0.5
-            )
+        fault = self._interruption() if self.random.random() < self.interrupted_share else None
+        before, newest = self._services(), self._is_outdated() and self._copy(self.secrets)
         done = self.deploy(secrets, *words, *first_time, fault=fault)
         if fault and fault.host:
-            if not done.returncode:  # It has left out a host, which it must say.
-                assert fault.host in done.stdout, "silent omission: exit code 0"
+            assert done.returncode or fault.host in done.stdout, "silent omission: exit code 0"
+            # Another machine finishes the task, or refuses because only the first knows what it has issued.
+            if newest and done.returncode and words[0] != "restore":
+                return self._finish_elsewhere(newest, secrets, words)
             done = self.deploy(secrets, *words, *(first_time if before == self._services() else ()))
         if done.returncode:
             assert may_refuse, f"failed task: {words[0]}: {done.stderr}"
             assert before == self._services(), f"late refusal: {words[0]}: {done.stderr}"
-        return not done.returncode
+            return False
+        self.secrets = secrets
+        return True
+
+    def _finish_elsewhere(self, other, first, words):
+        before = self._services()
+        self.secrets, done = other, self.deploy(other, *words)
+        if done.returncode:
+            assert "newest copy" in done.stderr, f"failed task: {words[0]}: {done.stderr}"
+            assert before == self._services(), f"late refusal: {words[0]}: {done.stderr}"
+            self.secrets, done = first, self.deploy(first, *words)
+        assert not done.returncode, f"failed task: {words[0]}: {done.stderr}"
+        return True
 
     def failing_task(self, *words):
         assert self.deploy(self.secrets, *words).returncode, f"false success: {words}"
@@ -359,8 +381,10 @@ class Life:
     def _restore(self, first_time=()):
         truth = self.truth
         words = "restore", *truth.hosts, "--package", self.wheel
-        if not self.task(*words, first_time=first_time, may_refuse=self.has_fork):
-            self.task(*words, "--from", truth.target, first_time=first_time)
+        may_need_again = bool(truth.replaced_targets) and not first_time
+        if not self.task(*words, first_time=first_time, may_refuse=self.has_fork or may_need_again):
+            source = ("--from", truth.target) if self.has_fork else ()
+            self.task(*words, *source, first_time=["--again"])
         self.truth.replaced_targets.append(truth.target)
         truth.keys, truth.target, truth.ids = set(truth.backed_up_keys), None, {}
         truth.retired_ids.clear()  # It is a new cluster.
@@ -372,16 +396,61 @@ class Life:
     @step
     def lose_all_data(self):
         self._lose_data([self.machines[each] for each in self.truth.hosts], wipes=False)
-        self._restore(["--again"])
+        self._restore()
 
     @step
     def lose_all_hosts(self):
         self._lose_data([self.machines[each] for each in self.truth.hosts], wipes=True)
+        self._restore()
+
+    @step
+    def restore_on_other_hosts(self):
+        truth, spare = self.truth, self._spare_hosts(2)
+        self._lose_data([self.machines[each] for each in truth.hosts[1:]], wipes=True)
+        self.network.hidden.update(truth.hosts[1:])
+        for address in truth.hosts[1:]:
+            truth.timeouts_s.pop(address, None)
+        truth.hosts[1:] = spare
+        self._restore()
+        self.network.hidden.clear()
+
+    @step
+    def lose_all_hosts_during_a_change_of_target(self):
+        self._stop_backup()
+        self._lose_all_hosts_during("install", "--backup", self._new_target())
+
+    @step
+    def lose_all_hosts_during_a_restore(self):
+        self.truth.replaced_targets.append(self.truth.target)
+        options = ("--backup", self._new_target()) if self.random.random() < 0.6 else ()
+        self._lose_all_hosts_during("restore", "--again", "--from", self.truth.target, *options)
+
+    def _lose_all_hosts_during(self, *words):
+        """Kill a task as soon as its new backup runs, which then gets a further key."""
+        truth = self.truth
+
+        def kill(*_):
+            if set(checks.running_backups(self.machines)) - {truth.target}:
+                raise Killed
+
+        assert self.deploy(self.secrets, *words, fault=kill).returncode == -9
+        truth.target, truth.is_backup_wanted = None, True
+        self._write()
+        truth.unseen_targets.add(truth.target)
+        self.has_fork = True  # It may ask which backup is meant.
+        self._lose_data([self.machines[each] for each in truth.hosts], wipes=True)
         self._restore(["--again"])
 
     @step
     def restore_from_nowhere(self):
         self.failing_task("restore", "--from", self._new_target(), "--backup-host", self._member().address)
+
+    @step
+    def practise_in_place(self):
+        before = self._services()
+        if not self.task("restore", "--practice", may_refuse=self.has_fork):
+            self.task("restore", "--practice", "--from", self.truth.target)
+        assert before == self._services(), "harmful practice"
 
     @step
     def practise_restore(self):

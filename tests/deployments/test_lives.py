@@ -11,8 +11,16 @@ LIVES = 3
 
 @pytest.mark.parametrize("seed", range(LIVES))
 def test_deployment_agrees_with_the_truth_after_each_kind_of_step(seed, tmp_path, monkeypatch):
-    steps = random.Random(0).sample(STEPS, len(STEPS))
+    steps = [each for each in STEPS if "_during_" not in each]  # The next test has those.
+    random.Random(0).shuffle(steps)
     Life(tmp_path, seed, monkeypatch).run(steps[seed::LIVES])
+
+
+@pytest.mark.parametrize("task", ["change_of_target", pytest.param("restore", marks=pytest.mark.soak)])
+def test_first_copy_of_the_secrets_restores_the_backup_of_a_killed_task(task, tmp_path, monkeypatch):
+    life = Life(tmp_path, 1, monkeypatch, interrupted_share=0, outdated_share=1)
+    monkeypatch.setattr(life, "_outdated_copy", lambda: life._copy(life.copies[0]))
+    life.run(["configure", f"lose_all_hosts_during_a_{task}"])
 
 
 @pytest.mark.soak

@@ -37,6 +37,8 @@ class Truth:
     """The serial numbers of the certificates of nodes that have left."""
     retired_master_keys: set[str] = field(default_factory=set)
     targets: list[str] = field(default_factory=list)
+    unseen_targets: set[str] = field(default_factory=set)
+    """The targets that no task has seen working, which the description may omit."""
     replaced_targets: list[str] = field(default_factory=list)
     """The last target of each cluster that a restore has replaced."""
     cluster_ids: dict[int, str] = field(default_factory=dict)
@@ -101,8 +103,12 @@ def check_nodes(truth, machines):
         assert voters == host.peers.members == set(truth.ids.values()), f"wrong members: {host.peers.members}"
 
 
+def running_backups(machines):
+    return [each.processes[BACKUP].target for each in machines.values() if each.is_active(BACKUP)]
+
+
 def check_backup(truth, machines):
-    running = [each.processes[BACKUP].target for each in machines.values() if each.is_active(BACKUP)]
+    running = running_backups(machines)
     if truth.target is None and running:
         truth.target = running[0]
     assert running == ([truth.target] if truth.is_backup_wanted else []), f"wrong backup: {running}"
@@ -120,7 +126,8 @@ def check_description(truth, secrets, machines):
         assert recorded == truth.timeouts_s.get(member["address"], recorded), "wrong record: settings"
     backups = found["backups"]
     assert backups[-1]["target"] == truth.target, "wrong record: the backup's target"
-    assert {each["target"] for each in backups} == set(truth.targets), f"wrong record: past backups {backups}"
+    differences = {each["target"] for each in backups} ^ set(truth.targets)
+    assert differences <= truth.unseen_targets, f"wrong record: past backups {backups}"
     host = machines[backups[-1]["host"].rpartition("@")[2]]
     assert host.is_active(BACKUP) == truth.is_backup_wanted, "wrong record: the backup's host"
     known = truth.cluster_ids

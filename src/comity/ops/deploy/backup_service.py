@@ -34,6 +34,9 @@ def start(
         deployment.cluster.execute("ACL", "SETUSER", *backup.initial_user(deployment.path).split()[1:])
     old_host = deployment.host_of(old.host) if old and old.host else host
     old_options, is_moving = host.read(BACKUP_OPTIONS_FILE), str(old_host) != str(host)
+    is_new_target = old is not None and not backup.is_same_target(target, old_target)
+    if is_new_target:  # The new backup goes on if this task ends early.
+        target_copy.link(deployment, old_host, old_target, target, old_options, is_certain=False)
     try:
         deployment.install_backup(host, target, options=options)
     except CommandError as error:
@@ -55,5 +58,5 @@ def start(
             if old and not was_running:
                 outcome += f"; to start the one to {old.target}, run comity deploy install"
         raise CommandError(f"{error}\n{outcome}", 1) from None
-    if old and not backup.is_same_target(target, old_target):
+    if is_new_target:
         target_copy.link(deployment, old_host, old_target, target, old_options)

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from comity.backup.errors import BackupError, format_time
-from comity.backup.lineage import STAMP_FORMAT
+from comity.backup.lineage import STAMP_FORMAT, root_of
 from comity.backup.targets import local_path_of
 from comity.formats.keyspace_names import label_of
 from comity.keyspaces.catalogue import DEFAULT
@@ -397,8 +397,10 @@ class _Restore:
         directory = backup.archive_directory(self.record.target)
         if directory and not self.record.request.target:  # It is in the old backup, which may be root's copy.
             host.run('[ ! -d "$1" ] || chmod go+x "$1" || :', str(Path(directory).parent))
-        for old in self.record.unseen:  # Without a link, the new folder would pass for its successor.
-            self._link(old, is_certain=False)
+        # Without a link, a new folder passes for the successor, and another target is never found.
+        for old in self.record.replaced:
+            if old in self.record.unseen or root_of(old) != root_of(self.record.target):
+                self._link(old, is_certain=False)
         deployment.install_backup(host, self.record.target, options=self.options.encode())
         for old in self.record.replaced:
             if old not in self.record.unseen:

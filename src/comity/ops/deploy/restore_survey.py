@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
 from comity.backup.errors import BackupError
+from comity.backup.lineage import root_of
 from comity.ops.deploy import programs, records, target_copy
 from comity.ops.deploy.deployment import Deployment
-from comity.ops.deploy.description import merge_certificates
+from comity.ops.deploy.description import Description, merge_certificates
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import Plan, Report, refuse
 from comity.ops.deploy.programs import Release
 from comity.ops.deploy.restore_choice import Backups, Found
 from comity.ops.deploy.target_access import Access
+from comity.ops.errors import CommandError
 
 
 class Survey(NamedTuple):
@@ -51,7 +54,7 @@ def survey_backups(
         url = choose(backups)
         found, warnings = backups.found.get(url), backups.warnings(url)
         if found and learns:
-            warnings += _learn(deployment, backups, found)
+            warnings += _learn(deployment, backups, found, list(accesses.values()))
         further = {str(each.host): each for each in readers()}
         if further.keys() <= accesses.keys():
             options = next((each.options for each in accesses.values()), "")
@@ -68,10 +71,10 @@ def past_targets(deployment: Deployment) -> list[str]:
     return [each for each in urls if each != urls[-1]]
 
 
-def _learn(deployment: Deployment, backups: Backups, chosen: Found) -> list[str]:
+def _learn(deployment: Deployment, backups: Backups, chosen: Found, accesses: Sequence[Access]) -> list[str]:
     """Return warnings. A description that fails its check must not keep the data from being restored."""
     try:
-        if described := target_copy.read(chosen.archive):
+        if described := target_copy.read(chosen.archive) or _inherited(deployment, chosen, accesses):
             records.learn(deployment, described)
         # A return to an earlier backup undoes no revocation, and frees no node ID.
         last = backups.found[backups.latest[0].url] if len(backups.latest) == 1 else chosen
@@ -82,6 +85,19 @@ def _learn(deployment: Deployment, backups: Backups, chosen: Found) -> list[str]
     except BackupError as error:
         return [f"{error}; it is ignored, so check the members, settings and revocations afterwards"]
     return []
+
+
+def _inherited(deployment: Deployment, chosen: Found, accesses: Sequence[Access]) -> Description | None:
+    """Return the description in a backup's predecessor. An unfinished task stores none in a new backup."""
+    new, earlier = chosen.generation, []
+    with suppress(CommandError):
+        for each in Backups(deployment.backup_target(), accesses).found.values():
+            old = each.generation
+            is_linked = any(link.url == new.url for link in old.links)
+            if old.last_ms < new.first_ms and (is_linked or root_of(old.url) == root_of(new.url)):
+                earlier.append((is_linked, old.last_ms, each.archive))
+    earlier.sort(key=lambda each: each[:2], reverse=True)
+    return next(filter(None, (target_copy.read(archive) for _, _, archive in earlier)), None)
 
 
 @dataclass(kw_only=True)
