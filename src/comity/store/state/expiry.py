@@ -9,15 +9,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
-from itertools import filterfalse, islice
+from itertools import filterfalse
 
 from comity.store.engines import Engine, layout
+from comity.store.state.stored_expiries import Entry, StoredExpiries
 
-Entry = tuple[int, bytes]
-"""(expiry time in Unix milliseconds, key)."""
+__all__ = ["READ_AHEAD_ENTRIES", "Entry", "ExpiryIndex"]
 
 READ_AHEAD_ENTRIES = 256
-"""The number of entries that one scan reads from the engine."""
+"""The most entries that one scan reads from the engine."""
 
 
 class ExpiryIndex:
@@ -27,10 +27,8 @@ class ExpiryIndex:
         "_family",
         "_flushing_heap",
         "_heap",
-        "_read_ahead_at_end",
-        "_read_ahead_entries",
-        "_read_ahead_position",
-        "_read_ahead_start",
+        "_position",
+        "_stored",
         "added",
         "count",
         "engine",
@@ -50,11 +48,9 @@ class ExpiryIndex:
         # The heaps may hold stale entries, which are skipped when they reach the top.
         self._heap: list[Entry] = []
         self._flushing_heap: list[Entry] = []
-        # Entries read ahead from the engine. All stored entries before `_read_ahead_start` have been removed.
-        self._read_ahead_entries: list[Entry] = []
-        self._read_ahead_position = 0
-        self._read_ahead_at_end = False
-        self._read_ahead_start: Entry = (0, b"")
+        self._stored = StoredExpiries(self._family)
+        self._position = 0
+        """All entries of `_stored.head` before this position have been removed."""
 
     def add(self, expires_ms: int, key: bytes) -> None:
         """Add an entry for a key that has none."""
@@ -67,8 +63,7 @@ class ExpiryIndex:
         del self.removed[entry]
         if entry in self.flushing_added:
             heappush(self._flushing_heap, entry)
-        if entry <= self._read_ahead_start:
-            self._reset_read_ahead(entry)
+        self._position = bisect_left(self._stored.head, entry, 0, self._position)
 
     def remove(self, expires_ms: int, key: bytes) -> None:
         """Remove an entry, which must exist."""
@@ -108,8 +103,7 @@ class ExpiryIndex:
         entry is due.
         """
         self._first_stored_entry()
-        ahead, position = self._read_ahead_entries, self._read_ahead_position
-        stored = ahead[position : position + limit]
+        stored = self._stored.head[self._position : self._position + limit]
         end = (now_ms + 1, b"")
         if stored:  # Stored entries beyond these may precede those in the heaps.
             end = min(end, (stored[-1][0], stored[-1][1] + b"\0"))
@@ -130,9 +124,8 @@ class ExpiryIndex:
             else:
                 removed[entry] = None
         self.count -= len(due)
-        if due and (passed := bisect_left(stored, due[-1])):
-            self._read_ahead_position += passed - 1
-            self._read_ahead_start = stored[passed - 1]
+        if due:
+            self._position += bisect_left(stored, due[-1])
         return due
 
     def stored_keys_due(self, now_ms: int, limit: int) -> list[bytes]:
@@ -140,40 +133,24 @@ class ExpiryIndex:
         first = self._first_stored_entry() if self.count else None
         if first is None or first[0] > now_ms:
             return []
-        entries = self._read_ahead_entries[self._read_ahead_position :]
-        if len(entries) < limit and entries[-1][0] <= now_ms and not self._read_ahead_at_end:
-            start, end = (layout.expiry_key(self._family, *each) for each in (first, (now_ms + 1, b"")))
-            entries = layout.decode_expiry_keys(
-                self._family, dict(islice(self.engine.scan(start, end), limit))
-            )
-        return [key for expires_ms, key in entries[:limit] if expires_ms <= now_ms]
+        stored, end = self._stored, self._position + limit
+        while len(stored.head) < end and stored.spans and stored.spans[0][0] < (now_ms + 1, b""):
+            stored.read(self.engine, READ_AHEAD_ENTRIES)
+        return [key for expires_ms, key in stored.head[self._position : end] if expires_ms <= now_ms]
 
     def _first_stored_entry(self) -> Entry | None:
+        stored = self._stored
+        if stored.stale_starts:
+            stored.skip_tombstones(self.engine)
         while True:
-            while self._read_ahead_position < len(self._read_ahead_entries):
-                entry = self._read_ahead_entries[self._read_ahead_position]
-                self._read_ahead_start = entry
+            while self._position < len(stored.head):
+                entry = stored.head[self._position]
                 if entry not in self.removed and entry not in self.flushing_removed:
                     return entry
-                self._read_ahead_position += 1
-            if self._read_ahead_at_end:
+                self._position += 1
+            if not stored.spans:
                 return None
-            self._read_ahead()
-
-    def _read_ahead(self) -> None:
-        past = self._read_ahead_entries[-1] if self._read_ahead_entries else None
-        start = layout.expiry_key(self._family, *(past or self._read_ahead_start))
-        records = islice(self.engine.scan(start, layout.prefix_end(self._family)), READ_AHEAD_ENTRIES)
-        found = layout.decode_expiry_keys(self._family, dict(records))
-        self._read_ahead_entries = found[1:] if found[:1] == [past] else found
-        self._read_ahead_position = 0
-        self._read_ahead_at_end = len(found) < READ_AHEAD_ENTRIES
-
-    def _reset_read_ahead(self, floor: Entry) -> None:
-        self._read_ahead_start = min(floor, self._read_ahead_start)
-        self._read_ahead_entries = []
-        self._read_ahead_position = 0
-        self._read_ahead_at_end = False
+            stored.read(self.engine, READ_AHEAD_ENTRIES)
 
     def begin_flush(self) -> tuple[dict[Entry, None], dict[Entry, None]]:
         """Return the entries (added, removed) since the last flush. They stay unchanged until `end_flush`."""
@@ -186,14 +163,12 @@ class ExpiryIndex:
 
     def end_flush(self) -> None:
         """Release the entries that the completed flush has written."""
-        first = min(self.flushing_added, default=self._read_ahead_start)
-        changed = bool(self.flushing_added or self.flushing_removed)
+        if self.flushing_added or self.flushing_removed:
+            self._stored.on_flushed(self.flushing_added, self.flushing_removed)
+            self._position = 0
         self.flushing_added = {}
         self.flushing_removed = {}
         self._flushing_heap = []
-        if changed:
-            # The read-ahead buffer may hold entries whose removal is no longer recorded in memory.
-            self._reset_read_ahead(first)
 
 
 def _pop_before(
