@@ -319,6 +319,15 @@ class Node:
         finally:
             files.close()
 
+    def open_engine(self) -> Engine:
+        """Like `open_offline`, but return only the storage engine, whose contents need not be valid yet."""
+        files, _ = self._recover(self.settings.host_config(__version__), self.settings.bootstrap(), 0)
+        try:
+            self._engine = self._open_engine(files)
+        finally:
+            files.close()
+        return self._engine
+
     def cipher(self) -> Cipher | None:
         """Return a cipher for encryption at rest, or None if that is disabled."""
         return self._keys.cipher() if self._keys is not None else None
