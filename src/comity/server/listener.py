@@ -39,6 +39,11 @@ RESERVED_DESCRIPTORS = 128
 """Descriptors reserved for peer connections, the admin port, the WAL and RocksDB's non-table files."""
 MIN_OPEN_TABLE_FILES = 32
 MAX_OPEN_TABLE_FILES = 512
+"""The most descriptors that tables take at the expense of clients."""
+MAX_SPARE_DESCRIPTORS = 32_768
+"""Tables also get half of what the system allows beyond `descriptors_for`, which is then enough for 1 TB.
+The other half is left to the rest of the process.
+"""
 MIN_CLIENTS = 16
 
 
@@ -75,9 +80,9 @@ def allocate_descriptors(clients: int) -> FdBudget:
     Raises `StartError` if too few remain for clients.
     """
     wanted = descriptors_for(clients)
-    soft = raise_open_file_limit(wanted)
+    soft = raise_open_file_limit(wanted + MAX_SPARE_DESCRIPTORS)
     if soft >= wanted:
-        return FdBudget(wanted, clients)
+        return FdBudget(soft, clients, MAX_OPEN_TABLE_FILES + (soft - wanted) // 2)
     free = soft - RESERVED_DESCRIPTORS
     tables = min(MAX_OPEN_TABLE_FILES, max(MIN_OPEN_TABLE_FILES, free // 4))
     room = free - tables - min(ACCEPT_BATCH, free // 8)

@@ -12,15 +12,19 @@ from enum import IntFlag
 from comity.node import NodeLimits
 from comity.store.cache_pool import UNLIMITED_BYTES
 from comity.store.limits import StoreLimits
-from comity.system.limits import scaled_cache_bytes, usable_memory_bytes
+from comity.system.limits import MIN_CACHE_BYTES, usable_memory_bytes
 from comity.units import MIB
 
 MIN_MEMORY_BYTES = 128 * MIB
 """The lowest value of `memory_bytes`."""
 PROGRAM_BYTES = 96 * MIB
 """The memory of the interpreter, the libraries and the threads."""
-SHARD_CACHE_BYTES, BLOCK_CACHE_BYTES, VECTOR_CACHE_BYTES = 64 * MIB, 128 * MIB, 256 * MIB
-"""The default sizes of the caches if memory is plentiful."""
+SHARD_CACHE_BYTES = 64 * MIB
+"""The default size of a shard's key cache. It does not grow with the budget, because freeing a generation of
+Python objects pauses the event loop in proportion to its size.
+"""
+BLOCK_CACHE_BYTES, VECTOR_CACHE_BYTES = 128 * MIB, 256 * MIB
+"""The default sizes of these caches for each GiB of the budget."""
 KEY_CACHES_DIVISOR = 4
 """The key caches together get the memory beyond `PROGRAM_BYTES`, divided by this."""
 DIVISOR_BY_BOUND = {
@@ -67,10 +71,11 @@ class MemoryBudget:
         full, total = NodeLimits(), self.total_bytes
         return {name: min(getattr(full, name), total // each) for name, each in DIVISOR_BY_BOUND.items()}
 
-    def cache_bytes(self, setting: int, full_bytes: int) -> int:
+    def cache_bytes(self, setting: int, bytes_per_gib: int) -> int:
         """Return the size of a cache: its setting if that is explicit, and otherwise its share."""
-        is_default = isinstance(setting, DefaultBytes)
-        return scaled_cache_bytes(full_bytes, self.total_bytes) if is_default else setting
+        if not isinstance(setting, DefaultBytes):
+            return setting
+        return max(MIN_CACHE_BYTES, bytes_per_gib * self.total_bytes // (1024 * MIB))
 
     def store_limits(self, cache_bytes: int, vector_cache_bytes: int) -> StoreLimits:
         """Return the store's limits for these settings. Only an explicit budget limits an explicit size."""

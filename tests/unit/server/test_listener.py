@@ -26,10 +26,12 @@ from comity.server.listener import (
 @pytest.mark.parametrize(
     ("soft", "hard", "shared"),
     [
-        (1024, 1 << 20, FdBudget(10_704, 10_000)),
-        (1024, -1, FdBudget(10_704, 10_000)),
-        (-1, -1, FdBudget(10_704, 10_000)),
-        (1 << 20, 1 << 20, FdBudget(10_704, 10_000)),
+        (1024, 1 << 20, FdBudget(43_472, 10_000, 16_896)),
+        (1024, -1, FdBudget(43_472, 10_000, 16_896)),
+        (-1, -1, FdBudget(43_472, 10_000, 16_896)),
+        (1 << 20, 1 << 20, FdBudget(43_472, 10_000, 16_896)),
+        (1024, 16_384, FdBudget(16_384, 10_000, 3352)),
+        (1024, 10_704, FdBudget(10_704, 10_000, MAX_OPEN_TABLE_FILES)),
         (1024, 4096, FdBudget(4096, 3392, MAX_OPEN_TABLE_FILES)),
         (1024, 1024, FdBudget(1024, 608, 224)),
         (100, 256, FdBudget(256, 80, 32)),
