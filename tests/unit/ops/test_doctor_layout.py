@@ -71,7 +71,7 @@ def test_many_shards_on_three_nodes_get_advice_until_it_is_followed():
 @pytest.mark.parametrize(
     "fields",
     [
-        {"shard_bytes": GIB},
+        {"shard_bytes": 50 * GIB},
         {"requested_shards": 6},
         {"state": "moving"},
         *({"replication": mode} for mode in ("engine", "byzantine", "gossip")),
@@ -84,7 +84,7 @@ def test_shards_that_have_a_reason_get_no_advice(eight_shards, fields):
 
 
 def test_advice_keeps_the_shards_that_the_data_needs(eight_shards):
-    (finding,) = check_layout(edited(eight_shards, shard_bytes=GIB // 2))
+    (finding,) = check_layout(edited(eight_shards, shard_bytes=25 * GIB))
     assert "orders --shards 2`" in finding.remedy
 
 

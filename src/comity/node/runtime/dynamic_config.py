@@ -337,7 +337,8 @@ SETTINGS = {
     "comity-shard-bytes": Setting(
         str(4 << 30),
         parse_memory,
-        "Size above which a hash-partitioned shard is split automatically; 0 disables splitting.",
+        "Size above which a hash-partitioned shard is split automatically; 0 disables splitting. "
+        "The default applies only with more nodes than replicas.",
     ),
     "comity-alert-to": Setting(
         "",

@@ -10,7 +10,7 @@ from comity.node.status.survey import Json, Report, Survey
 from comity.ops.doctor.findings import WARNING, Finding
 from comity.replica import LINEARIZABLE
 
-PLANNED_SHARD_BYTES = 2 << 30
+PLANNED_SHARD_BYTES = 100 << 30
 """The data for which the manual plans one shard."""
 SPARE_SHARDS_FACTOR = 2
 """A keyspace may have this many times the shards that its nodes or its data can use."""
