@@ -4,8 +4,8 @@ The new cluster has the old one's keyspaces, users, settings and functions, but 
 key differs, so old nodes are rejected, and its group IDs and log indexes are above any that the old cluster
 can have allocated.
 
-The stored records of Raft keyspaces are copied before the node starts. Other keyspaces, and salvaged data,
-which is partly in memory, are loaded into the running node as commands.
+The stored records of Raft keyspaces are adopted (see `NodeTables`) or copied before the node starts. Other
+keyspaces, and salvaged data, which is partly in memory, are loaded into the running node as commands.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from msgspec.structs import replace
 
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
+from comity.backup.node_tables import SKIPPED_GROUP_IDS, NodeTables
 from comity.backup.replay import ProgressCallback
-from comity.backup.shard_copy import copy_shard
+from comity.backup.shard_copy import clear_group, copy_shard
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import databases
@@ -49,10 +50,8 @@ from comity.store.engines import layout
 from comity.store.persistence.meta import EMPTY, encode_meta
 from comity.system.limits import scaled_cache_bytes
 
-SKIPPED_GROUP_IDS = 1 << 20
-"""The number of group IDs left unused, since the old cluster may have allocated more after the backup."""
 SKIPPED_EPOCHS = 1 << 20
-"""The same for the epochs of attached rows in an external backend."""
+"""Like `SKIPPED_GROUP_IDS`, for the epochs of attached rows in an external backend."""
 MAX_LOG_ENTRIES_PER_S = 1 << 12
 """An upper bound on a log's average growth, in entries per second. A restored log starts at this rate times
 the Unix time, so its indexes are above those of every older log.
@@ -73,13 +72,13 @@ files, and so more compactions.
 """
 
 
-def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
+def restored_catalogue(image: Image, node: int, version: int, min_shift: int = 0) -> Catalogue:
     """Return the new cluster's catalogue, with every group on one node and no migrations.
 
     Groups keep their desired replica counts and grow as members are added. Plugin protocols are replaced by
     Raft, because their source may be missing and they may not support membership changes. A keyspace that was
     not in the old catalogue becomes a Raft keyspace with three desired replicas. Keyspaces in external
-    backends are left out unless `image.adopt_external` is set.
+    backends are left out unless `image.adopt_external` is set. Group IDs grow by at least `min_shift`.
     """
     old, alone, known = image.catalogue, (node,), load()
     placed = {
@@ -89,11 +88,8 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
     }
     left_out = old.shard_maps().keys() - placed.keys()
     used = {number for shards in placed.values() for number in shards.groups}
-    shift = (
-        old.numbers
-        + SKIPPED_GROUP_IDS
-        - (min(used - {0}, default=definition.FIRST_GROUP_ID) - definition.FIRST_GROUP_ID)
-    )
+    lowest = min(used - {0}, default=definition.FIRST_GROUP_ID) - definition.FIRST_GROUP_ID
+    shift = max(min_shift, old.numbers + SKIPPED_GROUP_IDS - lowest)
     groups = {
         name: replace(
             group if group.replication in known else replace(group, replication="raft", options={}),
@@ -149,11 +145,16 @@ def _restored_claim(space: str, version_jump: int) -> str:
 
 
 def bootstrap_cluster(
-    image: Image, settings: ServerConfig, record: list[Line], advance: ProgressCallback = lambda *_: None
+    image: Image,
+    settings: ServerConfig,
+    record: list[Line],
+    advance: ProgressCallback = lambda *_: None,
+    tables: NodeTables | None = None,
 ) -> dict[str, int]:
     """Restore an image into the new data directory in `settings`. Return the key count of each keyspace.
 
-    `record` describes the restore for the audit log. Raises `BackupError`, `StartError` and `OSError`.
+    `record` describes the restore for the audit log. `tables` must be those that `replay` was given.
+    Raises `BackupError`, `StartError` and `OSError`.
     """
     settings = replace(
         settings,
@@ -166,11 +167,15 @@ def bootstrap_cluster(
         cache_bytes=CACHE_BYTES,
         block_cache_bytes=scaled_cache_bytes(BLOCK_CACHE_BYTES),
     )
-    return uvloop.run(_bootstrap(image, settings, record, advance))
+    return uvloop.run(_bootstrap(image, settings, record, advance, tables))
 
 
 async def _bootstrap(
-    image: Image, settings: ServerConfig, record: list[Line], advance: ProgressCallback
+    image: Image,
+    settings: ServerConfig,
+    record: list[Line],
+    advance: ProgressCallback,
+    tables: NodeTables | None,
 ) -> dict[str, int]:
     done, total = 0, sum(map(image.count_keys, image.shard_maps))
 
@@ -181,7 +186,7 @@ async def _bootstrap(
 
     node = Node(settings, lambda *_, **__: None)
     try:
-        copied = _write_initial_state(node, image, record, on_copied)
+        copied = _write_initial_state(node, image, record, on_copied, tables)
     finally:
         await node.close()
     node = Node(settings, lambda *_, **__: None)
@@ -205,34 +210,46 @@ async def _bootstrap(
 
 
 def _write_initial_state(
-    node: Node, image: Image, record: list[Line], on_copied: Callable[[int], None]
+    node: Node, image: Image, record: list[Line], on_copied: Callable[[int], None], tables: NodeTables | None
 ) -> dict[str, int]:
     """Write the groups' initial state, the cluster key and the first audit records. Return the key count of
     each keyspace that this has restored.
     """
-    host, control = node.open_offline(), image.machines[0]
+    control, min_shift = image.machines[0], tables.shift if tables else 0
     index = max(int(time.time()) * MAX_LOG_ENTRIES_PER_S, control.applied + (1 << 32))
     catalogue = with_decision(
-        restored_catalogue(image, node.settings.node, index), record[0].at_ms, record[0].what
+        restored_catalogue(image, node.settings.node, index, min_shift), record[0].at_ms, record[0].what
     )
     empty = replace(EMPTY, version=SUPPORTED.newest, term=1)
     meta = replace(empty, applied=index, catalogue_version=index, catalogue=definition.encode(catalogue))
-    host.jobs.engine.write([(layout.meta_key(0), encode_meta(meta))])
     counts = {name: 0 for name in image.shard_maps if _can_copy_records(image, catalogue, name)}
     shard_maps = {definition.DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()}
-    for name in counts:
-        for old, new in zip(image.shard_maps[name].groups, shard_maps[name].groups, strict=True):
-            if old in image.machines:
-                counts[name] += copy_shard(
-                    image.machines[old],
-                    host.jobs.engine,
-                    new,
-                    empty if new else meta,
-                    is_foreign=image.foreign_key_test(name),
-                    now_ms=time.time_ns() // 1_000_000,
-                    on_copied=on_copied,
-                )
-    host.jobs.engine.sync()
+    shards = {
+        old: (name, new)
+        for name in counts
+        for old, new in zip(image.shard_maps[name].groups, shard_maps[name].groups, strict=True)
+        if old in image.machines
+    }
+    adopted: dict[int, int] = {}
+    if tables and all(tables.group_ids.get(old, new) == new for old, (_, new) in shards.items()):
+        tables.create_data_directory(node.settings)
+        adopted = tables.group_ids
+    engine = node.open_engine()
+    for old in adopted.keys() - shards.keys():
+        clear_group(engine, adopted[old])
+    engine.write([(layout.meta_key(0), encode_meta(meta))])
+    for old, (name, new) in shards.items():
+        counts[name] += copy_shard(
+            image.machines[old],
+            engine,
+            new,
+            empty if new else meta,
+            is_foreign=image.foreign_key_test(name),
+            now_ms=time.time_ns() // 1_000_000,
+            on_copied=on_copied,
+            is_adopted=old in adopted,
+        )
+    engine.sync()
     secret = ClusterKeyFile()
     secret.use_directory(node.settings.data)
     secret.write(catalogue.cluster_key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 import msgspec
 
@@ -32,6 +32,9 @@ from comity.store.machine.state_machine import StateMachine
 from comity.store.state.change_feed import UNWATCHED
 from comity.system.limits import scaled_cache_bytes
 
+if TYPE_CHECKING:
+    from comity.backup.node_tables import NodeTables
+
 CACHE_BYTES = 128 << 20
 """The total cache size, divided among all groups."""
 
@@ -43,14 +46,23 @@ class Replay:
     """Rebuilds the data of one recovery point by applying backup records to a state machine per group.
 
     The temporary file `aside` buffers the records that must wait until all snapshots are installed.
-    `memory_bytes` replaces the default limits on cached and on unwritten data.
+    `memory_bytes` replaces the default limits on cached and on unwritten data. The groups that `tables`
+    has are stored there, and their state machines have the new IDs.
     """
 
-    def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes], memory_bytes: int = 0) -> None:
+    def __init__(
+        self,
+        moment: RestorePoint,
+        engine: Engine,
+        aside: IO[bytes],
+        memory_bytes: int = 0,
+        tables: NodeTables | None = None,
+    ) -> None:
         self.image = Image({})
         self.bases: dict[int, Base] = {}
         """Where the restore of each restorable group starts, by group ID."""
-        self._engine = engine
+        self._engine, self._tables = engine, tables
+        self._old_ids = {new: old for old, new in tables.group_ids.items()} if tables else {}
         self._cache_bytes = memory_bytes or scaled_cache_bytes(CACHE_BYTES)
         self._flush_bytes = memory_bytes or FLUSH_BYTES
         self._groups_awaiting_snapshot: set[int] = set()
@@ -81,11 +93,13 @@ class Replay:
         for number, base in self.bases.items():
             if number in machines:
                 continue
-            group = self.image.groups[number]
+            group, stored_id, engine = self.image.groups[number], number, self._engine
+            if self._tables and number in self._tables.group_ids:
+                stored_id, engine = self._tables.group_ids[number], self._tables.engine
             machines[number] = (
-                ByzantineStateMachine(number, self._engine, limits, NO_ORIGIN, UNWATCHED)
+                ByzantineStateMachine(stored_id, engine, limits, NO_ORIGIN, UNWATCHED)
                 if group.replication == "byzantine"
-                else StateMachine(number, self._engine, limits, NO_ORIGIN, ordered=group.ordered)
+                else StateMachine(stored_id, engine, limits, NO_ORIGIN, ordered=group.ordered)
             )
             if base.serial:
                 self._groups_awaiting_snapshot.add(number)
@@ -177,9 +191,10 @@ class Replay:
         """Raise `StateError` if the backup has a live replica's digest for this log position and the state
         differs.
         """
-        digest = self._expected_digests.pop((machine.group, (machine.applied_term, machine.applied)), None)
+        number = self._old_ids.get(machine.group, machine.group)
+        digest = self._expected_digests.pop((number, (machine.applied_term, machine.applied)), None)
         if digest is not None and digest != sampled_digest_of(machine.context, machine.applied):
-            name = self.image.groups[machine.group].name
+            name = self.image.groups[number].name
             raise StateError(f"{name} does not match the live replica's digest at entry {machine.applied}")
         self.image.matched_digests += digest is not None
 
@@ -207,14 +222,15 @@ def replay(
     engine: Engine,
     advance: ProgressCallback = lambda *_: None,
     scratch: str | None = None,
+    tables: NodeTables | None = None,
 ) -> Image:
     """Restore the recovery point in the backup segment `name` into an empty storage engine.
 
-    `scratch` is the directory for temporary files. Raises `BackupError`.
+    `scratch` is the directory for temporary files. For `tables`, see `Replay`. Raises `BackupError`.
     """
     moment = read_restore_point(archive, name)
     with tempfile.TemporaryFile(dir=scratch) as aside:
-        replaying = Replay(moment, engine, aside)
+        replaying = Replay(moment, engine, aside, tables=tables)
         replaying.feed_through(archive, listing, name, advance)
     replaying.check_positions(moment, f"{archive.url}/{name}")
     replaying.image.resolve_transactions()

@@ -47,21 +47,31 @@ def copy_shard(
     is_foreign: Callable[[bytes], bool] | None,
     now_ms: int,
     on_copied: Callable[[int], None],
+    is_adopted: bool = False,
 ) -> int:
     """Give the empty `group` the keys of a flushed state machine, and return how many `Image.cells` yields.
 
     Those that have expired by `now_ms` are counted and left out. `initial` is the group's meta record without
     the keys. `on_copied` receives the number of keys in each write. The caller must sync the engine.
+
+    If the group `is_adopted`, it already has all of the source's records, and only loses those not to copy.
     """
     context, has_foreign_keys = source.context, False
+    families: Iterable[int] = COPIED_FAMILIES
+    if is_adopted:
+        initial = replace(initial, generation=layout.generation_of(context.prefix))
+        clear_group(engine, group, [_family_range(context.prefix, family) for family in COPIED_FAMILIES])
+        families = [layout.FAMILY_CELLS] if is_foreign else []
+        on_copied(0 if is_foreign else context.keys)
     prefix = layout.generation_prefix(group, initial.generation)
-    for family in COPIED_FAMILIES:
-        for records in _slices(source.engine.scan(*_family_range(context.prefix, family)), prefix):
+    for family in families:
+        for records in _slices(source.engine.scan_once(*_family_range(context.prefix, family)), prefix):
             if family == layout.FAMILY_CELLS:
                 if is_foreign and not has_foreign_keys:
                     has_foreign_keys = any(map(is_foreign, [place[_NAME_AT:] for place, _ in records]))
                 on_copied(len(records))
-            engine.write(records)
+            if not is_adopted:
+                engine.write(records)
     # Versions of keys and IDs of collections are log indexes, which the new log must not use again.
     applied = max(initial.applied, source.applied + 1)
     meta = replace(
@@ -82,6 +92,14 @@ def copy_shard(
         flush(copy)
         engine.write([(layout.origin_key(prefix, NO_ORIGIN[0]), None)])  # A later restore uses that origin.
     return count
+
+
+def clear_group(engine: Engine, group: int, kept: Iterable[tuple[bytes, bytes]] = ()) -> None:
+    """Delete a group's records, except those in the ranges [start, end) of `kept`."""
+    bounds = sorted(chain(layout.group_range(group), *kept))
+    gaps = zip(bounds[::2], bounds[1::2], strict=True)
+    if used := [(start, end) for start, end in gaps if start < end and any(engine.scan(start, end))]:
+        engine.write((), used)
 
 
 def _family_range(prefix: bytes, family: int) -> tuple[bytes, bytes]:

@@ -58,14 +58,21 @@ def contents(machine: StateMachine) -> list[object]:
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(4))
-def test_copied_shard_equals_one_built_by_commands_also_after_more_writes(seed, monkeypatch) -> None:
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_copied_shard_equals_one_built_by_commands_also_after_more_writes(
+    seed, is_adopted, monkeypatch
+) -> None:
     monkeypatch.setattr(shard_copy, "SLICE_BYTES", 500)
     monkeypatch.setattr(shard_copy, "DELETED_KEYS", 3)
 
     def machine_in(engine: MemoryEngine, group: int) -> StateMachine:
         return StateMachine(group, engine, answers_for=NO_ORIGIN, ordered=bool(seed % 2))
 
-    source, wanted, engine = machine_in(MemoryEngine(), 5), machine_in(MemoryEngine(), 9), MemoryEngine()
+    source, wanted, engine = (
+        machine_in(MemoryEngine(), 9 if is_adopted else 5),
+        machine_in(MemoryEngine(), 9),
+        MemoryEngine(),
+    )
     apply_commands(source, [[b"SET", make_probe_key(b"p"), b"1"]])
     write_randomly(source, seed, "aax")
     source.context.now_ms = BACKUP_MS
@@ -73,6 +80,8 @@ def test_copied_shard_equals_one_built_by_commands_also_after_more_writes(seed, 
     for key, cell in cells:
         apply_commands(wanted, [] if 0 < cell[2] <= RESTORE_MS else copy_commands(key, cell))
     flush(wanted)
+    if is_adopted:
+        engine.write(source.engine.scan(*layout.ALL_GROUPS))
     assert len(cells) == shard_copy.copy_shard(
         source,
         engine,
@@ -81,7 +90,10 @@ def test_copied_shard_equals_one_built_by_commands_also_after_more_writes(seed, 
         is_foreign=lambda key: key.startswith(b"x:"),
         now_ms=RESTORE_MS,
         on_copied=lambda _: None,
+        is_adopted=is_adopted,
     )
+    families = {place[layout.PREFIX_BYTES] for place, _ in engine.scan(*layout.ALL_GROUPS)}
+    assert layout.FAMILY_ORIGINS not in families
     copy = machine_in(engine, 9)
     assert contents(copy) == contents(wanted)
     for machine in (copy, wanted):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from comity.backup.gaps import restore_notes
 from comity.backup.idle import IDLE_POINT_INTERVAL_MS
 from comity.backup.image import Image
 from comity.backup.lineage import successor_warnings
+from comity.backup.node_tables import node_tables
 from comity.backup.replay import read_restore_point, replay
 from comity.backup.restore_online import source_keyspaces
 from comity.formats.keyspace_names import is_database_keyspace
@@ -110,9 +111,12 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         make_directory(data)
     data_key = disk_key(data, request.data_key) if data else request.encryption_key
     memory_bytes = scaled_cache_bytes(SCRATCH_MEMORY_BYTES)
-    with scratch_storage(data, encrypted=bool(data_key), memory_bytes=memory_bytes) as (path, engine):
+    with (
+        scratch_storage(data, encrypted=bool(data_key), memory_bytes=memory_bytes) as (path, engine),
+        node_tables(path, point, data_key, memory_bytes) if data else nullcontext() as tables,
+    ):
         with bar("replaying") as advance:
-            image = replay(archive, listing, segment, engine, advance, str(path))
+            image = replay(archive, listing, segment, engine, advance, str(path), tables)
         image.release_memory()
         trim_heap()  # Other threads do the rest, and cannot reuse the memory that this one has freed.
         image.adopt_external = request.engines
@@ -135,7 +139,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
                 [f"restored from {archive.url} as of {format_time(segment.at_ms)}", *notes]
             )
             with bar("restoring") as advance:
-                keys = bootstrap_cluster(image, settings, record, advance)
+                keys = bootstrap_cluster(image, settings, record, advance, tables)
             if request.node is not None:
                 node_directory.install(path / "node", data)
             else:

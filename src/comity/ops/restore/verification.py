@@ -8,7 +8,8 @@ from comity.backup.bootstrap import bootstrap_cluster
 from comity.backup.errors import DamageError
 from comity.backup.format import PackName
 from comity.backup.image import Image
-from comity.backup.replay import replay
+from comity.backup.node_tables import node_tables
+from comity.backup.replay import read_restore_point, replay
 from comity.backup.salvage import open_offline, salvage
 from comity.backup.verify import first_difference
 from comity.ops.backup_common import (
@@ -31,20 +32,24 @@ def verify_by_restoring(
     readable), the number of keys in each keyspace, and the number of segments in the backup.
     """
     temporary = partial(scratch_storage, None, encrypted=bool(encryption_key))
-    with temporary() as (path, engine), temporary() as (_, other):
-        archive = archive_at(backup_url, encryption_key)
-        listing = archive.list_packs()
-        name = choose_recovery_point(listing, at)
+    archive = archive_at(backup_url, encryption_key)
+    listing = archive.list_packs()
+    name = choose_recovery_point(listing, at)
+    with (
+        temporary() as (path, engine),
+        temporary() as (_, other),
+        node_tables(path, read_restore_point(archive, name), encryption_key) as tables,
+    ):
         with bar("replaying") as advance:
-            image = replay(archive, listing, name, engine, advance)
+            image = replay(archive, listing, name, engine, advance, tables=tables)
         image.release_memory()
         if all_segments:
             with bar("checking") as advance:
                 archive.verify_packs(list(listing), advance)
         settings = ServerConfig(data=str(path / "node-1"), encryption_key=encryption_key)
         with bar("restoring") as advance:
-            keys = bootstrap_cluster(image, settings, audit_records(["verification"]), advance)
-        with open_offline(settings) as host:
-            if mismatch := first_difference(image, salvage([host], other)[0]):
+            keys = bootstrap_cluster(image, settings, audit_records(["verification"]), advance, tables)
+        with open_offline(settings) as host, bar("comparing") as advance:
+            if mismatch := first_difference(image, salvage([host], other)[0], advance):
                 raise DamageError(f"the test restore does not match {archive.url}/{name}: {mismatch}")
     return name, image, keys, len(listing)

@@ -19,6 +19,8 @@ MIN_BLOCKS_DIVISOR = 4
 """Data blocks keep at least the budget divided by this. That matters only if the tables were written with a
 larger budget, and only until compaction has rewritten them.
 """
+MAX_TABLES_AT_START = 512
+"""The most tables that are opened in advance, so that the time to start does not grow with the data."""
 
 _WHOLE = "{index_type=kBinarySearch;partition_filters=false}"
 _PARTITIONED = "{index_type=kTwoLevelIndexSearch;partition_filters=true}"
@@ -40,12 +42,13 @@ class BlockCache:
         self.reserved_bytes = 0
         """The part of the budget that is set aside for whole indexes and filters."""
         self._budget_bytes = budget_bytes
-        self._partitions = False
+        self.partitions = False
+        """Whether new tables should have their index and filter in partitions."""
 
     def open_tables(self, database: Rdict, limit: int) -> None:
         """Open up to `limit` tables and count them. RocksDB would open them later, at their first read."""
         iterator = database.iter(bulk_read_options())
-        for table in database.live_files()[:limit]:
+        for table in database.live_files()[: min(limit, MAX_TABLES_AT_START)]:
             iterator.seek(table["start_key"] or b"")
         self.rebalance(database)
 
@@ -61,8 +64,8 @@ class BlockCache:
         self.reserved_bytes = min(whole_bytes, budget - budget // MIN_BLOCKS_DIVISOR)
         self.cache.set_capacity(budget - self.reserved_bytes)
         partitions = 2 * whole_bytes > budget
-        if partitions != self._partitions:
+        if partitions != self.partitions:
             # This writes a file, so it fails on a full disk. The next call tries again.
             with contextlib.suppress(Exception):
                 database.set_options({"block_based_table_factory": _PARTITIONED if partitions else _WHOLE})
-                self._partitions = partitions
+                self.partitions = partitions

@@ -182,6 +182,11 @@ class EncryptedEngine:
         self._engine.close()
 
 
+def unordered_prefix(key: bytes) -> bytes:
+    """Return the lowest stored key that a later row of a scan can have, given one row's stored key."""
+    return key[:_PLAIN_BYTES] if _has_key_name(key) else key
+
+
 def _has_key_name(key: bytes) -> bool:
     """Return True if an engine key contains a client's key name."""
     return len(key) > _PLAIN_BYTES and key[layout.PREFIX_BYTES] in _FAMILIES_WITH_KEY_NAMES

@@ -93,6 +93,11 @@ def group_of(engine_key: bytes) -> int:
     return int.from_bytes(engine_key[:4], "big")
 
 
+def generation_of(engine_key: bytes) -> int:
+    """Return the generation that an engine key belongs to."""
+    return int.from_bytes(engine_key[4:PREFIX_BYTES], "big")
+
+
 def generation_range(group: int, first: int, last: int) -> tuple[bytes, bytes]:
     """Return the key range [start, end) of the generations `first` to `last`, inclusive."""
     end = _prefix(group, last + 1) if last < GENERATION_LAST else _after_group(group)

@@ -22,6 +22,7 @@ from typing import cast
 
 import msgspec
 from rocksdict import (
+    BlockBasedIndexType,
     BlockBasedOptions,
     Cache,
     Checkpoint,
@@ -212,7 +213,7 @@ class RocksEngine:
             verify_before_opening(Path(self.path))
             self._compaction = CompactionPolicy(self.path)
             self._block_cache = BlockCache(self._block_cache_bytes)
-            options = _options(self._block_cache.cache, self._open_tables, self._compaction)
+            options = self._options()
             # Pass the options per column family too, or an existing database keeps its old ones and an 8 MB
             # cache.
             database = Rdict(self.path, options, {"default": options})
@@ -222,6 +223,9 @@ class RocksEngine:
         _lower_thread_priority()
         self._advance_mark()
         return database
+
+    def _options(self, partitions: bool = False) -> Options:
+        return _options(self._block_cache.cache, self._open_tables, self._compaction, partitions)
 
     def _advance_mark(self) -> None:
         self.manifest_mark = advance_mark(Path(self.path), self.manifest_mark)
@@ -329,10 +333,13 @@ class RocksEngine:
 
         Background work is cancelled: a retried flush could persist half of a write.
         """
+        self._stop_writing()
+        return _engine_error(error, self.path)
+
+    def _stop_writing(self) -> None:
         self._read_only = True
         with contextlib.suppress(Exception):
             self._require_database().cancel_all_background(False)
-        return _engine_error(error, self.path)
 
     def recover(self) -> None:
         """Reopen the database if it has become read-only, and replay the unflushed writes."""
@@ -546,7 +553,7 @@ def _check_free_space(path: str, size: int) -> None:
         os.close(fd)
 
 
-def _options(block_cache: Cache, open_tables: int, compaction: CompactionPolicy) -> Options:
+def _options(block_cache: Cache, open_tables: int, compaction: CompactionPolicy, partitions: bool) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     table = BlockBasedOptions()
@@ -554,6 +561,9 @@ def _options(block_cache: Cache, open_tables: int, compaction: CompactionPolicy)
     table.set_block_cache(block_cache)
     table.set_block_size(8 << 10)
     table.set_format_version(5)
+    if partitions:
+        table.set_index_type(BlockBasedIndexType.two_level_index_search())
+        table.set_partition_filters(True)
     options.set_block_based_table_factory(table)
     options.set_write_buffer_size(MEMORY_TABLE_BYTES)
     options.set_arena_block_size(1 << 20)
