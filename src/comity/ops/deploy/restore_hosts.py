@@ -110,6 +110,6 @@ def check_hosts(plan: Plan, deployment: Deployment, nodes: Sequence[Node], sourc
         copy_bytes = source.archive.size_bytes if is_first and source.must_be_copied_to(node) else 0
         checks.check_space(node, facts, copy_bytes)
         # The old data includes a log, so this estimate must not prevent a restore.
-        if facts.node.free_bytes < (needed := copy_bytes + old_bytes * (2 if is_first else 1)):
+        if facts.node.free_bytes < (needed := copy_bytes + (old_bytes * 3 // 2 if is_first else old_bytes)):
             free = f"{facts.node.free_bytes >> 20:,} MiB free"
             plan.warnings.append(f"{node.address} has {free}, and may need {needed >> 20:,} MiB")
