@@ -21,7 +21,6 @@ This follows etcd's `Ready`, and lets a leader replicate in parallel with its ow
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -195,19 +194,15 @@ class SnapshotWrite(msgspec.Struct, frozen=True):
 
 
 class BacklogWrite(msgspec.Struct, frozen=True):
-    """A request that the host store (base, entries) blocks, and delete those with a base in `deleted`."""
-
-    added: Sequence[tuple[int, object]]
-    deleted: range = range(0)
+    """A request that the host write what `Backlog.take_changes` returns."""
 
 
 class BacklogRead(msgspec.Struct, frozen=True):
-    """A request that the host read consecutive blocks of the backlog for `peer`."""
+    """A request that the host read about `max_bytes` of the backlog for `peer`."""
 
     peer: NodeId
-    bases: Sequence[int]
-    base_term: int
-    """The term of the entry before the first block."""
+    after: int
+    max_bytes: int
 
 
 StorageRequest = SnapshotRead | SnapshotWrite | BacklogRead | BacklogWrite

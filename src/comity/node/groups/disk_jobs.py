@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from comity.formats.versions import WITH_BACKLOG
+from comity.node.groups import backlogs
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.memory_shares import share_expiry_indexes, share_logs
 from comity.node.runtime.context import NodeContext
@@ -56,8 +57,6 @@ LARGE_VOTE_BYTES = 8 << 20
 the engine copies five times.
 """
 DECISION_WAIT_NS, MAX_DECISION_WAITS = 100_000_000, 10
-FREE_DISK_DIVISOR = 4
-"""Backlogs take at most the disk space that is free without them, divided by this."""
 MAX_JOINED_JOBS = 16
 """How many jobs for snapshot chunks may run as one. Each waits for a turn, which is long on a busy node."""
 READ_BURST_NS = 100_000_000
@@ -476,6 +475,7 @@ class StorageJobs:
             job = group.machine.begin_flush(self.context.format)
             if job is not None:
                 flushes.append((group, job))
+        backlog_writes = backlogs.begin_flush(self.replicas.values()) if self.limit_backlogs() else []
         # The engine's thread has its own heap, so it cannot reuse what the commands have freed.
         self.context.memory.note_freed(size := max(self._flushing_bytes, self._flushing_memory_bytes))
         logged = self.wal.bytes_written
@@ -487,6 +487,8 @@ class StorageJobs:
             for _, job in flushes:
                 if not job.written:
                     job.run()
+            for write in backlog_writes:
+                write()
             if sync:
                 self.engine.sync()
 
@@ -515,6 +517,7 @@ class StorageJobs:
         """Let each replica compact its log, now that the flushed state is durable."""
         share_logs(self.replicas.values(), self.context.bounds)
         share_expiry_indexes(self.replicas.values(), self.context.bounds)
+        backlogs.share(self.replicas.values(), self.backlog_room_bytes())
         for group in self.replicas.values():
             group.compact(self.context.now_ns)
 
@@ -537,14 +540,21 @@ class StorageJobs:
     # -- snapshots
 
     def backlog_room_bytes(self) -> int:
-        """Return by how much the backlogs of all groups may grow. It is negative if they must shrink."""
-        used = sum(group.core.stored_backlog_bytes() for group in self.replicas.values())
-        if self.context.format < WITH_BACKLOG or self.disk.write_rejection_reason:
-            return -used
-        return (
-            min(self.context.bounds.backlog_bytes, (self.free_disk_bytes() + used) // FREE_DISK_DIVISOR)
-            - used
-        )
+        """Return how much more may be kept for replicas that catch up. It is negative if less must be."""
+        is_allowed = self.context.format >= WITH_BACKLOG and not self.disk.write_rejection_reason
+        max_bytes = self.context.bounds.backlog_bytes if is_allowed else 0
+        return backlogs.room_bytes(self.replicas.values(), max_bytes, self.free_disk_bytes())
+
+    def limit_backlogs(self) -> bool:
+        """Fit the backlogs to the shards' sizes and the free disk space. Return whether any is in use."""
+        if are_in_use := backlogs.are_in_use(self.replicas.values()):
+            backlogs.share(self.replicas.values(), self.backlog_room_bytes())
+        return are_in_use
+
+    def write_backlog(self, group: LogReplicaBase) -> None:
+        """Queue the changes of a replica's backlog, so that later jobs see them."""
+        if write := backlogs.begin_write(group):
+            self.add("backlog", write, _nothing)
 
     def queue_snapshot_job(self, group: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
         """Queue a job that reads a snapshot chunk to send, or stores a received one, on behalf of a replica's

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from comity.node.groups import backlogs
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
 from comity.node.runtime.timers import TimerId
@@ -83,7 +84,8 @@ class SpaceReclaimer:
     """The number of further timer ticks at which `_shorten_wal` runs."""
     _last_wal_bytes_written: int = 0
     """The WAL's `bytes_written` when the timer last fired."""
-    _usage: dict[int, _GroupUsage] = field(default_factory=dict)
+    _usage: dict[tuple[bytes, bytes], _GroupUsage] = field(default_factory=dict)
+    """The usage of each group and of each backlog, by range of engine keys."""
     _dropped_groups_queued: int = 0
     """How many of the dropped groups that the WAL lists have been queued for compaction."""
     _ranges_to_compact: dict[bytes, bytes] = field(default_factory=dict)
@@ -122,7 +124,7 @@ class SpaceReclaimer:
         if self.tables is not None:
             self._measure_groups()
             self.tables.is_bulk_loading |= self.is_receiving_migration()
-        elif self.jobs.wal.size <= MIN_WAL_BYTES:
+        elif self.jobs.wal.size <= MIN_WAL_BYTES and not backlogs.are_in_use(self.jobs.replicas.values()):
             return
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
 
@@ -133,6 +135,7 @@ class SpaceReclaimer:
         if jobs.context.stopping:
             return
         full = bool(jobs.disk.problems)
+        has_backlogs = jobs.limit_backlogs()  # Other programs can fill the disk of an idle node.
         written, self._last_wal_bytes_written = (
             jobs.wal.bytes_written - self._last_wal_bytes_written,
             jobs.wal.bytes_written,
@@ -150,10 +153,12 @@ class SpaceReclaimer:
             if self.tables.is_bulk_loading and not self.is_receiving_migration():
                 self.tables.is_bulk_loading = False
                 jobs.add("sync", jobs.engine.sync, lambda: None)
+            self._measure_backlogs()
             self._find_garbage(self.tables, full)
             self._compact(self.tables)
         if (
             self._wal_passes_left
+            or has_backlogs
             or self._ranges_to_compact
             or jobs.wal.size > MIN_WAL_BYTES
             or (self.tables and (full or self.tables.is_bulk_loading))
@@ -199,12 +204,24 @@ class SpaceReclaimer:
     # -- the tables
 
     def _measure_groups(self) -> None:
-        before, self._usage = self._usage, {}
-        for number, group in self.jobs.replicas.items():
+        replicas = self.jobs.replicas
+        self._usage = {
+            keys: each for keys, each in self._usage.items() if layout.group_of(keys[0]) in replicas
+        }
+        for number, group in replicas.items():
             size = group.machine.context.weight if group.has_log else group.machine.growth_bytes
-            size += group.core.stored_backlog_bytes() if group.has_log else 0
-            peak = max(size, before[number].peak if number in before else 0)
-            self._usage[number] = _GroupUsage(size, peak, group.has_log)
+            self._record_usage(layout.group_range(number), size, group.has_log)
+        self._measure_backlogs()
+
+    def _measure_backlogs(self) -> None:
+        for number, group in self.jobs.replicas.items():
+            if group.has_log and (backlog := group.backlog):
+                self.jobs.write_backlog(group)  # Its deletions must precede a compaction.
+                self._record_usage(layout.backlog_range(number), backlog.size_bytes, absolute=True)
+
+    def _record_usage(self, keys: tuple[bytes, bytes], size: int, absolute: bool) -> None:
+        peak = max(size, self._usage[keys].peak) if keys in self._usage else size
+        self._usage[keys] = _GroupUsage(size, peak, absolute)
 
     def _queue_full_compaction(self) -> None:
         self._full_compaction_queued = True
@@ -222,8 +239,8 @@ class SpaceReclaimer:
             self._queue_compaction(*layout.group_range(number))
         self._dropped_groups_queued = len(forgotten)
         factor = FULL_DISK_REWRITE_FACTOR if full else REWRITE_FACTOR
-        for number, usage in self._usage.items():
-            freed, keys = usage.peak - usage.size, layout.group_range(number)
+        for keys, usage in self._usage.items():
+            freed = usage.peak - usage.size
             if freed < MIN_GARBAGE_BYTES:
                 continue
             # The tables of a small group may hold mostly data of other groups.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import msgspec
 
@@ -13,6 +13,7 @@ from comity.protocols.byzantine.state_transfer import TERM
 from comity.replica import Effects, EntryKind, NodeId, Send
 from comity.replica.effects import BacklogRead
 from comity.replica.logged.backlog import Backlog
+from comity.replica.logged.log import Log
 from comity.replica.logged.messages import Entry
 from comity.replica.pipeline import Pipeline
 
@@ -37,8 +38,8 @@ class DecisionLog:
         return self._block_store.base.height
 
     def term(self, index: int) -> int:
-        """Return the term that all entries have."""
-        return TERM
+        """Return the term that all entries have, or -1 outside the block store."""
+        return TERM if self.base <= index <= self._block_store.last_height else -1
 
     def slice(self, first: int, last: int, max_bytes: int) -> tuple[list[Entry], int]:
         """Return about `max_bytes` of the entries from `first` to `last`, and their total size."""
@@ -70,7 +71,7 @@ class CatchUp:
         """The batches in flight to each peer, each with the height that follows it."""
         self._height_awaiting_read: dict[NodeId, int] = {}
         self.backlog = Backlog(DecisionLog(block_store), effects)
-        """The compacted decisions that a peer needs after its state transfer."""
+        """The decisions on disk, for peers that were away or have received a state transfer."""
         self.backlog.block_bytes = self.options.chunk_bytes
 
     def status(self) -> Status:
@@ -119,9 +120,9 @@ class CatchUp:
             batches.on_sent(now_ns, height + 1)
             self.effects().send.append(Send(peer, self.status()))
 
-    def on_backlog_read(self, now_ns: int, request: BacklogRead, blocks: Sequence[bytes | None]) -> None:
+    def on_backlog_read(self, now_ns: int, request: BacklogRead, page: Log | None) -> None:
         """Continue sending to a peer, now that the node has read its part of the backlog."""
-        self.backlog.on_read(request, blocks)
+        self.backlog.on_read(request, page)
         if (height := self._height_awaiting_read.pop(request.peer, 0)) > self.backlog.base:
             self._send_batches(now_ns, request.peer, height, gone=False)
 
@@ -150,6 +151,7 @@ class CatchUp:
     def _certificate_for(self, peer: NodeId, height: int) -> Certificate | None:
         """Return the commit certificate at `height`, or None until it has been read from the backlog."""
         if height > self.block_store.base.height:
+            self.backlog.free_page(peer)
             return self.block_store.decision_at(height).certificate
         if (page := self.backlog.page(peer, height)) is None:
             self._height_awaiting_read[peer] = height

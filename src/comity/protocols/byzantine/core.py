@@ -328,7 +328,6 @@ class ByzantineCore(Core):
             blocks.compaction_point(min(index, after), self.options.keep_log_bytes),
             blocks.compaction_point(index, self.options.max_log_bytes),
         )
-        backlog.max_bytes = max(0, backlog.size_bytes + self.context.backlog_room_bytes())
         backlog.keep(after, point)
         blocks.compact(point)
 

@@ -1,36 +1,57 @@
-"""The backlog: entries that were compacted out of the log, and are kept on disk for followers that catch up.
+"""The backlog: applied entries that a replica keeps on disk after they have left its log in memory.
 
-Without it, a snapshot that takes longer than the log lasts would be outdated on arrival. This module keeps
-the index and the limit, and asks the host for the I/O. All its entries are committed and applied, so losing
-them costs only another snapshot. The backlog therefore needs no fsync, and does not survive a restart.
+It lets a follower or a backup continue after an absence, and keeps a slow snapshot from being outdated on
+arrival. Losing it costs only a snapshot. This module decides what is kept, and the host does the I/O.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Callable, Container, Sequence
-from operator import attrgetter
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 import msgspec
 
+from comity.replica.core import NEVER
 from comity.replica.effects import BacklogRead, BacklogWrite, Effects, NodeId
 from comity.replica.logged.log import Log
 from comity.replica.logged.messages import Entry
 
 BLOCKS_PER_PAGE = 8
-"""How many blocks are read at once, and held in memory for one follower."""
-
-_decode_entries = msgspec.msgpack.Decoder(list[Entry]).decode
+"""How many full blocks are read at once, and held in memory for one follower."""
+SPAN_DIVISOR = 32
+"""A span grows to the backlog's size divided by this, so that even a huge backlog has few spans."""
 
 
 class Block(NamedTuple):
-    """A stored run of the entries in (base, last]. It is stored under `base`."""
+    """The entries in (base, last], which are stored and read together."""
 
+    last: int
     base: int
     base_term: int
+    entries: list[Entry]
+
+
+class Span(NamedTuple):
+    """The blocks with the entries in (base, last], which are deleted together."""
+
+    base: int
     last: int
+    last_term: int
     size_bytes: int
+
+
+class Change(NamedTuple):
+    """A write for the host. It adds blocks, and deletes those whose last index is in a range."""
+
+    added: Sequence[Block]
+    deleted: range
+    summary: bytes | None
+    """What `Backlog.recover` needs after this change. None if the backlog is then empty."""
+
+
+_decode_entries = msgspec.msgpack.Decoder(list[Entry]).decode
+_decode_spans = msgspec.msgpack.Decoder(list[tuple[int, int, int, int]]).decode
 
 
 class Source(Protocol):
@@ -44,15 +65,31 @@ class Source(Protocol):
     def slice(self, first: int, last: int, max_bytes: int) -> tuple[list[Entry], int]: ...
 
 
+def page_after(index: int, blocks: Iterable[tuple[int, int, bytes]]) -> Log | None:
+    """Join stored (base, base term, entries). Return None unless they continue from `index` without a gap."""
+    page = None
+    for base, base_term, data in blocks:
+        page = page or Log(base, base_term)
+        if (base, base_term) != (page.last, page.last_term):
+            return None
+        for entry in _decode_entries(data):
+            page.append(entry)
+    return page if page and page.base <= index < page.last else None
+
+
 class Backlog:
-    """The entries in (base, log.base]. It stays empty unless the host sets `max_bytes` and `block_bytes`."""
+    """The entries from `base` to at least `log.base`. It stays empty unless the host sets its sizes."""
 
     def __init__(self, log: Source, effects: Callable[[], Effects]) -> None:
         self.log, self._effects = log, effects
-        self.max_bytes = self.block_bytes = self.size_bytes = 0
-        self.max_missed_bytes = 0
-        """How much an absent follower may miss before a snapshot is the cheaper way. The host sets it."""
-        self._blocks: list[Block] = []
+        self.block_bytes = self.size_bytes = 0
+        self.keep_bytes = 0
+        """How much is kept even if no follower is known to need it."""
+        self.max_bytes = 0
+        """How much is kept at most. Invariant: keep_bytes <= max_bytes."""
+        self._needed_after = NEVER
+        self._spans: list[Span] = []
+        self._changes: deque[Change] = deque()
         self._pages: dict[NodeId, Log] = {}
         self._reads: dict[NodeId, BacklogRead] = {}
         """The read in progress for each follower."""
@@ -60,86 +97,128 @@ class Backlog:
     @property
     def base(self) -> int:
         """The index after which all entries are available, here or in the log."""
-        blocks = self._blocks
-        # An installed snapshot moves the start of the log, and leaves a gap.
-        return blocks[0].base if blocks and blocks[-1].last == self.log.base else self.log.base
+        spans, base = self._spans, self.log.base
+        return spans[0].base if spans and spans[0].base < base <= spans[-1].last else base
+
+    @property
+    def needed_bytes(self) -> int:
+        """The size of the part that followers are known to need."""
+        return self.bytes_after(self._needed_after)
+
+    def bytes_after(self, index: int) -> int:
+        """Return the size of the spans that have an entry after `index`."""
+        return sum(span.size_bytes for span in self._spans if span.last > index)
+
+    def recover(self, summary: bytes | None, applied: int) -> None:
+        """Adopt the stored blocks if their last entry is an applied one of the log. Delete all others."""
+        spans = [Span(*each) for each in _decode_spans(summary)] if summary else []
+        if spans and spans[-1].last <= applied and self.log.term(spans[-1].last) == spans[-1].last_term:
+            self._spans = spans
+            self.size_bytes = self.keep_bytes = self.max_bytes = self.bytes_after(0)
+        self._record(deleted=range(self._spans[-1].last + 1 if self._spans else 0, NEVER))
+
+    # -- writing
 
     def keep(self, after: int, last: int) -> None:
-        """Store the entries in (after, last], before the log is compacted up to `last`. Drop earlier ones,
-        and the oldest ones beyond `max_bytes`.
-        """
-        log = self.log
-        self.release(max(after, self.base))
-        added, base = [], max(after, log.base)
+        """Prepare for the log's compaction up to `last`. Followers need the entries after `after`."""
+        self.release(after)
+        self.extend(last)
+
+    def extend(self, last: int) -> None:
+        """Store the entries up to `last`, which must be applied, as far as they are to be kept."""
+        log, spans = self.log, self._spans
+        if spans and spans[-1].last < log.base:
+            self.clear()
+        base = spans[-1].last if spans else max(log.base, 0 if self.keep_bytes else self._needed_after)
+        added = []
         while base < last and self.max_bytes:
             entries, size_bytes = log.slice(base + 1, last, self.block_bytes)
-            added.append((base, entries))
-            self._blocks.append(Block(base, log.term(base), base + len(entries), size_bytes))
+            span = Span(base, base + len(entries), entries[-1].term, size_bytes)
+            added.append(Block(span.last, base, log.term(base), entries))
+            if spans and spans[-1].size_bytes + size_bytes <= self._span_bytes():
+                earlier = spans.pop()
+                span = span._replace(base=earlier.base, size_bytes=earlier.size_bytes + size_bytes)
+            spans.append(span)
             self.size_bytes += size_bytes
-            base += len(entries)
-        excess_bytes = self.size_bytes - self.max_bytes
-        for block in self._blocks:
-            if excess_bytes <= 0:
-                break
-            excess_bytes -= block.size_bytes
-            after = block.last
-        self.release(after)
-        if added := [block for block in added if block[0] >= after]:
-            self._effects().snapshot.append(BacklogWrite(added))
+            base = span.last
+        deleted = self._drop_excess()
+        if added or deleted:
+            self._record([block for block in added if block.last not in deleted], deleted)
+
+    def _span_bytes(self) -> int:
+        return min(self.size_bytes, self.max_bytes) // SPAN_DIVISOR
 
     def release(self, index: int) -> None:
-        """Delete the blocks that have no entry after `index`."""
-        blocks = self._blocks
-        if count := self._position_after(index):
-            deleted = range(blocks[0].base, blocks[count - 1].last)
-            self._effects().snapshot.append(BacklogWrite((), deleted))
-            self.size_bytes -= sum(block.size_bytes for block in blocks[:count])
-            del blocks[:count]
-        if not blocks:
-            self.retain_pages(())
+        """Note that no follower needs the entries up to `index`."""
+        self._needed_after = index
+        self.trim()
+
+    def trim(self) -> None:
+        """Delete the oldest entries beyond the size limits."""
+        if deleted := self._drop_excess():
+            self._record(deleted=deleted)
 
     def clear(self) -> None:
         """Delete all blocks."""
-        if self._blocks:
-            self.release(self._blocks[-1].last)
+        self.retain_pages(())
+        if self._spans:
+            self._spans.clear()
+            self.size_bytes = 0
+            self._record(deleted=range(NEVER))
+
+    def _drop_excess(self) -> range:
+        """Forget the oldest spans beyond the size limits, and return the indexes of their entries."""
+        spans, dropped = self._spans, []
+        while spans and self.size_bytes > (
+            self.max_bytes if spans[0].last > self._needed_after else self.keep_bytes
+        ):
+            dropped.append(spans.pop(0))
+            self.size_bytes -= dropped[-1].size_bytes
+        if dropped and not spans:
+            self.retain_pages(())
+        return range(dropped[0].base + 1, dropped[-1].last + 1) if dropped else range(0)
+
+    def _record(self, added: Sequence[Block] = (), deleted: range = range(0)) -> None:
+        if not self._changes:
+            self._effects().snapshot.append(BacklogWrite())
+        summary = msgspec.msgpack.encode(self._spans) if self._spans else None
+        self._changes.append(Change(added, deleted, summary))
+
+    def take_changes(self) -> deque[Change]:
+        """Return the changes since the last call. The host must write them in order, before later reads."""
+        changes, self._changes = self._changes, deque()
+        return changes
+
+    # -- reading
+
+    def page(self, peer: NodeId, index: int) -> Log | None:
+        """Return a part of the backlog that has the entry at `index`, or None until the host has read it."""
+        if (page := self.loaded_page(peer, index)) is None and peer not in self._reads:
+            self.free_page(peer)
+            self._reads[peer] = BacklogRead(peer, index - 1, BLOCKS_PER_PAGE * self.block_bytes)
+            self._effects().snapshot.append(self._reads[peer])
+        return page
+
+    def loaded_page(self, peer: NodeId, index: int) -> Log | None:
+        """Return the page that is in memory for `peer`, if it has the entry at `index`."""
+        page = self._pages.get(peer)
+        return page if page is not None and page.base < index <= page.last else None
+
+    def on_read(self, request: BacklogRead, page: Log | None) -> None:
+        """Handle the page that the host has read. If a block is missing, give up the backlog."""
+        if self._reads.get(request.peer) is not request:
+            return
+        del self._reads[request.peer]
+        if page is not None:
+            self._pages[request.peer] = page
+        elif request.after >= self.base:
+            self.clear()
+
+    def free_page(self, peer: NodeId) -> None:
+        """Free the page of one follower."""
+        self._pages.pop(peer, None)
 
     def retain_pages(self, peers: Container[NodeId]) -> None:
         """Free the pages of all followers but `peers`, and ignore their reads in progress."""
         self._pages = {peer: page for peer, page in self._pages.items() if peer in peers}
         self._reads = {peer: read for peer, read in self._reads.items() if peer in peers}
-
-    def bytes_after(self, index: int) -> int:
-        """Return the size of the blocks that have an entry after `index`."""
-        return sum(block.size_bytes for block in self._blocks[self._position_after(index) :])
-
-    def _position_after(self, index: int) -> int:
-        return bisect_right(self._blocks, index, key=attrgetter("last"))
-
-    def page(self, peer: NodeId, index: int) -> Log | None:
-        """Return a part of the backlog that has the entry at `index`, or None until the host has read it."""
-        page = self._pages.get(peer)
-        if page is not None and page.base < index <= page.last:
-            return page
-        if peer not in self._reads:
-            self._pages.pop(peer, None)
-            start, room, bases = self._position_after(index - 1), BLOCKS_PER_PAGE * self.block_bytes, []
-            for block in self._blocks[start : start + BLOCKS_PER_PAGE]:
-                if room > 0:
-                    bases.append(block.base)
-                    room -= block.size_bytes
-            self._reads[peer] = BacklogRead(peer, bases, self._blocks[start].base_term)
-            self._effects().snapshot.append(self._reads[peer])
-        return None
-
-    def on_read(self, request: BacklogRead, blocks: Sequence[bytes | None]) -> None:
-        """Handle the blocks that the host has read. If one is missing, give up the backlog."""
-        if self._reads.get(request.peer) is not request:
-            return
-        del self._reads[request.peer]
-        page = self._pages[request.peer] = Log(request.bases[0], request.base_term)
-        for data in blocks:
-            if data is None:
-                self.clear()
-                return
-            for entry in _decode_entries(data):
-                page.append(entry)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from comity.replica.core import never_in_transit
+from comity.replica.core import NEVER, never_in_transit
 from comity.replica.effects import BacklogRead, NodeId, SnapshotChunk, SnapshotRead
 from comity.replica.logged.backlog import Backlog
 from comity.replica.logged.durable import DurableLog
+from comity.replica.logged.log import Log
 from comity.replica.logged.messages import Append, InstallSnapshot, SnapshotReply
 from comity.replica.logged.options import LogOptions
 from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
@@ -18,7 +19,7 @@ EAGER_COMMIT_NS = 1_000_000_000
 """How long a follower is sent each new commit index at once, after it last forwarded a client request."""
 
 BACKLOG_SILENCE_NS = 60_000_000_000
-"""How long the backlog is kept for a follower that has fallen silent."""
+"""How long the backlog may exceed `Backlog.keep_bytes` for a follower that fell silent while catching up."""
 
 BuiltAppend = tuple[Append, int, int]
 """An Append, the index of its last entry, and the bytes of its entries."""
@@ -75,7 +76,8 @@ class Replicator:
     def clear(self) -> None:
         """Stop replicating and forget all followers."""
         self.progress, self.peers, self.has_pending_sends = {}, (), False
-        self.backlog.clear()
+        self.backlog.retain_pages(())
+        self.backlog.release(NEVER)
 
     # -- entries
 
@@ -170,6 +172,8 @@ class Replicator:
         """
         if index > self.log.base:
             index = self.log.last_at_or_below(index, term)
+        elif (page := self.backlog.loaded_page(peer.node, index)) is not None:
+            index = page.last_at_or_below(index, term)
         if retracts:
             peer.lower_match(index)
         peer.become_probe(index + 1)
@@ -214,7 +218,7 @@ class Replicator:
     # -- the backlog
 
     def compact(self, now_ns: int, index: int, keep_bytes: int) -> None:
-        """Compact the log up to at most `index`, and move the entries that followers need to the backlog.
+        """Compact the log up to at most `index`, and let the backlog keep the entries.
 
         The log keeps `keep_bytes`, and up to `max_log_bytes` for live followers that need no backlog yet.
         """
@@ -225,7 +229,7 @@ class Replicator:
         if backlog.max_bytes > most_bytes:
             live = [peer for peer in served if now_ns - peer.last_contact_ns < self.silence_timeout_ns]
             held = min((peer.match for peer in live if peer not in far_behind), default=log.commit)
-        needed = min((peer.retain_after for peer in served), default=log.commit)
+        needed = min((peer.retain_after for peer in served), default=NEVER)
         backlog.keep(needed, log.compactable(index, held, keep_bytes, most_bytes))
         log.shorten(index, held, keep_bytes, most_bytes)
         for peer in served:
@@ -248,20 +252,15 @@ class Replicator:
 
     def is_awaited(self, peer: Progress, silent_ns: int) -> bool:
         """Return True if entries are worth keeping for a follower that has been silent for `silent_ns`."""
-        backlog = self.backlog
-        if backlog.max_missed_bytes and peer.transfer is None and silent_ns >= self.silence_timeout_ns:
-            waits = backlog.bytes_after(peer.match) < backlog.max_missed_bytes
-        else:
-            waits = self.is_far_behind(peer)
+        waits = peer.transfer is not None if self.backlog.keep_bytes else self.is_far_behind(peer)
         return silent_ns < (BACKLOG_SILENCE_NS if waits else self.silence_timeout_ns)
 
     def release_backlog(self, now_ns: int) -> None:
-        """Delete the backlog once no follower needs it. Until then, `compact` deletes it in large parts."""
+        """Release the backlog once no follower needs it. Until then, `compact` does so in large parts."""
         readers = [peer.node for peer in self.served_followers(now_ns) if self.is_far_behind(peer)]
         self.backlog.retain_pages(readers)
         if not readers:
-            self.backlog.clear()
-            self.has_pending_sends = True
+            self.backlog.release(NEVER)
 
     def send_compacted(self, now_ns: int, peer: Progress) -> bool:
         """Send one Append from the backlog and return True, or else start to read it or a snapshot."""
@@ -278,9 +277,9 @@ class Replicator:
         peer.commit_sent = commit
         return True
 
-    def on_backlog_read(self, request: BacklogRead, blocks: Sequence[bytes | None]) -> None:
-        """Continue with the blocks that the host has read."""
-        self.backlog.on_read(request, blocks)
+    def on_backlog_read(self, request: BacklogRead, page: Log | None) -> None:
+        """Continue with the page that the host has read."""
+        self.backlog.on_read(request, page)
         self.has_pending_sends |= bool(self.peers)
 
     # -- snapshots

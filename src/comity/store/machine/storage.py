@@ -96,8 +96,8 @@ class StateStorage:
             yield key[len(start) :], value
 
     def delete_unused_generations(self) -> None:
-        """Delete this group's leftovers, such as a backlog or a snapshot that was never installed."""
-        spans = [*layout.other_generations(self.group, self.generation), layout.backlog_range(self.group)]
+        """Delete this group's leftovers, such as a snapshot that was never installed."""
+        spans = layout.other_generations(self.group, self.generation)
         if leftovers := [span for span in spans if next(iter(self.engine.scan(*span)), None) is not None]:
             self.engine.write((), leftovers)
 

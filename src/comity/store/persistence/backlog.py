@@ -1,34 +1,70 @@
-"""The stored form of a backlog: blocks of log entries, each under the index that precedes its first entry.
+"""The stored form of a backlog: blocks of log entries in the order of their last index, and a summary.
 
-They lie beside a group's meta record, so that no snapshot or digest includes them. They are deleted when the
-group is opened. `owner` keeps several backlogs of one group apart.
+They lie beside a group's meta record, so that no snapshot or digest includes them. A block counts only once
+the summary covers it. Releases that write no summary delete the whole key range when they open the group.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from struct import Struct
 
 import msgspec
 
 from comity.store.engines import Engine, layout
+from comity.units import MIB
+
+PART_BYTES = MIB
+"""A block is stored in parts of this size, because the engine copies each record several times."""
+
+_KEY_SUFFIX = Struct(">QQI")
+"""The end of a block's keys: the index and term of the entry before the block, and the part's offset."""
 
 
-def _key(group: int, owner: int, base: int) -> bytes:
-    return layout.backlog_range(group)[0] + bytes((owner,)) + base.to_bytes(8, "big")
+def _block_prefix(group: int, last: int) -> bytes:
+    return layout.backlog_range(group)[0] + b"\0" + last.to_bytes(8, "big")
 
 
-def write_blocks(engine: Engine, group: int, blocks: Iterable[tuple[int, object]], owner: int = 0) -> None:
-    """Store each (base, entries) as msgpack, one at a time so that no second copy of them all is needed."""
-    for base, entries in blocks:
-        engine.write([(_key(group, owner, base), msgspec.msgpack.encode(entries))])
+def _summary_key(group: int) -> bytes:
+    return layout.backlog_range(group)[0] + b"\1"
 
 
-def read_blocks(engine: Engine, group: int, bases: Iterable[int], owner: int = 0) -> list[bytes | None]:
-    """Return the encoded entries of each block, or None for a missing block."""
-    return engine.get_many([_key(group, owner, base) for base in bases])
+def has_records(engine: Engine, group: int) -> bool:
+    """Return whether anything is stored, even if no summary covers it."""
+    return next(iter(engine.scan(*layout.backlog_range(group))), None) is not None
 
 
-def delete_blocks(engine: Engine, group: int, bases: range, owner: int = 0) -> None:
-    """Delete the blocks whose bases are in a range."""
-    if bases:
-        engine.write((), [(_key(group, owner, bases.start), _key(group, owner, bases.stop))])
+def read_summary(engine: Engine, group: int) -> bytes | None:
+    """Return the summary of the last complete `write_change`."""
+    return engine.get(_summary_key(group))
+
+
+def write_change(
+    engine: Engine,
+    group: int,
+    added: Iterable[tuple[int, int, int, object]],
+    deleted: range,
+    summary: bytes | None,
+) -> None:
+    """Store each (last, base, base term, entries). Then, in one atomic write, replace the summary and delete
+    the blocks whose last index is in `deleted`.
+    """
+    for last, base, base_term, entries in added:
+        data = msgspec.msgpack.encode(entries)
+        for offset in range(0, len(data), PART_BYTES):
+            key = _block_prefix(group, last) + _KEY_SUFFIX.pack(base, base_term, offset)
+            engine.write([(key, data[offset : offset + PART_BYTES])])
+    ranges = [(_block_prefix(group, deleted.start), _block_prefix(group, deleted.stop))] if deleted else []
+    engine.write([(_summary_key(group), summary)], ranges)
+
+
+def read_blocks(engine: Engine, group: int, after: int, max_bytes: int) -> Iterator[tuple[int, int, bytes]]:
+    """Yield (base, base term, encoded entries) for about `max_bytes` of the blocks that end after `after`."""
+    records = engine.scan_once(_block_prefix(group, after + 1), _summary_key(group))
+    blocks = groupby(records, lambda record: _KEY_SUFFIX.unpack(record[0][-_KEY_SUFFIX.size :])[:2])
+    for (base, base_term), parts in blocks:
+        data = b"".join(part for _, part in parts)
+        yield base, base_term, data
+        if (max_bytes := max_bytes - len(data)) <= 0:
+            return

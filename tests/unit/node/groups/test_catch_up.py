@@ -11,7 +11,6 @@ from tests.support.settled_cluster import settled_cluster
 from tests.support.verdicts import reports_of
 
 from comity.node import NodeLimits
-from comity.node.groups.log import catch_up
 from comity.node.groups.log.replica import LogReplica
 from comity.node.status.verdict import judge
 from comity.replica.logged import LoggedCore
@@ -111,29 +110,6 @@ def test_transfer_resumes_after_a_partition() -> None:
     run.assert_converges()
 
 
-@pytest.mark.parametrize("ending", ["returns", "misses too much", "stays away"])
-def test_large_shard_keeps_a_backlog_for_an_absent_replica(
-    ending: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run = CatchUp()
-    run.cluster.distant = set()
-    run.write_until(run.has_caught_up, 10)
-    run.assert_converges()
-    monkeypatch.setattr(catch_up, "LARGE_SHARD_BYTES", DATA_BYTES // 2)
-    run.cluster.kill(3)
-    run.cluster.run(3000)
-    run.write_until(lambda: run.stored_backlog_bytes() > 80_000, 10)
-    if ending == "returns":
-        run.cluster.start(3)
-        run.assert_converges()
-    elif ending == "misses too much":
-        for _ in range(DATA_BYTES // 4000):
-            run.write(0, size=5000)
-    else:
-        run.cluster.run(65_000)
-    assert not run.stored_backlog_bytes()
-
-
 def test_transfer_keeps_to_the_configured_rate() -> None:
     run = CatchUp(transfer_rate_bytes=DATA_BYTES // 10)
     began_ns = run.cluster.now_ns
@@ -141,7 +117,7 @@ def test_transfer_keeps_to_the_configured_rate() -> None:
     assert run.cluster.now_ns - began_ns > 10e9
 
 
-def test_restart_deletes_the_backlog() -> None:
+def test_restart_deletes_the_backlog_of_a_small_shard() -> None:
     run = CatchUp()
     run.write_until(lambda: run.stored_backlog_bytes() > 30_000, 10)
     for node in (1, 2):

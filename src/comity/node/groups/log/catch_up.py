@@ -1,15 +1,19 @@
-"""The host's part in catching up: it stores a replica's backlog, and describes the progress."""
+"""The host's part in catching up: it reads a replica's backlog, and describes the progress."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
 from comity.protocols.byzantine import ByzantineCore
-from comity.replica.effects import BacklogRead, BacklogWrite
+from comity.replica.effects import BacklogRead
+from comity.replica.logged.backlog import page_after
 from comity.replica.logged.core import LoggedCore
+from comity.replica.logged.log import Log
 from comity.replica.logged.progress import Progress
 from comity.replica.logged.snapshots import MAX_BACKOFF_FACTOR
-from comity.store.persistence.backlog import delete_blocks, read_blocks, write_blocks
+from comity.store.persistence.backlog import read_blocks
 from comity.units import MIB
 
 MAX_UNAPPLIED_CHUNKS = 32
@@ -17,46 +21,39 @@ MAX_UNAPPLIED_CHUNKS = 32
 backlog can arrive much faster than it is applied, and would otherwise pile up in memory.
 """
 
-LARGE_SHARD_BYTES = 16 * MIB
-"""From this size, a shard keeps a backlog for an absent follower. A smaller one is quickly sent whole."""
 
-
-def limit_backlog(jobs: StorageJobs, core: LoggedCore, shard_bytes: int) -> None:
-    """Let a core's backlog use what the other groups leave of the node's limit."""
-    backlog = core.followers.backlog
-    backlog.block_bytes = jobs.context.bounds.snapshot_chunk_bytes
-    backlog.max_bytes = max(0, backlog.size_bytes + jobs.backlog_room_bytes()) if core.followers.peers else 0
-    backlog.max_missed_bytes = shard_bytes if shard_bytes >= LARGE_SHARD_BYTES else 0
-
-
-def queue_backlog_job(jobs: StorageJobs, group: LogReplicaBase, request: BacklogRead | BacklogWrite) -> None:
-    """Queue a read or a write of the backlog. Jobs run in order, so a read sees all earlier writes."""
-    core, found = group.core, list[bytes | None]()
-    assert isinstance(core, LoggedCore | ByzantineCore)
+def read_page(
+    jobs: StorageJobs, group: LogReplicaBase, after: int, max_bytes: int, done: Callable[[Log | None], None]
+) -> None:
+    """Read a part of the backlog that has the entry after `after`. `done` gets None if that is not stored."""
+    page = None
 
     def run() -> None:
-        if isinstance(request, BacklogRead):
-            found[:] = read_blocks(jobs.engine, group.number, request.bases)
-        else:
-            delete_blocks(jobs.engine, group.number, request.deleted)
-            write_blocks(jobs.engine, group.number, request.added)
+        nonlocal page
+        page = page_after(after, read_blocks(group.machine.engine, group.number, after, max_bytes))
 
-    def then() -> None:
-        if isinstance(request, BacklogRead):
-            if isinstance(core, LoggedCore):
-                core.followers.on_backlog_read(request, found)
-            else:
-                core.catch_up.on_backlog_read(jobs.context.now_ns, request, found)
-            jobs.context.dirty_groups[group.key] = None
+    jobs.write_backlog(group)
+    jobs.add("backlog", run, lambda: done(page))
 
-    jobs.add("backlog", run, then)
+
+def read_for_follower(jobs: StorageJobs, group: LogReplicaBase, request: BacklogRead) -> None:
+    """Read the page that a core has requested, and pass it to the core."""
+
+    def done(page: Log | None) -> None:
+        if isinstance(core := group.core, LoggedCore):
+            core.followers.on_backlog_read(request, page)
+        elif isinstance(core, ByzantineCore):
+            core.catch_up.on_backlog_read(jobs.context.now_ns, request, page)
+        jobs.context.dirty_groups[group.key] = None
+
+    read_page(jobs, group, request.after, request.max_bytes, done)
 
 
 def sender_status(group: LogReplicaBase) -> dict[str, object]:
     """Return the status fields about the live followers that are sent a snapshot or the backlog."""
     core, now_ns = group.core, group.context.now_ns
     if not isinstance(core, LoggedCore):
-        return {}
+        return {"backlog_bytes": core.stored_backlog_bytes()}
     followers, progress, stuck = core.followers, {}, {}
     for peer in followers.peers:
         if not followers.is_far_behind(peer) or now_ns - peer.last_contact_ns >= followers.silence_timeout_ns:
@@ -72,6 +69,9 @@ def sender_status(group: LogReplicaBase) -> dict[str, object]:
     return {
         "backlog_bytes": followers.backlog.size_bytes,
         "catching_up": progress,
+        "snapshot_bytes_sent": {
+            str(peer.node): peer.transfer.acknowledged_bytes for peer in followers.peers if peer.transfer
+        },
         "stuck": stuck,
         "stuck_replicas": len(stuck),
     }

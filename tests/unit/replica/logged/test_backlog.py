@@ -1,0 +1,83 @@
+"""A backlog on an engine, compared with the list of all entries."""
+
+import random
+from contextlib import suppress
+
+import pytest
+
+from comity.replica import Effects
+from comity.replica.logged.backlog import Backlog, page_after
+from comity.replica.logged.log import Log
+from comity.replica.logged.messages import Entry
+from comity.store.engines.memory import MemoryEngine
+from comity.store.persistence import backlog as stored
+
+
+class CrashingEngine(MemoryEngine):
+    writes_left = -1
+
+    def write(self, puts, clear=()):
+        self.writes_left -= 1
+        if self.writes_left == -1:
+            raise InterruptedError
+        super().write(puts, clear)
+
+
+def write(backlog, engine):
+    for change in backlog.take_changes():
+        stored.write_change(engine, 1, *change)
+
+
+def reopened(log, engine, keep_bytes=3000, applied=None):
+    backlog = Backlog(log, Effects)
+    backlog.recover(stored.read_summary(engine, 1), applied or log.last)
+    backlog.block_bytes, backlog.keep_bytes, backlog.max_bytes = 300, keep_bytes, keep_bytes
+    write(backlog, engine)
+    return backlog
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_crash_between_any_two_writes_leaves_no_gap(seed, monkeypatch):
+    monkeypatch.setattr(stored, "PART_BYTES", 100)
+    rng, log, engine, entries = random.Random(seed), Log(), CrashingEngine(), []
+    backlog = reopened(log, engine)
+    for term in range(1, 40):
+        for _ in range(rng.randrange(1, 5)):
+            entries.append(Entry(term, 0, rng.randbytes(rng.randrange(200))))
+            log.append(entries[-1])
+        backlog.extend(log.last)
+        engine.writes_left = rng.randrange(8) if term % 3 else -1
+        with suppress(InterruptedError):
+            write(backlog, engine)
+            log.compact(rng.randint(log.base, log.last))
+        engine.writes_left = -1
+        backlog = reopened(log, engine)
+        if backlog.base < log.base:
+            page = page_after(backlog.base, stored.read_blocks(engine, 1, 0, 10_000))
+            assert page.last >= log.base
+            assert page.entries == entries[backlog.base : page.last]
+    assert 2500 < backlog.size_bytes <= 3000
+
+
+@pytest.mark.parametrize(
+    ("base", "term", "applied", "is_kept"),
+    [(9, 1, 9, True), (9, 2, 9, False), (10, 1, 10, False), (9, 1, 8, False)],
+)
+def test_backlog_is_adopted_only_by_the_history_that_it_belongs_to(base, term, applied, is_kept):
+    log, engine = Log(), MemoryEngine()
+    backlog = reopened(log, engine)
+    for _ in range(9):
+        backlog.extend(log.append(Entry(1, 0, b"x")))
+    write(backlog, engine)
+    assert reopened(Log(base, term), engine, applied=applied).base == (0 if is_kept else base)
+    assert stored.has_records(engine, 1) == is_kept
+
+
+def test_summary_stays_small_however_many_blocks_there_are():
+    log = Log()
+    backlog = reopened(log, MemoryEngine(), 1 << 30)
+    for _ in range(3000):
+        log.append(Entry(1, 0, bytes(300)))
+    backlog.extend(log.last)
+    (change,) = backlog.take_changes()
+    assert len(change.summary) < len(change.added) == 3000
