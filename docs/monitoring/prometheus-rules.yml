@@ -153,10 +153,10 @@ groups:
         annotations:
           summary: "The backup process runs an older version than the nodes. Restart the backup process with the nodes' version."
       - alert: ComityScrubOverdue
-        expr: "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0)"
+        expr: "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0) unless comity_scrub_extended == 1"
         for: 60s
         annotations:
-          summary: "A node has not scrubbed all of its data within `comity-scrub-period`. Run `comity scrub`. If a scrub takes longer than the period, raise the period."
+          summary: "A node has not scrubbed all of its data within `comity-scrub-period`. The default period stretches while a scrub advances. Run `comity scrub`. If a scrub takes longer than the period, raise the period."
       - alert: ComityReplicasDiffer
         expr: "max(comity_scrub_findings{kind='no-majority'}) > 0"
         for: 0s

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 app = typer.Typer(add_completion=False, help="Install and maintain a cluster over SSH.")
 
-DEFAULT_TIMEOUT_S = 600.0
 Secrets = Annotated[
     Path,
     typer.Option("--secrets", help="The directory with the cluster's keys.", envvar="COMITY_AUTHORITY"),
@@ -31,7 +30,12 @@ Yes = Annotated[bool, typer.Option("--yes", help="Do not ask before a step that 
 DryRun = Annotated[
     bool, typer.Option("--dry-run", help="Check the hosts and show the plan, but change nothing.")
 ]
-Timeout = Annotated[float, duration_option("Seconds to wait for the cluster at each step.", least=1)]
+Timeout = Annotated[
+    float | None,
+    duration_option(
+        "Seconds to wait for the cluster at each step. Default: ten minutes without progress.", least=1
+    ),
+]
 SshUser = Annotated[
     str,
     typer.Option(
@@ -65,7 +69,7 @@ def run_task(
     backup_host: BackupHost = "",
     yes: Yes = False,
     dry_run: DryRun = False,
-    timeout: Timeout = DEFAULT_TIMEOUT_S,
+    timeout: Timeout = None,
 ) -> None:
     """Make a task's plan, show it and run it. The arguments after `make_plan` are every task's options."""
     from comity.ops.deploy import records

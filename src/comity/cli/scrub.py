@@ -33,7 +33,10 @@ EXIT_CODES = {INTACT: 0, NOT_INTACT: 1, INCOMPLETE: 3}
 
 def scrub(
     url: Url = "",
-    timeout: Annotated[float, duration_option("Stop waiting after this many seconds.", least=0)] = 86400.0,
+    timeout: Annotated[
+        float | None,
+        duration_option("Stop waiting after this many seconds. Default: a day without progress.", least=0),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Verify all stored data and compare the replicas now, and wait for any repairs.

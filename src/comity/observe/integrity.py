@@ -43,11 +43,13 @@ class IntegrityStatus(msgspec.Struct, frozen=True):
     """The cause of the last repair."""
     evidence: str = ""
     """The directory with the files that the last repair replaced."""
+    is_extended: bool = False
+    """Whether the scrub may outlast the period, because that is the default and the scrub is advancing."""
 
     @property
     def is_overdue(self) -> bool:
-        """Whether some data has not been read within the period."""
-        return 0 < self.period_s < self.age_s
+        """Whether some data has not been read in time."""
+        return 0 < self.period_s < self.age_s and not self.is_extended
 
     def counts_by_kind(self) -> dict[str, int]:
         """Return the number of findings of each kind."""

@@ -293,6 +293,7 @@ class _Collector:
             ("age_seconds", "Age of this node's oldest scrub result.", status.age_s),
             ("period_seconds", "The scrub period; 0 if scrubs run only on request.", status.period_s),
             ("running", "1 while a scrub runs on this node.", status.is_running),
+            ("extended", "1 while an advancing scrub may outlast the default period.", status.is_extended),
         ):
             yield GaugeMetricFamily(f"comity_scrub_{name}", text, value=value)
         counts = status.counts_by_kind()

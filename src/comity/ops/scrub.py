@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from comity.observe import integrity as kinds
+from comity.observe.deadline import ProgressDeadline
 from comity.observe.integrity import IntegrityFinding, IntegrityStatus
+from comity.ops.copy_progress import copy_counters
 from comity.ops.errors import CommandError
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_addresses
 from comity.ops.redis_connection import connect, explain_error
@@ -147,30 +149,35 @@ class ScrubRun:
     _repaired: set[int] = field(default_factory=set)
     """The nodes that have been seen under repair, or whose number of repairs has grown."""
 
-    def run(self, timeout_s: float) -> ScrubResult:
-        """Return the result once it is settled, or after `timeout_s`. Raise `CommandError` on a rejection."""
-        deadline_s = time.monotonic() + timeout_s
+    def run(self, timeout_s: float | None) -> ScrubResult:
+        """Return the result once it is settled, or after `timeout_s`, or else after a day without progress.
+        Raise `CommandError` on a rejection.
+        """
+        limit_s = DAY_S if timeout_s is None else timeout_s
+        deadline = ProgressDeadline(limit_s, time.monotonic(), is_fixed=timeout_s is not None)
         for _ in range(MAX_ROUNDS):
             before = self._incarnations()
-            self._round(deadline_s)
+            self._round(deadline)
             if self._incarnations().items() <= before.items():
                 break
             self._finished.clear()  # A node has been repaired or has come back.
-            if time.monotonic() >= deadline_s:
+            if deadline.has_passed(time.monotonic()):
                 break
         now = ClusterIntegrity.of(self.seen)
         repaired = [node for node, each in now.nodes.items() if node in self._repaired and each.repairs]
         unsettled = now.nodes_with(kinds.REPAIRING) | now.nodes_with(kinds.REPAIR_WAITS)
         return ScrubResult(now, sorted({*repaired} - unsettled), sorted(now.nodes.keys() - self._finished))
 
-    def _round(self, deadline_s: float) -> None:
+    def _round(self, deadline: ProgressDeadline) -> None:
         """Scrub once, and wait until nothing is in progress or expected."""
         first, incarnations = ClusterIntegrity.of(self.seen), self._incarnations()
         started_s = active_s = time.monotonic()
         self._start(first)
-        while (now_s := time.monotonic()) < min(deadline_s, active_s + GRACE_S):
+        while (now_s := time.monotonic()) < active_s + GRACE_S and not deadline.has_passed(now_s):
             time.sleep(POLL_S)
             now = self._poll()
+            percents = {f"node {node}": each.percent for node, each in now.nodes.items() if each.is_running}
+            deadline.note(now_s, percents | copy_counters(self.seen))
             self._repaired |= now.nodes_with(kinds.REPAIRING)
             for node, each in now.nodes.items():
                 if each.repairs > first.nodes.get(node, each).repairs:

@@ -751,9 +751,10 @@ RULES = (
     ),
     Rule(
         "scrub-overdue",
-        "A node has not scrubbed all of its data within `comity-scrub-period`.",
+        "A node has not scrubbed all of its data within `comity-scrub-period`. The default period stretches "
+        "while a scrub advances.",
         "Run `comity scrub`. If a scrub takes longer than the period, raise the period.",
-        "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0)",
+        "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0) unless comity_scrub_extended == 1",
         scrub_overdue,
         60,
         warns_first=True,

@@ -120,6 +120,8 @@ class ScrubStatus(msgspec.Struct, frozen=True):
     """When this node first ran with a scrub. An age counts from here if there is no result yet."""
     damage: tuple[Damage, ...]
     shards: tuple[ShardScrub, ...]
+    is_extended: bool = False
+    """Whether the scrub may outlast the period, because that is the default and the scrub is advancing."""
 
     @property
     def is_running(self) -> bool:

@@ -28,7 +28,8 @@ from comity.node.scrub.comparison import Comparison
 from comity.node.scrub.digests import Digests
 from comity.node.scrub.files import FileProgress, FileVerifier, StoredFiles
 from comity.node.scrub.pacer import JOB_KIND, Pacer
-from comity.units import MILLISECOND_NS, SECOND_NS
+from comity.observe.deadline import ProgressDeadline
+from comity.units import HOUR_S, MILLISECOND_NS, SECOND_NS
 
 PERIOD_SETTING = "comity-scrub-period"
 FIRST_SCRUB_MS = 600_000
@@ -39,6 +40,8 @@ FIRST_RETRY_NS, MAX_RETRY_NS = 5 * SECOND_NS, 6 * 3600 * SECOND_NS
 """The delay before a scrub without a clean result is repeated. It doubles each time."""
 REQUEST_RETRY_NS = SECOND_NS
 """The delay before a request for a comparison is repeated, or a requested one that had no verdict."""
+STALL_TIMEOUT_S = 3 * HOUR_S
+"""How long a scrub counts as advancing after its last progress. A replica may wait for a slower one."""
 
 
 class Progress(msgspec.Struct, array_like=True):
@@ -87,6 +90,9 @@ class Scrubber:
         self._gap = _Backoff()
         """The pause between two comparisons, each of which flushes every replica."""
         self._next_query_ns = self._next_request_ns = 0
+        self._deadline = ProgressDeadline(STALL_TIMEOUT_S, context.now_ns / SECOND_NS)
+        self._oldest_ms = 0
+        """The time of the oldest result. Only replacing that result earns a new deadline."""
         self._timer = context.timers.register(TimerId.SCRUB, self._tick)
 
     def peer_handlers(self) -> dict[int, PeerHandler]:
@@ -142,6 +148,7 @@ class Scrubber:
             progress.since_ms or self._context.wall_ms,
             (*progress.files.damage, *self._digests.damage.values()),
             tuple(shards),
+            self._is_extended,
         )
 
     # -- the schedule
@@ -149,6 +156,22 @@ class Scrubber:
     @property
     def _period_ms(self) -> int:
         return 1000 * self._context.settings.number(PERIOD_SETTING) if self.is_enabled else 0
+
+    @property
+    def _is_extended(self) -> bool:
+        return (
+            (self._verifier.is_running or bool(self._digests.readings))
+            and PERIOD_SETTING not in self._context.settings.overrides
+            and not self._deadline.has_passed(self._context.now_ns / SECOND_NS)
+        )
+
+    def _note_progress(self) -> None:
+        status, now_s = self.status(), self._context.now_ns / SECOND_NS
+        if status.oldest_ms != self._oldest_ms:
+            self._oldest_ms, self._deadline = status.oldest_ms, ProgressDeadline(STALL_TIMEOUT_S, now_s)
+        counters = {f"shard {each.group}": each.keys_read for each in status.shards if each.keys_read}
+        self._deadline.note(now_s, counters | {"files": status.verified_bytes})
+        self._pacer.is_overdue = 0 < self._period_ms < self._context.wall_ms - status.oldest_ms
 
     def _compared_replicas(self) -> dict[int, LogReplicaBase]:
         return {
@@ -195,7 +218,7 @@ class Scrubber:
         self._advance_comparison()
         if self._comparison is not None or self._digests.readings or self._requested_ns:
             self._timer.advance(self._next_query_ns)
-        self._pacer.is_overdue = 0 < self._period_ms < context.wall_ms - self.status().oldest_ms
+        self._note_progress()
         self._save()
 
     def _may_retry(self, backoff: _Backoff) -> bool:

@@ -89,6 +89,7 @@ def summarize(node: int, wall_ms: int, scrub: ScrubStatus, repair: RepairStatus)
         repairs=repair.completed,
         last_repair=repair.last_reason,
         evidence=repair.evidence,
+        is_extended=scrub.is_extended,
     )
 
 

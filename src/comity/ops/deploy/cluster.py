@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import redis
 
 from comity.keyspaces.catalogue import DEFAULT
 from comity.observe.availability import parse_availability
+from comity.observe.deadline import ProgressDeadline
 from comity.ops import admin_http
 from comity.ops.backup_control import EarlierWrites, backup_progress
+from comity.ops.copy_progress import copy_counters
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.errors import CommandError
 from comity.ops.login import Login
@@ -26,6 +28,8 @@ from comity.server.pki_dir import ADMIN
 
 POLL_S = 0.5
 ELECTION_TIMEOUT_S = 15.0
+STALL_TIMEOUT_S = 600.0
+"""How long a wait without a timeout lasts after its last progress."""
 REPORT_INTERVAL_S = 5.0
 """How often a wait reports its reason, and checks that the services run."""
 TOKEN_LIFETIME_S = 86_400
@@ -35,9 +39,9 @@ class Cluster:
     """Talks to the nodes as the user `admin`. Its methods raise `CommandError`."""
 
     def __init__(
-        self, login: Login, addresses: Callable[[], Iterable[str]], report: Report, timeout_s: float
+        self, login: Login, addresses: Callable[[], Iterable[str]], report: Report, timeout_s: float | None
     ) -> None:
-        """`addresses` returns the nodes' Redis addresses. `timeout_s` limits each wait."""
+        """`addresses` returns the nodes' Redis addresses. `timeout_s` limits each wait, if given."""
         self._login, self._addresses = login, addresses
         self.report, self.timeout_s = report, timeout_s
         self._leader = ""
@@ -76,7 +80,7 @@ class Cluster:
 
     def state(self) -> ClusterState:
         """Return the leader's view of the cluster. This outlasts an election."""
-        deadline_s = time.monotonic() + min(ELECTION_TIMEOUT_S, self.timeout_s)
+        deadline_s = time.monotonic() + min(ELECTION_TIMEOUT_S, self.timeout_s or STALL_TIMEOUT_S)
         while isinstance(state := self.current_state(), str):
             if time.monotonic() >= deadline_s:
                 refuse(f"this task needs a majority of the nodes, but {state}; see comity status")
@@ -108,20 +112,29 @@ class Cluster:
         token, _ = self.execute("COMITY.TOKEN", "ISSUE", ADMIN, str(TOKEN_LIFETIME_S))
         admin_http.use_token(ADMIN, token)
 
-    def wait(self, pending: Callable[[], str], watch: Callable[[], str] = str, timeout_s: float = 0) -> None:
+    def wait(
+        self,
+        pending: Callable[[], str],
+        watch: Callable[[], str] = str,
+        timeout_s: float = 0,
+        counters: Callable[[], Mapping[str, int]] | None = None,
+    ) -> None:
         """Call `pending` until it returns "" instead of what it waits for.
 
         `watch` returns why waiting is in vain, such as `Host.failure_of`. The second such answer ends the
-        wait, because systemd may be about to restart a service.
+        wait, because systemd may be about to restart a service. `counters` returns the progress, by default
+        that of the replicas that copy data.
         """
-        timeout_s = timeout_s or self.timeout_s
-        began_s = reported_s = time.monotonic()
+        limit_s, reported_s = timeout_s or self.timeout_s, time.monotonic()
+        deadline = ProgressDeadline(limit_s or STALL_TIMEOUT_S, reported_s, is_fixed=bool(limit_s))
         reported, has_failed = "", False
         while reason := pending():
             now_s = time.monotonic()
-            if now_s - began_s >= timeout_s:
-                raise CommandError(f"not finished after {timeout_s:g} s: {reason}", 1)
+            if deadline.has_passed(now_s):
+                raise CommandError(f"not finished after {deadline}: {reason}", 1)
             if now_s - reported_s >= REPORT_INTERVAL_S:
+                if not deadline.is_fixed:
+                    deadline.note(now_s, counters() if counters else copy_counters(self.statuses()))
                 failure = watch()
                 if failure and has_failed:
                     raise CommandError(failure, 1)
@@ -156,7 +169,7 @@ class Cluster:
 
     def wait_for_recovery_point(self, watch: Callable[[], str] = str, timeout_s: float = 0) -> None:
         """Wait until the backup has everything that has been written so far."""
-        writes = EarlierWrites()
+        writes, counters = EarlierWrites(), dict[str, int]()
 
         def pending() -> str:
             try:
@@ -165,11 +178,12 @@ class Cluster:
                 return str(error)
             if progress is None:
                 return "the backup has not connected"
+            counters.update(copied=progress.copied_bytes, uploaded=-progress.waiting_bytes)
             if progress.newest_ms and writes.are_uploaded(progress):
                 return ""
             return f"the backup has no new recovery point{progress.trouble and ': '}{progress.trouble}"
 
-        self.wait(pending, watch, timeout_s)
+        self.wait(pending, watch, timeout_s, counters.copy)
 
 
 def _expected(seen: list[NodeStatus], down: Collection[int]) -> list[NodeStatus]:

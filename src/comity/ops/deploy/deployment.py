@@ -172,7 +172,7 @@ class Deployment:
     """Everything that a task works on. Use it within `locked`."""
 
     def __init__(
-        self, path: Path, report: Report, timeout_s: float, ssh_user: str = "", backup_host: str = ""
+        self, path: Path, report: Report, timeout_s: float | None, ssh_user: str = "", backup_host: str = ""
     ) -> None:
         """`ssh_user` and `backup_host` override what the directory records."""
         self.path, self.report, self.timeout_s = path.absolute(), report, timeout_s

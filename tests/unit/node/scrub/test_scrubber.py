@@ -7,7 +7,7 @@ from tests.support.waiting import run_until
 
 from comity.formats.versions import WITH_REPLICA_COMPARISON, Formats
 from comity.node.runtime import messages
-from comity.node.scrub import files
+from comity.node.scrub import files, scrubber
 from comity.node.scrub.comparison import judge
 from comity.replica import Members
 from comity.store.machine import stored_digest
@@ -148,6 +148,25 @@ def test_scrub_repeats_within_its_period_and_is_silent_in_between(cluster):
     second = cluster.hosts[1].scrubber.status()
     assert second.verified_ms > first.verified_ms
     assert second.shards[0].agreed_ms > first.shards[0].agreed_ms
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_only_the_default_period_stretches_and_only_while_the_scrub_advances(monkeypatch, is_explicit):
+    monkeypatch.setattr(scrubber, "STALL_TIMEOUT_S", 3)
+    monkeypatch.setattr(scrubber.Scrubber, "_period_ms", 2000)
+    cluster = settled_cluster(WatchedCluster(1))
+    if is_explicit:
+        assert cluster.call(1, ("CONFIG", "SET", "comity-scrub-period", "2s")) == b"+OK\r\n"
+    verifier = cluster.hosts[1].scrubber._verifier
+    verifier.is_running = True  # A pass that advances only as the test says.
+    for _ in range(6):
+        verifier.verified_bytes += 1
+        cluster.run(1000)
+    status = cluster.hosts[1].cluster_status.integrity.status
+    assert status().age_s > status().period_s
+    assert status().is_overdue == is_explicit
+    run_until(cluster.run, lambda: status().is_overdue, within_ms=5000)
 
 
 def test_restarted_node_keeps_its_results_and_continues_its_pass(monkeypatch):
