@@ -25,7 +25,7 @@ spec:
         - name: backup
           image: localhost/comity:0.5.0
           args: [backup, run, "$(BACKUP_URL)", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
-                 --snapshot-every, 1d, --linger]
+                 --linger]
           envFrom:
             - configMapRef: {name: comity-backup}
             - secretRef: {name: comity-bucket, optional: true}

@@ -8,7 +8,8 @@ from comity.backup.archive import Archive
 from comity.backup.format import Base, Chunk, Entries, GroupManifest, Pack, PackName, RestorePoint
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.idle import IdleAwarePacker
-from comity.backup.service import Plan, SnapshotSchedule
+from comity.backup.service import Plan
+from comity.backup.snapshot_schedule import SnapshotSchedule
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.backup_messages import Group
 from comity.replica import Committed, EntryKind
@@ -16,7 +17,7 @@ from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.persistence.snapshots import SnapshotChunkData
 
 HOUR_S, DAY_S, WEEK_S = 3600, 86_400, 604_800
-DEFAULT_PLAN = Plan(keep_s=WEEK_S, snapshot_s=6 * HOUR_S, verify_s=0, rate=1)
+DEFAULT_PLAN = Plan(keep_s=WEEK_S, snapshot_s=0, verify_s=0, rate=1)
 START_MS = 1_800_000_000_000
 GROUP = Group("default", "raft", "linearizable")
 
@@ -39,7 +40,8 @@ class CountingTarget(MemoryTarget):
 class Timeline:
     """A backup of one log, whose snapshots fit into one segment."""
 
-    def __init__(self, plan: Plan = DEFAULT_PLAN) -> None:
+    def __init__(self, plan: Plan = DEFAULT_PLAN, data: bytes = b"data") -> None:
+        self.data = data
         self.target = CountingTarget()
         self.archive = Archive(self.target)
         self.archive.reserve_for_cluster("cluster")
@@ -47,7 +49,7 @@ class Timeline:
         self.packer.format = SUPPORTED.newest
         self.log: list[str] = []
         self.housekeeper = Housekeeper(self.archive, "run", plan.keep_s, self.log.append)
-        self.schedule = SnapshotSchedule(plan, 0)
+        self.schedule = SnapshotSchedule(plan.snapshot_s, plan.keep_s, 0)
         self.now_s = self.snapshots = 0
         self._take_snapshot()
 
@@ -58,16 +60,19 @@ class Timeline:
     def _write(self, name: PackName, pack: Pack) -> None:
         self.target.put(str(name), data := self.archive.encode(str(name), pack))
         self.archive.stored_sizes[name] = len(data)
+        self.schedule.note(name, pack)
 
     def _take_snapshot(self) -> None:
         self.snapshots += 1
         self.base = Base(self.packer.start_pack(), self.snapshots)
-        self.packer.add(Chunk(0, self.snapshots, b"", SnapshotChunkData(1, 1, b"", b"", b"data")), 4)
+        self.packer.add(
+            Chunk(0, self.snapshots, b"", SnapshotChunkData(1, 1, b"", b"", self.data)), len(self.data)
+        )
 
-    def run(self, seconds: int, payload: bytes | None) -> None:
-        """Capture a recovery point every second, each after a log entry with `payload` if there is one."""
-        for _ in range(seconds):
-            self.now_s += 1
+    def run(self, seconds: int, payload: bytes | None, step_s: int = 1) -> None:
+        """Capture a recovery point every `step_s`, each after a log entry with `payload` if there is one."""
+        for _ in range(seconds // step_s):
+            self.now_s += step_s
             now_s, now_ms = self.now_s, self.now_ms
             if payload is not None:
                 self.packer.add(Entries(0, [Committed(now_s, 1, EntryKind.COMMAND, payload)]), len(payload))

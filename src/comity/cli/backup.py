@@ -32,7 +32,7 @@ from comity.cli.options import AsJson, Url
 from comity.keyspaces.destructive_events import affected_text
 from comity.node.runtime.alert_rules import MAX_BACKUP_AGE_S
 from comity.node.runtime.backup_messages import NEVER_STARTED, Progress
-from comity.ops.backup_common import archive_at
+from comity.ops.backup_common import ProgressBar, archive_at
 from comity.ops.backup_control import (
     RECOVERY_POINT_TIMEOUT_S,
     backup_progress,
@@ -45,15 +45,26 @@ from comity.ops.backup_control import (
     verify_in_subprocess,
     wait_for_exit,
 )
+from comity.ops.progress_file import report_to_file
 from comity.parsing.scalars import InvalidValueError, parse_size, parse_whole_duration
 
 MAX_HEALTHY_AGE_MS = 5000
 """The backup process counts as up to date while its newest recovery point is at most this old."""
+VERIFY_STALL_TIMEOUT_S = 6 * 3600
+
+SnapshotInterval = Annotated[
+    str, typer.Option(help="Interval between full snapshots, or 'auto' to follow the amount of changes.")
+]
+VerifyTimeout = Annotated[
+    str, typer.Option(help="Time limit of a test restore, 'never', or 'auto' for six hours without progress.")
+]
 
 app = typer.Typer(add_completion=False)
 
 
-def _parse_duration_s(option: str, text: str) -> int:
+def _parse_duration_s(option: str, text: str, **words: int) -> int:
+    if text.lower() in words:
+        return words[text.lower()]
     try:
         if found := parse_whole_duration(text, "s", needs_unit=True):
             return found
@@ -95,7 +106,7 @@ def start(
     url: Url = "",
     encryption_key: EncryptionKeyOption = "",
     keep: Annotated[str, typer.Option(help="Retention period for point-in-time recovery.")] = "7d",
-    snapshot_every: Annotated[str, typer.Option(help="Interval between full snapshots.")] = "6h",
+    snapshot_every: SnapshotInterval = "auto",
     verify_every: Annotated[str, typer.Option(help="Interval between test restores, or 'never'.")] = "1d",
     rate: Annotated[str, typer.Option(help="Snapshot transfer limit, in bytes per second.")] = "8mb",
     spool: Annotated[
@@ -106,7 +117,7 @@ def start(
         ),
     ] = None,
     spool_bytes: Annotated[str, typer.Option(help="Maximum size of the spool.")] = "8gb",
-    verify_timeout: Annotated[str, typer.Option(help="Time limit of a test restore, or 'never'.")] = "6h",
+    verify_timeout: VerifyTimeout = "auto",
     for_standby: Annotated[
         bool, typer.Option("--for-standby", help="Store recovery points even while the cluster is idle.")
     ] = False,
@@ -125,13 +136,12 @@ def start(
     with exit_on_backup_error(command):
         if linger and context.info_name == "start":
             raise BackupError("--linger is only for `comity backup run`")
-        verify_s = 0 if verify_every.lower() == "never" else _parse_duration_s("--verify-every", verify_every)
-        unlimited = verify_timeout.lower() == "never"
-        timeout_s = None if unlimited else _parse_duration_s("--verify-timeout", verify_timeout)
+        limit_s = _parse_duration_s("--verify-timeout", verify_timeout, never=0, auto=VERIFY_STALL_TIMEOUT_S)
+        test_restore = partial(verify_in_subprocess, follows_progress=verify_timeout.lower() == "auto")
         plan = Plan(
             _parse_duration_s("--keep", keep),
-            _parse_duration_s("--snapshot-every", snapshot_every),
-            verify_s,
+            _parse_duration_s("--snapshot-every", snapshot_every, auto=0),
+            _parse_duration_s("--verify-every", verify_every, never=0),
             _parse_size("--rate", rate),
             for_standby,
         )
@@ -155,7 +165,7 @@ def start(
             url,
             Spool(archive, spool_dir, max_bytes),
             plan,
-            partial(verify_in_subprocess, archive.url, encryption_key, spool_dir, timeout_s),
+            partial(test_restore, archive.url, encryption_key, spool_dir, limit_s),
             _log,
             encryption_key,
         )
@@ -339,6 +349,7 @@ def verify(
         ),
     ] = True,
     as_json: AsJson = False,
+    progress_file: Annotated[Path | None, typer.Option(hidden=True, help="Report progress here.")] = None,
 ) -> None:
     """Test the backup by restoring it into a temporary cluster in TMPDIR.
 
@@ -353,9 +364,10 @@ def verify(
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:
         fail("backup verify", "the cluster has no running backup; pass the backup URL", 2)
+    bar: ProgressBar = partial(report_to_file, progress_file) if progress_file else progress_bar
     with exit_on_backup_error("backup verify", url):
         name, image, keys, segments = verify_by_restoring(
-            place, encryption_key, at, progress_bar, all_segments=everything
+            place, encryption_key, at, bar, all_segments=everything
         )
         for warning in successor_warnings(archive_at(place, encryption_key)):
             typer.echo(f"warning: {warning}", err=True)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import shutil
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -29,9 +29,11 @@ from comity.node.runtime.backup_messages import (
     SESSION_ID_SETTING,
     Progress,
 )
+from comity.observe.deadline import ProgressDeadline
 from comity.ops.cluster_lookup import find_cluster
 from comity.ops.errors import CommandError
 from comity.ops.login import current
+from comity.ops.progress_file import run_until_deadline
 from comity.ops.redis_connection import connect, execute, one_node, resolve_url
 from comity.server.encryption import load_master_key
 from comity.server.errors import SettingsError
@@ -265,9 +267,16 @@ def open_connection(address: str) -> Any:
     return connection
 
 
-def verify_in_subprocess(backup_url: str, key: str, temp_dir: Path, timeout_s: float | None = None) -> str:
-    """Run `comity backup verify` in a low-priority process, and kill it after `timeout_s`. Return its error
-    message, or "" on success.
+def verify_in_subprocess(
+    backup_url: str,
+    key: str,
+    temp_dir: Path,
+    timeout_s: float | None = None,
+    *,
+    follows_progress: bool = False,
+) -> str:
+    """Run `comity backup verify` in a low-priority process, and kill it after `timeout_s`, which counts from
+    its last progress if `follows_progress`. Return its error message, or "" on success.
     """
     command = [
         "nice",
@@ -282,21 +291,18 @@ def verify_in_subprocess(backup_url: str, key: str, temp_dir: Path, timeout_s: f
         key,
     ]
     scratch = temp_dir / "verification"  # A killed process cannot remove its own files.
+    reports = scratch / "progress"
+    deadline = ProgressDeadline(timeout_s or math.inf, time.monotonic(), is_fixed=not follows_progress)
     try:
         shutil.rmtree(scratch, ignore_errors=True)
         scratch.mkdir(0o700, exist_ok=True)
         environment = {**os.environ, "TMPDIR": str(scratch)}
-        done = subprocess.run(
-            command, env=environment, capture_output=True, text=True, check=False, timeout=timeout_s
-        )
-    except subprocess.TimeoutExpired:
-        return (
-            f"the verification timed out after {timeout_s:,} s; check the target, or raise --verify-timeout"
-        )
+        done = run_until_deadline([*command, f"--progress-file={reports}"], environment, reports, deadline)
     except OSError as error:
         return f"could not run the verification: {error}"
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
-    return (
-        (done.stderr.strip().rpartition("\n")[2] or "the verification was killed") if done.returncode else ""
-    )
+    if done is None:
+        return f"the verification timed out after {deadline}; check the target, or raise --verify-timeout"
+    code, errors = done
+    return (errors.strip().rpartition("\n")[2] or "the verification was killed") if code else ""
