@@ -42,6 +42,7 @@ from comity.backup.format import (
     PackName,
     parse_bundle_name,
     parse_pack_name,
+    superseded,
 )
 from comity.backup.request_policy import CONCURRENCY, TransferPool
 from comity.backup.targets import Target
@@ -197,6 +198,19 @@ class Archive:
         except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise DamageError(f"{place} cannot be read: {error}") from None
 
+    @property
+    def cluster(self) -> str:
+        """The ID of the cluster for which this process has reserved the target, or ""."""
+        return self._cluster or ""
+
+    def adopt(self, sizes: Mapping[PackName, int]) -> None:
+        """Count the objects with these consecutive segments of the last listing as stored by this process."""
+        for source, _ in _series_by_object(list(sizes), sorted(self.bundle_sizes)):
+            if isinstance(source, BundleName):
+                self.stored_sizes[source] = self.bundle_sizes[source]
+            else:
+                self.stored_sizes[source] = sizes[source]
+
     def belongs_to(self, cluster: str) -> bool:
         """Return False if the target is labelled as the backup of another cluster."""
         return self._read_label() in (None, cluster)
@@ -310,6 +324,8 @@ class Archive:
         self.damaged_bundles = damaged
         if not found:
             self._raise_if_damaged(self.damaged_bundles)
+        for name in superseded(found):
+            del found[name]
         self._listed_sizes = listing = dict(sorted(found.items()))
         return listing
 

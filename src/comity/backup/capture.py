@@ -7,7 +7,7 @@ called the barrier. The backup then fetches each log up to it.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from comity.backup.barrier import Barrier
 from comity.backup.format import GroupManifest, Packer, RestorePoint
@@ -52,6 +52,10 @@ copy of some replication group is missing or out of date.
 """
 MAX_DIGEST_SAMPLES = 4
 """The maximum number of logs whose state digest is requested for one recovery point."""
+CATCH_UP_STEP_BYTES = 16 << 20
+"""A long fetch reports to the nodes, and may be given up, each time that it has copied this much."""
+CONNECT_WAIT_S = 2.0
+"""How long a continued backup waits for all nodes. Those that answer first may have the shortest logs."""
 
 
 class BackupCapture:
@@ -65,8 +69,14 @@ class BackupCapture:
         self, nodes: Nodes, seeds: Collection[str], packer: Packer, progress: Callable[[], Progress]
     ) -> None:
         self.nodes, self.seeds, self.packer, self.progress = nodes, seeds, packer, progress
+        self.session = packer.run
+        """The ID under which the nodes know this process, even if it continues another's run."""
+        self.must_pause: Callable[[], bool] = bool
+        """Returns whether a long fetch should end without a recovery point."""
         self.run_cancelled = False
         """Whether the nodes that last responded are configured for another backup run, or for none."""
+        self.wanted_s = nodes.now_s()
+        """The monotonic time of the last poll after which `run_cancelled` was False."""
         self.is_check_wanted = False
         """Whether a node has passed on a request to check the target. The caller resets it."""
         self.last_error = ""
@@ -93,6 +103,21 @@ class BackupCapture:
         """The part of the transfer's bytes that `fetch_snapshot_piece` has returned."""
         self._fetch_scales: dict[str, int] = {}
         """The `FetchMore.scale` that suits the link to each node."""
+        self.catch_up_bytes = 0
+        """The size of the finished steps of a long fetch in progress."""
+        self._fetched_bytes = 0
+        """The size of the entries that the current step of a fetch has copied."""
+        self._incarnations: set[tuple[int, int]] = set()
+        """The ID and incarnation of each node that took part in the last capture."""
+        self._await_nodes_until_s = 0.0
+
+    def resume(self, logs: Mapping[int, GroupManifest]) -> None:
+        """Continue the logs that an earlier process has stored. This must precede the first capture."""
+        for number, stored in logs.items():
+            self._log_copies[number] = LogCopy(number, self.nodes, self.packer)
+            self._log_copies[number].resume(stored)
+        self._last_complete_s = self.nodes.now_s()
+        self._await_nodes_until_s = self._last_complete_s + CONNECT_WAIT_S
 
     def _logs(self) -> Collection[LogCopy]:
         return self._log_copies.values()
@@ -113,15 +138,16 @@ class BackupCapture:
             *(at for node, at in self._addresses.items() if at and node not in seeded),
         }
         fetched = {number: log.position[1] for number, log in self._log_copies.items()}
-        request = GetCatalogue(self.packer.run, self._next_catalogue_version, fetched, self.progress())
+        request = GetCatalogue(self.session, self._next_catalogue_version, fetched, self.progress())
         greetings: dict[str, Greeting] = self.nodes.request(
             same_request(self.nodes.connect_to(addresses), request), Greeting, POLL_TIMEOUT_S
         )
         self._node_by_address |= {at: each.node for at, each in greetings.items()}
-        ours = {at: each for at, each in greetings.items() if each.run == self.packer.run}
+        ours = {at: each for at, each in greetings.items() if each.run == self.session}
         self.packer.format = max([self.packer.format, *(each.format for each in ours.values())])
         self.is_check_wanted |= any(each.wants_check for each in ours.values())
         self.run_cancelled = not ours if greetings else self.run_cancelled
+        self.wanted_s = self.wanted_s if self.run_cancelled else self.nodes.now_s()
         return ours
 
     def _update_groups(self, greetings: Collection[Greeting]) -> None:
@@ -161,10 +187,13 @@ class BackupCapture:
 
     def _capture(self) -> bool:
         nodes, present = self.nodes, self.poll_nodes()
+        self._note_restarts(present.values())
         if not present:
             self.last_error = f"no node is available ({nodes.last_error})"
             return nodes.now_s() > self._last_complete_s + PARTIAL_POINT_AFTER_S
         self._update_groups(present.values())
+        if len(present) < len(self._addresses) and nodes.now_s() < self._await_nodes_until_s:
+            return False
         since_ms = nodes.wall_ms()
         positions = self._barrier.positions(present, self._log_copies)
         cut_ms = nodes.wall_ms() + 1
@@ -175,8 +204,9 @@ class BackupCapture:
                 barrier_position(self._groups[number], by_node, alone=len(self._log_copies) == 1), of_group
             )
         cut_off = self._copy_changed_keys(present)
-        at_ms = nodes.wall_ms() + 1 if self._leaderless_copies else cut_ms
-        self._fetch_log_entries()
+        at_ms = max(nodes.wall_ms() + 1 if self._leaderless_copies else cut_ms, self.packer.resumed_ms)
+        if not self._fetch_log_entries():
+            return False
         # A restarted node may have reused an index for another entry, and a new group may have keys.
         self.transfer.keep_flowing()
         after = self.poll_nodes()
@@ -196,7 +226,12 @@ class BackupCapture:
             return False
         shares = {
             number: GroupManifest(
-                self._groups[number], copy.base, copy.position, copy.exact, cut_off.get(number, ())
+                self._groups[number],
+                copy.base,
+                copy.position,
+                copy.exact,
+                cut_off.get(number, ()),
+                copy.checksum,
             )
             for number, copy in self._copies.items()
         }
@@ -211,6 +246,13 @@ class BackupCapture:
         if notices:
             nodes.request(notices, bool, POLL_TIMEOUT_S)
         return True
+
+    def _note_restarts(self, greetings: Collection[Greeting]) -> None:
+        """Check the history of every log if no node has kept running since the last capture."""
+        before, self._incarnations = self._incarnations, {(each.node, each.incarnation) for each in greetings}
+        if before.isdisjoint(self._incarnations):
+            for log in self._logs():
+                log.recheck_history()
 
     def _copy_changed_keys(self, present: dict[str, Greeting]) -> dict[int, tuple[int, ...]]:
         """Bring the leaderless copies up to date, and return the replicas of each that are cut off."""
@@ -231,12 +273,20 @@ class BackupCapture:
             for copy, group in copies
         }
 
-    def _fetch_log_entries(self) -> None:
-        """Fetch every log up to its target position, or until no more entries are committed."""
-        sampled, progress_s = 0, self.nodes.now_s()
+    def _fetch_log_entries(self) -> bool:
+        """Fetch every log up to its target position, or until no more entries are committed. Return False if
+        the fetch was given up.
+        """
+        sampled, progress_s, self._fetched_bytes = 0, self.nodes.now_s(), 0
         for log in self._logs():
             sampled += sampled < MAX_DIGEST_SAMPLES and log.sample_digest()
         while behind := [log for log in self._logs() if log.has_entries_to_fetch]:
+            if self._fetched_bytes >= CATCH_UP_STEP_BYTES:
+                self.catch_up_bytes += self._fetched_bytes
+                self._fetched_bytes, self.last_error = 0, "the backup is catching up with the logs"
+                self.poll_nodes()
+                if self.must_pause():
+                    return False
             limit_s = SLOW_LOG_TIMEOUT_S if any(log.is_advancing for log in behind) else STUCK_LOG_TIMEOUT_S
             is_last_try = self.nodes.now_s() >= progress_s + limit_s
             self.transfer.keep_flowing()
@@ -248,18 +298,22 @@ class BackupCapture:
                 self.nodes.sleep(COMMIT_POLL_PAUSE_S)
         for log in self._logs():
             log.on_fetch_timeout()
+        self.catch_up_bytes = 0
+        return True
 
     def _fetch_once(self, behind: list[LogCopy]) -> bool:
         """Ask one replica of each log for entries. Return False if none had anything new."""
         wanted: dict[str, dict[int, tuple[Position, int]]] = defaultdict(dict)
         for log in behind:
-            wanted[log.sources[0]][log.number] = log.position, log.target_position[1]
+            wanted[log.sources[0]][log.number] = log.wanted
         scales, sent_s = {at: self._fetch_scales.get(at, 1) for at in wanted}, self.nodes.now_s()
         requests = {
             at: FetchMore(each, scales[at]) if scales[at] > 1 else Fetch(each) for at, each in wanted.items()
         }
         fetched: dict[str, Fetched] = self.nodes.request(requests, Fetched)
-        full = {at for at, reply in fetched.items() if _size_bytes(reply) >= scales[at] * MAX_REPLY_BYTES}
+        sizes = {at: _size_bytes(reply) for at, reply in fetched.items()}
+        self._fetched_bytes += sum(sizes.values())
+        full = {at for at, size in sizes.items() if size >= scales[at] * MAX_REPLY_BYTES}
         for at in full if self.packer.allows_pipelining else ():
             is_quick = self.nodes.now_s() < sent_s + FETCH_TARGET_S + 2 * self.nodes.round_trip_s(at)
             self._fetch_scales[at] = (

@@ -1,6 +1,6 @@
 """The backup format: a sequence of segments ("packs"), each with records of any number of replication groups.
 
-Packs are numbered within their run, which is one execution of the backup process. A pack may end with a
+Packs are numbered within their run, which a restarted backup process continues. A pack may end with a
 recovery point. Restoring that point needs the packs from number `PackName.first` up to this one.
 
 A pack is first stored as an object of its own. Compaction later moves consecutive packs into a bundle.
@@ -9,7 +9,7 @@ A pack is first stored as an object of its own. Compaction later moves consecuti
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -33,10 +33,13 @@ class PackName(NamedTuple):
     """The parsed file name of a backup segment (pack). Names alone determine what can be restored and what
     has expired.
 
-    `run` identifies the execution of the backup process, and `number` the pack within it. `at_ms` is the time
+    `run` identifies the sequence of packs, and `number` the pack within it. `at_ms` is the time
     of the pack's recovery point, or 0 if it has none. `first` is the number of the oldest pack that this
     point needs. `kind` is `WHOLE` for a complete recovery point, `PARTIAL` for one in which some group is
     missing or out of date, and `DATA` for a pack without one.
+
+    A process that continues a run begins with an empty `DATA` pack. All its `DATA` packs have the time of its
+    start as `at_ms`, so that a late upload of its predecessor overwrites nothing; see `superseded`.
     """
 
     run: str
@@ -58,6 +61,22 @@ def parse_pack_name(text: str) -> PackName | None:
     if found is None:
         return None
     return PackName(found[1], int(found[2]), int(found[3]), int(found[4]), found[6], int(found[5] or 0))
+
+
+def superseded(names: Iterable[PackName]) -> set[PackName]:
+    """Return the segments that are no part of their runs: they were uploaded too late, when another process
+    had continued the run without them.
+    """
+    found: set[PackName] = set()
+    last, resumed_ms = PackName("", 0, 0, 0, DATA), 0
+    for name in sorted(names, key=lambda name: (name.run, name.number, -name.at_ms)):
+        if name.run != last.run:
+            resumed_ms = 0
+        elif name != last and (name.number == last.number or name.at_ms < resumed_ms):
+            found.add(name)
+            continue
+        last, resumed_ms = name, name.at_ms if name.kind == DATA else resumed_ms
+    return found
 
 
 class BundleName(NamedTuple):
@@ -163,6 +182,8 @@ class GroupManifest(msgspec.Struct, frozen=True, array_like=True):
     exact: bool
     cut_off: tuple[int, ...] = ()
     """Unreachable replicas that may hold acknowledged writes which the backup lacks, even if `exact`."""
+    checksum: int = 0
+    """The checksum of the entry at `position`, or 0 if it is unknown."""
 
 
 class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
@@ -188,6 +209,10 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
     format: int
     pieces: list[AnyPiece]
     moment: RestorePoint | None
+    cluster: str = ""
+    """With a recovery point, the cluster's ID, if it is known."""
+    earlier_bytes: int | None = None
+    """With a recovery point, the stored size of the earlier segments that it needs, if it is known."""
 
 
 class Packer:
@@ -206,6 +231,15 @@ class Packer:
         """The records of the unfinished pack."""
         self.format = FIRST
         """The highest cluster format version that a node has reported."""
+        self.resumed_ms = 0
+        """When this process continued the run, or 0 if it began it. No recovery point may be older."""
+        self._resumed_first = 0
+
+    def resume(self, last: PackName, first: int, now_ms: int) -> None:
+        """Continue a stored run after its `last` pack. `first` is the oldest pack that is still needed."""
+        self.run, self._pack_number = last.run, last.number + 1
+        self._resumed_first, self.resumed_ms = first, now_ms
+        self._finish_data_pack()
 
     @property
     def allows_bundles_and_idle_periods(self) -> bool:
@@ -229,7 +263,7 @@ class Packer:
     def start_pack(self) -> int:
         """Finish the current pack unless it is empty, and return the number of the next."""
         if self.pieces:
-            self._finish_pack(PackName(self.run, self._pack_number, 0, 0, DATA), None)
+            self._finish_data_pack()
         return self._pack_number
 
     def end_with_recovery_point(self, moment: RestorePoint, first: int, idle_until_ms: int = 0) -> None:
@@ -238,6 +272,11 @@ class Packer:
         self._finish_pack(
             PackName(self.run, self._pack_number, first, moment.at_ms, kind, idle_until_ms), moment
         )
+
+    def _finish_data_pack(self) -> None:
+        # Of two packs with one number, earlier releases restore the one with the greater `first` and `at_ms`.
+        name = PackName(self.run, self._pack_number, self._resumed_first, self.resumed_ms, DATA)
+        self._finish_pack(name, None)
 
     def _finish_pack(self, name: PackName, moment: RestorePoint | None) -> None:
         self._write(name, Pack(self.format, self.pieces, moment))

@@ -82,8 +82,8 @@ class RegisterCopy:
     `comity.backup.gaps`.
     """
 
-    position = (0, 0)
-    """A placeholder for the log position in a recovery point, since a leaderless group has no log."""
+    position, checksum = (0, 0), 0
+    """Placeholders for the last log entry in a recovery point, since a leaderless group has no log."""
 
     def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
         self.number, self.nodes, self.packer = number, nodes, packer

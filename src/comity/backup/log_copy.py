@@ -6,7 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from comity.backup.format import Base, Chunk, DigestSample, Entries, Packer
+from xxhash import xxh3_64_intdigest
+
+from comity.backup.format import Base, Chunk, DigestSample, Entries, GroupManifest, Packer
 from comity.backup.node_client import NO_REPLY, Nodes
 from comity.node.runtime.backup_messages import (
     ContinueSnapshot,
@@ -25,6 +27,13 @@ SAMPLE_INTERVAL_S = 10.0
 STALL_TIMEOUT_S = 5.0
 """How long a snapshot may make no progress before it is fetched again, from the next replica."""
 CHUNK_RETRY_S = 0.01
+SERIAL_BITS = 20
+"""A continued copy numbers its snapshots from its first segment's number, shifted by this many bits."""
+
+
+def entry_checksum(entry: Committed) -> int:
+    """Return a number that tells different entries at the same log position apart."""
+    return xxh3_64_intdigest(entry.payload)
 
 
 def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
@@ -106,35 +115,62 @@ class LogCopy:
         """The sequence number of the last request for chunks."""
         self.is_advancing = False
         """Whether the replicas have applied entries since the previous recovery point."""
+        self.checksum = 0
+        """The checksum of the entry at `position`, or 0 if it is unknown."""
+        self._must_compare = False
+        """Whether the entry at `position` must be fetched again before any later one."""
+
+    def resume(self, stored: GroupManifest) -> None:
+        """Continue the copy that an earlier process has stored."""
+        self.base, self.position, self.checksum = stored.base, stored.position, stored.checksum
+        self._snapshot_serial = self.packer.start_pack() << SERIAL_BITS
+        self.recheck_history()
+
+    def recheck_history(self) -> None:
+        """Compare the last copied entry with a replica's before going on. Nodes that start from old copies of
+        their directories use the same terms and indexes again.
+        """
+        self._must_compare = self.position != EMPTY_LOG_POSITION
 
     @property
     def exact(self) -> bool:
         """Whether the copy is restorable and ends exactly where the log did at the last recovery point."""
-        return self.base is not None and self.position == self._barrier_position
+        return self.base is not None and self.position == self._barrier_position and not self._must_compare
 
     def set_target(self, end: Position | None, positions: Mapping[str, LogPosition]) -> None:
         """Set the position to fetch up to: `end`, or else the highest that any replica has applied."""
         # Former replicas keep their logs but never advance.
         recent = [at for at, each in positions.items() if each.end >= self.position]
+        leaders = [at for at, each in positions.items() if each.leads and each.end == end]
+        if is_rolled_back := self._must_compare and not recent and bool(leaders):
+            recent = leaders
         self._replicas = sorted(recent, key=lambda at: (positions[at].leads, -positions[at].applied[1]))
         self._next_entry_compacted = False
         self.sources = list(self._replicas)
         applied = max((each.applied for each in positions.values()), default=self.position)
         self.is_advancing, self._highest_applied = applied > self._highest_applied, applied
         self._barrier_position, self.target_position = end, end or self._highest_applied
-        if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
-            # An asynchronous primary failed and lost entries that are already packed.
+        if is_rolled_back or (end is not None and end[0] > self.position[0] and end[1] <= self.position[1]):
+            # Entries that are already packed were lost, as when an asynchronous primary fails.
             self._restart_from_snapshot()
         self._finish_snapshot()
 
     @property
     def has_entries_to_fetch(self) -> bool:
         """Whether there are entries to fetch and a replica to fetch them from."""
-        return self.position[1] < self.target_position[1] and bool(self.sources)
+        return (self._must_compare or self.position[1] < self.target_position[1]) and bool(self.sources)
+
+    @property
+    def wanted(self) -> tuple[Position, int]:
+        """The position after which to fetch entries, and the last index to include."""
+        term, index = self.position
+        return ((term, index - 1), index) if self._must_compare else (self.position, self.target_position[1])
 
     def on_entries(self, entries: list[Committed] | None) -> None:
         """Add entries fetched from `sources[0]` to the backup. None means that it no longer has them."""
-        if entries is None:
+        if self._must_compare:
+            self._compare(entries)
+        elif entries is None:
             del self.sources[0]
             self._next_entry_compacted = True
             if not self.sources:
@@ -142,10 +178,21 @@ class LogCopy:
         elif entries:
             self.packer.add(Entries(self.number, entries), sum([len(each.payload) for each in entries]))
             self.position = entries[-1].term, entries[-1].index
+            self.checksum = entry_checksum(entries[-1])
             self._next_entry_compacted = False
             if self.snapshot is not None:
                 self.snapshot.last_index_by_term.update({each.term: each.index for each in entries})
             self._finish_snapshot()
+
+    def _compare(self, entries: list[Committed] | None) -> None:
+        """Handle a replica's entry at `position`. Without it, the next fetch still compares the term."""
+        self._must_compare = entries == []
+        if entries:
+            checksum = entry_checksum(entries[0])
+            if entries[0].term == self.position[0] and self.checksum in (0, checksum):
+                self.checksum = checksum
+            else:
+                self._restart_from_snapshot()
 
     def on_fetch_timeout(self) -> None:
         """Stop waiting for lagging replicas, and fall back to a snapshot if the others have compacted."""
@@ -159,7 +206,8 @@ class LogCopy:
         Do nothing unless there are new log entries and `SAMPLE_INTERVAL_S` has passed since the last request.
         Return True if a digest was requested.
         """
-        if not self.has_entries_to_fetch or self.nodes.now_s() < self._last_digest_s + SAMPLE_INTERVAL_S:
+        has_new_entries = self.has_entries_to_fetch and self.position[1] < self.target_position[1]
+        if not has_new_entries or self.nodes.now_s() < self._last_digest_s + SAMPLE_INTERVAL_S:
             return False
         self._last_digest_s = self.nodes.now_s()
         self.nodes.send(self.sources[0], Sample(self.number), tuple[Position, bytes], self._on_digest)
@@ -174,6 +222,7 @@ class LogCopy:
         far.
         """
         self.base, self.snapshot, self.position = None, None, self._highest_applied
+        self.checksum, self._must_compare = 0, False
         self.sources = list(self._replicas)
         self.request_snapshot()
 
@@ -196,6 +245,7 @@ class LogCopy:
         if renewal is not None and renewal.done and renewal.index <= self.position[1]:
             if renewal.index <= renewal.last_index_by_term.get(renewal.term, 0):
                 self.base, self.snapshot = Base(renewal.first_pack, self._snapshot_serial), None
+                self._must_compare |= not self.checksum  # No entry has been copied, so fetch one for it.
             else:  # The snapshot includes entries that were lost with an asynchronous primary.
                 renewal.done, renewal.stalled_since_s = False, self.nodes.now_s() - STALL_TIMEOUT_S
 

@@ -11,16 +11,20 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
-from comity.backup.errors import BackupError
-from comity.backup.format import DATA, PACK_BYTES
+from comity.backup.errors import BackupError, format_time
+from comity.backup.format import DATA, PACK_BYTES, Pack, PackName
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.idle import IdleAwarePacker
 from comity.backup.node_client import Nodes
+from comity.backup.resume import Continuation, find_continuation
+from comity.backup.run_writer import RunWriter
+from comity.backup.snapshot_schedule import SnapshotSchedule
 from comity.backup.spool import Spool
 from comity.backup.verification_schedule import VerificationSchedule
 from comity.backup.watch import TargetWatch
 from comity.node.runtime.backup_messages import Progress
 from comity.server.memory import MemoryReclaimer
+from comity.system.calls import is_running
 from comity.version import __version__
 
 CAPTURE_LEAD_MS = 100
@@ -31,10 +35,14 @@ RETRY_S = 0.15
 """The minimum pause between attempts to capture a recovery point."""
 CANCELLED_EXIT_DELAY_S = 2.0
 """How long the nodes must be configured for another backup run, or for none, before this one exits."""
+HANDOVER_S = CANCELLED_EXIT_DELAY_S + 2.0
+"""How long a process waits for the last upload of one that it has replaced, and for that one's clock."""
 FINAL_UPLOAD_TIMEOUT_S = 15.0
 """How long shutdown waits for the remaining backup segments to be uploaded."""
 VERIFICATION_FILE = "test-restores.json"
 """The file in the spool directory that keeps the schedule of test restores."""
+COST_FILE = "restore-cost.json"
+"""The file in the spool directory that keeps what the snapshot schedule has counted."""
 MAX_TEXT_LENGTH = 1000
 """The length at which the URL and the messages in a status report are cut."""
 
@@ -42,8 +50,8 @@ MAX_TEXT_LENGTH = 1000
 class Plan(NamedTuple):
     """The schedule of a backup.
 
-    `keep_s` is the retention period. `snapshot_s` and `verify_s` are the intervals between snapshots and
-    between test restores (0 for none). `rate` limits snapshot transfers, in bytes per second.
+    `keep_s` is the retention period. `snapshot_s` is the interval between snapshots (0 for automatic), and
+    `verify_s` that between test restores (0 for none). `rate` limits snapshots, in bytes per second.
     `for_standby` keeps the recovery points of an idle cluster, by which a standby knows that it is current.
     """
 
@@ -54,24 +62,12 @@ class Plan(NamedTuple):
     for_standby: bool = False
 
 
-class SnapshotSchedule:
-    """Decides when to take new snapshots. Times are monotonic seconds."""
-
-    def __init__(self, plan: Plan, now_s: float) -> None:
-        self.plan = plan
-        self.urgent = False
-        """Whether snapshots are due at once, even if the cluster is idle."""
-        self._last_s = now_s
-
-    def take_if_due(self, now_s: float, *, changed: bool) -> bool:
-        """Return True if snapshots should begin now. Unchanged data gets them once per retention period, so
-        that the segments of the idle time can expire.
-        """
-        interval_s = self.plan.snapshot_s if changed else max(self.plan.snapshot_s, self.plan.keep_s)
-        if not self.urgent and now_s < self._last_s + interval_s:
-            return False
-        self.urgent, self._last_s = False, now_s
-        return True
+def _may_be_running(process: str) -> bool:
+    """Return False if the process of a `Progress` is known to have ended."""
+    number, _, host = process.partition(" on ")
+    if host == socket.gethostname() and number.isdecimal():
+        return int(number) != os.getpid() and is_running(int(number))
+    return bool(process)
 
 
 class Service:
@@ -94,14 +90,19 @@ class Service:
         key_problem: Callable[[], str] = str,
     ) -> None:
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
-        self.packer = IdleAwarePacker(run, spool.add, skips=not plan.for_standby)
+        self._writer = RunWriter(spool)
+        self.packer = IdleAwarePacker(run, self._store, skips=not plan.for_standby)
         self.capture = BackupCapture(nodes, seeds, self.packer, self.progress)
         self.capture.transfer.rate = plan.rate
         self.capture.transfer.is_blocked = lambda: (
             self.stopping or spool.full or spool.pending_bytes >= PACK_BYTES
         )
+        self.capture.must_pause = lambda: spool.full or self._is_out_of_time()
+        self._stop_by_s = 0.0
         self.stopping: bool = False
-        self._snapshots = SnapshotSchedule(plan, time.monotonic())
+        self._snapshots = SnapshotSchedule(
+            plan.snapshot_s, plan.keep_s, time.monotonic(), spool.path / COST_FILE
+        )
         self._current: tuple[int, int] = (0, 0)
         """The time of the newest uploaded complete recovery point, and until when it was current."""
         self._earlier = earlier or Progress()
@@ -110,6 +111,10 @@ class Service:
             spool.path / VERIFICATION_FILE, plan.verify_s, self._earlier.verified_ms, nodes.wall_ms
         )
         self._check_now, self._ended = threading.Event(), threading.Event()
+
+    def _store(self, name: PackName, pack: Pack) -> None:
+        self._snapshots.note(name, pack)
+        self._writer.write(name, pack)
 
     def progress(self) -> Progress:
         """Return the backup's current status."""
@@ -135,6 +140,7 @@ class Service:
             recent_loss=watch.recent_loss[:MAX_TEXT_LENGTH],
             checked_age_ms=None if checked_s is None else round(1000 * (self.nodes.now_s() - checked_s)),
             version=__version__,
+            copied_bytes=self._snapshots.copied_bytes + taker.catch_up_bytes,
         )
 
     def _newest_ms(self) -> int:
@@ -148,24 +154,82 @@ class Service:
             self._current = uploaded_ms, until_ms
         return self._current[1]
 
+    def _is_out_of_time(self) -> bool:
+        """Return whether the process is stopping, and is not within the time for its last capture."""
+        return self.stopping and time.monotonic() >= self._stop_by_s
+
+    def resume(self) -> None:
+        """Continue the target's latest run if possible. `run` does this itself, before its first capture."""
+        self._continue(self._find_continuation())
+
+    def _find_continuation(self) -> Continuation | None:
+        try:
+            if self.verifications.record.error or self._earlier.refuted:
+                raise BackupError("the last test restore failed")
+            return find_continuation(self.spool)
+        except BackupError as error:
+            self.report(f"copying all data again: {error}")
+            return None
+
+    def _continue(self, found: Continuation | None) -> None:
+        if found is None:
+            return
+        # Readers tell the segments of two processes apart by their times, which are rounded up.
+        ahead_s = (max(name.at_ms for name in found.sizes) + 1 - self.nodes.wall_ms()) / 1000
+        if ahead_s > HANDOVER_S:
+            self.report(f"copying all data again: the last recovery point is {ahead_s:,.0f} s in the future")
+            return
+        self.nodes.sleep(ahead_s)
+        self.spool.broken_runs.discard(found.point.run)
+        self.spool.archive.adopt(found.sizes)
+        self._watch.follow(found.point.run)
+        self._writer.count(found.sizes.values())
+        self._snapshots.resume(found.sizes, found.point, time.monotonic(), self.nodes.wall_ms())
+        self.packer.format = max(self.packer.format, found.format)
+        self.packer.resume(max(found.sizes), found.point.first, self.nodes.wall_ms() + 1)
+        self.capture.resume(found.logs)
+        self.report(f"continuing from the recovery point {format_time(found.point.at_ms)} UTC")
+
+    def _resume_while_reporting(self, each_time: Callable[[Progress], None]) -> bool:
+        """Like `resume`, but stay in touch with the nodes. Return False if the backup is stopped first."""
+        found: list[Continuation | None] = []
+        delay_s = HANDOVER_S if _may_be_running(self._earlier.process) else 0.0
+        search = threading.Timer(delay_s, lambda: found.append(self._find_continuation()))
+        search.daemon = True
+        search.start()
+        self.capture.last_error = "reading the stored backup"
+        while search.is_alive():
+            self.capture.poll_nodes()
+            if self._must_exit():
+                search.cancel()
+                return False
+            each_time(self.progress())
+            search.join(RETRY_S)
+        self._continue(found[0] if found else None)
+        return True
+
+    def _must_exit(self) -> bool:
+        """Return whether this process has been stopped, or replaced through the cluster or the target."""
+        cancelled_s = self.nodes.now_s() - self.capture.wanted_s if self.capture.run_cancelled else 0.0
+        is_replaced = self._watch.resumed_ms > self.packer.resumed_ms
+        return self.stopping or is_replaced or cancelled_s > CANCELLED_EXIT_DELAY_S
+
     def run(self, each_time: Callable[[Progress], None]) -> None:
         """Capture recovery points until `stopping` is set or the cluster cancels this backup run, and pass
         the status to `each_time` after every attempt. Raises `BackupError`.
         """
         spool, taker = self.spool, self.capture
-        for work in (spool.upload_until_closed, self._keep_house, self._watch_target, self._verify):
-            threading.Thread(target=work, daemon=True).start()
-        wanted_s = time.monotonic()
-        reclaimer = MemoryReclaimer(wanted_s)
+        reclaimer = MemoryReclaimer(time.monotonic())
         try:
-            while not self.stopping and not (
-                taker.run_cancelled and time.monotonic() > wanted_s + CANCELLED_EXIT_DELAY_S
-            ):
+            if not self._resume_while_reporting(each_time):
+                return
+            for work in (spool.upload_until_closed, self._keep_house, self._watch_target, self._verify):
+                threading.Thread(target=work, daemon=True).start()
+            while not self._must_exit():
                 if taker.packer.run in spool.broken_runs:
                     raise BackupError(f"a segment in {spool.path} is corrupt or missing; restart the backup")
                 due_s = time.monotonic() + 1 - (self.nodes.wall_ms() + CAPTURE_LEAD_MS) % 1000 / 1000
                 taken = bool(taker.poll_nodes()) if spool.full else taker.capture()
-                wanted_s = wanted_s if taker.run_cancelled else time.monotonic()
                 if taker.is_check_wanted:
                     taker.is_check_wanted = False
                     self._check_now.set()
@@ -173,6 +237,7 @@ class Service:
                 each_time(self.progress())
                 reclaimer.poll(time.monotonic())
             if self.stopping and not spool.full:
+                self._stop_by_s = time.monotonic() + FINAL_UPLOAD_TIMEOUT_S
                 taker.capture()
             self.packer.close()
             until_s = time.monotonic() + FINAL_UPLOAD_TIMEOUT_S

@@ -10,6 +10,7 @@ import fcntl
 import threading
 import time
 from collections import deque
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -82,8 +83,26 @@ class Spool:
         """Whether capture should pause until the backlog shrinks."""
         return self.pending_bytes >= self.max_bytes or bool(self._packs_in_memory)
 
-    def add(self, name: PackName, pack: Pack) -> None:
-        """Queue a backup segment for upload."""
+    @property
+    def queued(self) -> list[PackName]:
+        """The segments that await upload."""
+        return [name for name, _ in self._upload_queue.copy()]
+
+    def discard(self, names: Collection[PackName]) -> None:
+        """Drop queued segments. No other thread may be adding or uploading any."""
+        for name, size in self._upload_queue:
+            if name in names:
+                self._release(name, size)
+        self._upload_queue = deque(each for each in self._upload_queue if each[0] not in names)
+
+    def _release(self, name: PackName, size: int) -> None:
+        with suppress(OSError):
+            (self.path / str(name)).unlink()
+        self._packs_in_memory.pop(name, None)
+        self._uploaded_bytes += size
+
+    def add(self, name: PackName, pack: Pack) -> int:
+        """Queue a backup segment for upload, and return its stored size."""
         data = self.archive.encode(str(name), pack)
         try:
             (self.path / str(name)).write_bytes(data)
@@ -93,6 +112,7 @@ class Spool:
         self._added_bytes += len(data)
         self._upload_queue.append((name, len(data)))
         self._wakeup.set()
+        return len(data)
 
     def upload_queued(self) -> bool:
         """Upload the queued backup segments in order. Return False if the backup target fails."""
@@ -104,12 +124,7 @@ class Spool:
                 self._upload_error = str(error)
                 return False
             for _ in range(len(segments) or 1):  # A segment of a broken run is dropped.
-                name, size = self._upload_queue[0]
-                with suppress(OSError):
-                    (self.path / str(name)).unlink()
-                self._packs_in_memory.pop(name, None)
-                self._upload_queue.popleft()
-                self._uploaded_bytes += size
+                self._release(*self._upload_queue.popleft())
         return True
 
     def _read_next(self) -> dict[PackName, bytes]:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from comity.formats.versions import WITH_DISTANT_BACKUPS, WITH_SIBLING_CONTEXTS
+from comity.node.commands.backup_fetch import LogFetch
 from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -15,7 +16,6 @@ from comity.node.groups.local import LocalReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import backup_messages
-from comity.node.runtime.backup_buffer import ENTRY_BYTES, Tail
 from comity.node.runtime.backup_messages import (
     MAX_CHUNKS_IN_FLIGHT,
     MAX_KEYS,
@@ -105,16 +105,17 @@ class BackupSession:
         """For each pending `Read` request, the function that sends its reply, and its deadline."""
         self._snapshots: dict[int, _OpenSnapshot] = {}
         self._queued_chunks = 0
+        self._is_reading_logs = False
 
     def handle(self, request: backup_messages.Request, defer: DeferReply) -> object:
         """Return the response to a request for data, or `REPLY_LATER`. Raises `CommandError`."""
         handlers: dict[type, Callable[..., object]] = {
             backup_messages.PauseWrites: lambda _: self.barrier.hold(self),
             backup_messages.ResumeWrites: lambda _: self.barrier.release(self),
-            backup_messages.Fetch: self._fetch_log_entries,
+            backup_messages.Fetch: partial(self._fetch_log_entries, defer=defer),
             backup_messages.ReadSnapshot: partial(self._read_snapshot, defer=defer),
             backup_messages.JoinBarrier: partial(self._join_barrier, defer=defer),
-            backup_messages.FetchMore: lambda more: self._fetch_log_entries(more, more.scale),
+            backup_messages.FetchMore: lambda more: self._fetch_log_entries(more, defer, more.scale),
             backup_messages.ContinueSnapshot: partial(self._continue_snapshot, defer=defer),
             backup_messages.Sample: self._sample_state,
             backup_messages.Changed: self._list_changed_keys,
@@ -162,17 +163,18 @@ class BackupSession:
         self.barrier.join(request, defer())
         return REPLY_LATER
 
-    def _fetch_log_entries(self, request: backup_messages.Fetch, scale: int = 1) -> backup_messages.Fetched:
-        found: backup_messages.Fetched = {}
-        bytes_left = scale * MAX_REPLY_BYTES
-        for number, (position, last) in request.wanted.items():
-            group = self.router.replicas.get(number)
-            if group is not None and group.has_log and not group.installing_snapshot:
-                applied = group.machine.applied_term, group.machine.applied
-                tail = self.buffer.tails.get(number) or Tail(applied)
-                entries = found[number] = tail.entries_after(position, last, bytes_left)
-                bytes_left -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
-        return found
+    def _fetch_log_entries(self, request: backup_messages.Fetch, defer: DeferReply, scale: int = 1) -> object:
+        fetch = LogFetch(request, self.router, self.buffer, scale * MAX_REPLY_BYTES)
+        if self._is_reading_logs or not fetch.needs_old_entries:
+            return fetch.found
+        self._is_reading_logs, answer = True, defer()
+
+        def then(found: backup_messages.Fetched) -> None:
+            self._is_reading_logs = False
+            answer(found)
+
+        fetch.read_old_entries(then)
+        return REPLY_LATER
 
     def _sample_state(self, request: backup_messages.Sample) -> tuple[backup_messages.Position, bytes]:
         machine = self._local_replica(request.group, LogReplica).machine

@@ -50,8 +50,8 @@ class Tail:
 class BackupBuffer:
     """The applied entries of all logs that the backup has not fetched, under one memory limit.
 
-    On overflow, the group with the most buffered bytes loses its entries, and the backup has to take a new
-    snapshot of that group.
+    On overflow, the group with the most buffered bytes loses its entries, and the backup has to read them
+    from the replica's log, or take a new snapshot.
     """
 
     def __init__(self, max_bytes: int) -> None:

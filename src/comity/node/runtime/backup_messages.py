@@ -73,6 +73,8 @@ class Progress(msgspec.Struct, frozen=True):
     """The version of the backup process. Releases before 0.4 report none."""
     is_outdated: bool = msgspec.field(name="is_outdated", default=False)
     """Whether the backup process is older than the node, which sets this field."""
+    copied_bytes: Natural = msgspec.field(name="copied_bytes", default=0)
+    """How much has been copied of the snapshots in progress, and of a long stretch of the logs."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

@@ -197,6 +197,26 @@ def test_standby_continues_through_snapshots_compaction_expiry_and_a_new_run(mir
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_standby_loads_a_continued_run_again_only_if_it_has_a_superseded_segment(mirror, is_lost):
+    backup = mirror.backup
+    last = backup.moment()
+    backup.do("SET", "a", 1)
+    mirror.catch_up()
+    later = [name for name in backup.archive.list_packs() if name > last]
+    if is_lost:
+        backup.archive.delete(later)
+    else:
+        last = later[-1]
+    backup.do("SET", "b", 2)
+    packer = Packer("run", backup._write)
+    packer.resume(last, last.first, backup.wall_ms())
+    backup.taker = BackupCapture(backup, ["1"], packer, Progress)
+    backup.taker.resume(backup.archive.read_pack(last).moment.groups)
+    assert mirror.catch_up().everything == is_lost
+
+
+@pytest.mark.slow
 def test_standby_stays_at_its_point_while_later_ones_are_partial_or_unreadable(mirror, monkeypatch):
     backup = mirror.backup
     backup.do("KEYSPACE", "CREATE", "lone", "REPLICAS", 1, "NODES", 3)

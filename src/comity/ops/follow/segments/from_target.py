@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from comity.backup.archive import Archive, newest_recovery_point
 from comity.backup.errors import BackupError, DamageError, TargetError
-from comity.backup.format import WHOLE, BundleName, PackName
+from comity.backup.format import WHOLE, BundleName, PackName, superseded
 from comity.backup.request_policy import TransferPool
 from comity.ops.follow.segments.inbox import Inbox
 from comity.replica import NEVER
@@ -34,8 +34,10 @@ class TargetOrigin:
         self._backup_clock_ms = backup_clock_ms or (lambda: time.time_ns() // 1_000_000 + 1)
         self._hurry_until_s, self._delivered_s = 0.0, time.monotonic()
         self._delivered: PackName | None = None
-        self._received = ("", 0)
-        """The run and number of the last segment that was put into the inbox."""
+        self._received: PackName | None = None
+        """The last segment that was put into the inbox."""
+        self._run_suffix = ""
+        """Makes the inbox see a new run once a segment in it has been superseded."""
         self._newest_in_bundle: dict[BundleName, PackName | None] = {}
         self._is_closed = False
 
@@ -48,14 +50,18 @@ class TargetOrigin:
         return HURRIED_POLL_INTERVAL_S if time.monotonic() < self._hurry_until_s else POLL_INTERVAL_S
 
     def _deliver_newest(self, inbox: Inbox) -> None:
-        archive, last = self._archive, self._delivered
+        archive = self._archive
         loose, bundles = archive.list_objects()
-        newest = _newest([*loose, *self._newest_bundled(bundles)])
+        listed = [*loose, *self._newest_bundled(bundles)]
+        late = superseded([*listed, *filter(None, [self._received])])
+        if self._received in late:
+            self._received, self._delivered, self._run_suffix = None, None, self._run_suffix + "_"
+        newest, last = _newest(name for name in listed if name not in late), self._delivered
         if newest is None or (last is not None and _newest([last, newest]) == last):
             silence = NO_NEW_POINTS if time.monotonic() > self._delivered_s + SILENCE_S else ""
             self.problem = silence if last else "the backup has no complete recovery point yet"
             return
-        run, number = self._received
+        run, number = (self._received.run, self._received.number) if self._received else ("", 0)
         if run != newest.run or number + 1 < newest.first:  # The point does not build on what has arrived.
             inbox.discard_undelivered()
             number = newest.first - 1
@@ -65,15 +71,15 @@ class TargetOrigin:
         with TransferPool() as pool:
             for index in pool.map(archive.read_index, unread):
                 names += index
-        needed = archive.packs_needed(names, newest, number + 1)
+        needed = archive.packs_needed(set(names) - superseded(names), newest, number + 1)
         for name, pack in zip(needed, archive.read_packs(needed), strict=True):
             if self._is_closed:
                 return
-            inbox.add(name, pack)
-            self._received = name.run, name.number
+            inbox.add(name._replace(run=name.run + self._run_suffix), pack)
+            self._received = name
         if pack.moment is None:
             raise BackupError(f"{archive.url}/{newest} contains no recovery point")
-        inbox.deliver(newest, pack.moment)
+        inbox.deliver(newest._replace(run=newest.run + self._run_suffix), pack.moment)
         self._delivered, self._delivered_s, self.problem = newest, time.monotonic(), ""
 
     def _newest_bundled(self, bundles: Sequence[BundleName]) -> list[PackName]:

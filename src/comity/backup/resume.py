@@ -1,0 +1,94 @@
+"""Finds the place in the target at which a restarted backup continues.
+
+The new process appends to the latest run, so readers see one sequence of segments. This module checks only
+the target. Whether the cluster's logs continue the stored positions is left to `LogCopy`, for each group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from comity.backup.archive import Archive
+from comity.backup.errors import BackupError, DamageError
+from comity.backup.format import DATA, Entries, GroupManifest, Pack, PackName, superseded
+from comity.backup.log_copy import entry_checksum
+from comity.backup.spool import Spool
+
+MAX_REREAD_BYTES = 128 << 20
+"""The segments of a recovery point are all read if they have at most this size."""
+
+
+class Continuation(NamedTuple):
+    """The end of the latest run."""
+
+    point: PackName
+    """The segment with its last recovery point, which may be partial."""
+    sizes: dict[PackName, int]
+    """The sizes of the segments from `point.first` on, in order."""
+    logs: dict[int, GroupManifest]
+    """The restorable logs as of the last segment, by group ID."""
+    format: int
+
+
+def find_continuation(spool: Spool) -> Continuation | None:
+    """Upload what an earlier process left in the spool, and return the end of the latest run.
+
+    Return None if that has no recovery point. Raise `BackupError` if it cannot be continued.
+    """
+    archive = spool.archive
+    listing = archive.list_packs()
+    if spool.queued:
+        spool.discard(superseded([*listing, *spool.queued]))
+        if not spool.upload_queued():
+            raise BackupError(spool.last_error)
+        listing = archive.list_packs()
+    run = max((name.run for name in listing), default="")
+    point = max((name for name in listing if name.run == run and name.kind != DATA), default=None)
+    if point is None:
+        return None
+    pack = archive.read_pack(point)
+    if pack.moment is None or pack.cluster not in ("", archive.cluster):
+        raise BackupError(f"{archive.url}/{point} has no recovery point of this cluster")
+    sizes = {name: size for name, size in listing.items() if name.run == run and name.number >= point.first}
+    _check_segments(archive, sizes, point, pack.earlier_bytes)
+    logs = {
+        number: each for number, each in pack.moment.groups.items() if each.base and not each.group.holders
+    }
+    later = archive.read_packs([name for name in sizes if name.number > point.number])
+    return Continuation(point, sizes, _advanced(logs, later), pack.format)
+
+
+def _check_segments(
+    archive: Archive, sizes: Mapping[PackName, int], point: PackName, earlier_bytes: int | None
+) -> None:
+    """Raise `DamageError` if a segment that later recovery points would need is missing or damaged."""
+    for bundle, error in archive.damaged_bundles.items():
+        if bundle.run == point.run and bundle.last >= point.first:
+            raise DamageError(error)
+    for number, name in enumerate(sizes, point.first):
+        if name.number != number:
+            raise DamageError(f"{archive.url}/{point.run}-{number:010d}-* is missing")
+    earlier = [name for name in sizes if name.number < point.number]
+    listed_bytes = sum(sizes[name] for name in earlier)
+    if earlier_bytes not in (None, listed_bytes):
+        raise DamageError(f"a segment that {archive.url}/{point} needs was truncated or overwritten")
+    if earlier_bytes is None or listed_bytes <= MAX_REREAD_BYTES:
+        for _ in archive.read_packs(earlier):
+            pass
+
+
+def _advanced(logs: Mapping[int, GroupManifest], packs: Iterable[Pack]) -> dict[int, GroupManifest]:
+    """Move the logs past the entries of later segments, and leave out those that may have started over."""
+    found = dict(logs)
+    for piece in (piece for pack in packs for piece in pack.pieces):
+        if isinstance(piece, Entries) and (log := found.pop(piece.group, None)):
+            (term, index), first, last = log.position, piece.entries[0], piece.entries[-1]
+            may_have_lost_entries = bool(log.group.nodes) and first.term != term
+            if first.index == index + 1 and not may_have_lost_entries:
+                found[piece.group] = replace(
+                    log, position=(last.term, last.index), checksum=entry_checksum(last)
+                )
+    return found

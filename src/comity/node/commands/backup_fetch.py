@@ -1,0 +1,58 @@
+"""Answers a backup's request for log entries: from its buffer, or else from the log that a replica keeps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from comity.node.groups.log.old_entries import OldEntries, oldest_index, read_entries
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.backup_buffer import ENTRY_BYTES, BackupBuffer, Tail
+from comity.node.runtime.backup_messages import Fetch, Fetched, Position
+
+MAX_OLD_LOGS = 16
+"""The number of kept logs that one request reads. The others get no entries until a later request."""
+
+
+class LogFetch:
+    """One `Fetch`, for about `max_bytes`. `found` is its reply, unless `needs_old_entries`."""
+
+    def __init__(self, request: Fetch, router: KeyRouter, buffer: BackupBuffer, max_bytes: int) -> None:
+        self.found: Fetched = {}
+        self._unread: dict[int, tuple[LogReplica, Position, int]] = {}
+        for number, (position, last) in request.wanted.items():
+            group = router.replicas.get(number)
+            if not isinstance(group, LogReplica) or group.installing_snapshot:
+                continue
+            tail = buffer.tails.get(number) or Tail((group.machine.applied_term, group.machine.applied))
+            # A reader that has nothing yet is better served by a snapshot than by the whole log.
+            if 0 < position[1] < tail.base[1] and oldest_index(group) <= position[1]:
+                self.found[number] = []
+                if len(self._unread) < MAX_OLD_LOGS:
+                    self._unread[number] = group, position, last
+            else:
+                entries = self.found[number] = tail.entries_after(position, last, max_bytes)
+                max_bytes -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
+        self._bytes_left = max_bytes
+
+    @property
+    def needs_old_entries(self) -> bool:
+        """Whether the reply must wait for `read_old_entries`."""
+        return bool(self._unread) and self._bytes_left > 0
+
+    def read_old_entries(self, answer: Callable[[Fetched], None]) -> None:
+        """Read the entries that precede the buffer, and pass the whole reply to `answer`."""
+        share_bytes = max(1, self._bytes_left // len(self._unread))
+        for number, (group, position, last) in list(self._unread.items()):
+            max_bytes = share_bytes if last > position[1] + 1 else 1
+            read_entries(group.jobs, group, position[1], max_bytes, partial(self._on_read, number, answer))
+
+    def _on_read(self, number: int, answer: Callable[[Fetched], None], old: OldEntries | None) -> None:
+        _, (term, _), last = self._unread.pop(number)
+        if old is None or old.previous_term != term:
+            self.found[number] = None
+        else:
+            self.found[number] = [entry for entry in old.entries if entry.index <= last]
+        if not self._unread:
+            answer(self.found)

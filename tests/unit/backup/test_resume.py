@@ -1,0 +1,262 @@
+"""A restarted backup continues the stored run, but never across a gap, a lost object or another history."""
+
+import random
+from copy import deepcopy
+
+import pytest
+from tests.support.backed_up_events import KEYS, before, contents, fill
+from tests.support.backup_cluster import BackupHarness, image_contents
+from tests.support.backup_timeline import DEFAULT_PLAN
+from tests.support.memory_client import OK, Client, started
+from tests.support.recording_cluster import RecordingCluster
+
+from comity.backup import capture, housekeeping, resume
+from comity.backup.archive import Archive, newest_recovery_point
+from comity.backup.errors import DamageError
+from comity.backup.format import DATA, WHOLE
+from comity.backup.log_copy import LogCopy
+from comity.backup.service import Service
+from comity.backup.spool import Spool
+from comity.node.commands import backup_fetch
+from comity.node.runtime.backup_messages import SESSION_ID_SETTING, Progress, ReadSnapshot
+from comity.replica import NEVER
+
+pytestmark = pytest.mark.slow
+KEY = bytes(range(32))
+PLAN = DEFAULT_PLAN._replace(rate=1 << 40)
+
+
+class Site:
+    """A cluster whose backup has a first recovery point. Each host has a spool of its own."""
+
+    def __init__(self, path, nodes=1, modes=()):
+        self.cluster = started(nodes, RecordingCluster)
+        self.backup, self.path = BackupHarness(self.cluster, KEY), path
+        self.objects, self.prefixes = self.backup.shelf.objects, ("plain", *modes)
+        self.data, self.points, self.starts = {}, {}, 0
+        for mode in modes:
+            self.backup.do("KEYSPACE", "CREATE", mode, "REPLICATION", mode, "SHARDS", 2)
+        self.write()
+        self.start()
+        self.point()
+        self.backup.asked.clear()
+
+    def start(self, host="a", cluster="cluster", earlier=None):
+        self.starts += 1
+        backup, session = self.backup, f"run{self.starts:02}"
+        backup.do("CONFIG", "SET", SESSION_ID_SETTING, session)
+        self.cluster.run(100)
+        archive = Archive(backup.shelf, KEY)
+        archive.reserve_for_cluster(cluster)
+        self.spool = Spool(archive, self.path / host, 1 << 20)
+        self.spool._lock.close()
+        seeds = list(map(str, self.cluster.hosts))
+        self.service = Service(backup, seeds, session, self.spool, PLAN, str, print, earlier)
+        self.service.resume()
+        backup.taker = self.service.capture
+
+    def write(self, text=b"x"):
+        for prefix in self.prefixes:
+            key = b"%s:%d" % (prefix.encode(), len(self.data) % 5)
+            self.data[key] = self.data.get(key, b"") + text
+            self.backup.do("APPEND", key, text)
+
+    def capture(self):
+        assert any(self.backup.once() for _ in range(60)), self.backup.taker.last_error
+
+    def point(self):
+        """Store a recovery point, and check that it has the cluster's data."""
+        self.capture()
+        assert self.spool.upload_queued()
+        name = newest_recovery_point(self.backup.archive.list_packs(), NEVER, WHOLE)
+        assert image_contents(self.backup.image(name)) == self.data
+        self.points[name] = dict(self.data)
+        return name
+
+    def restart_nodes(self, meanwhile=lambda: None):
+        nodes = list(self.cluster.hosts)
+        for node in nodes:
+            self.cluster.hosts[node].jobs.sync()
+        self.cluster.run(50)
+        for node in nodes:
+            self.cluster.kill(node)
+        meanwhile()
+        for node in nodes:
+            self.cluster.start(node)
+        self.cluster.run(2000)
+
+    @property
+    def copied(self):
+        """The groups of which a snapshot was read after the first recovery point."""
+        return {each.group for _, each in self.backup.asked if isinstance(each, ReadSnapshot)}
+
+
+@pytest.mark.parametrize(
+    ("seed", "nodes", "modes"), [(1, 1, ()), (3, 1, ()), (2, 3, ("raft", "chain", "primary-backup"))]
+)
+def test_random_restarts_copy_nothing_again_and_keep_every_point(tmp_path, monkeypatch, seed, nodes, modes):
+    monkeypatch.setattr(housekeeping, "BUNDLE_SEGMENTS", 3)
+    site, draw = Site(tmp_path, nodes, modes), random.Random(seed)
+    for _ in range(5):  # A log that is still empty has no position to continue from.
+        site.write()
+    site.point()
+    for ending in draw.sample(["stop", "kill", "late upload", "torn spool", "nodes"], 5):
+        old = site.spool
+        site.service.packer._max_bytes = draw.choice((1, 1000))
+        for _ in range(draw.randint(1, 3)):
+            site.write()
+            site.capture()
+        if ending == "stop":
+            old.upload_queued()
+        elif ending == "torn spool":
+            (old.path / str(old.queued[-1])).write_bytes(b"torn")
+        site.write()
+        if ending == "nodes":
+            site.restart_nodes()
+        else:
+            site.start(f"new{site.starts}" if ending == "late upload" else draw.choice("ab"))
+        site.point()
+        if ending == "late upload":
+            old.upload_queued()
+        if draw.random() < 0.5:
+            housekeeping.Housekeeper(site.spool.archive, "run01", 10**6, print).compact()
+        site.service.check_target()
+        assert not site.service.progress().recent_loss
+    assert not site.copied
+    site.backup.archive.verify_packs(list(site.backup.archive.list_packs()), lambda *_: None)
+    assert {name: image_contents(site.backup.image(name)) for name in site.points} == site.points
+
+
+def restart_after_a_gap(path, monkeypatch):
+    site = Site(path)
+    site.write()
+    monkeypatch.setattr(backup_fetch, "oldest_index", lambda group: group.machine.applied)
+    site.start()
+    site.point()
+
+
+def test_log_that_no_longer_reaches_the_position_is_copied_again(tmp_path, monkeypatch):
+    restart_after_a_gap(tmp_path, monkeypatch)
+
+
+def test_mutant_that_resumes_across_a_gap_is_caught(tmp_path, monkeypatch):
+    restart = LogCopy._restart_from_snapshot
+
+    def skip_the_gap(log):
+        if log.packer.resumed_ms:
+            log.position = log._highest_applied
+        else:
+            restart(log)
+
+    monkeypatch.setattr(LogCopy, "_restart_from_snapshot", skip_the_gap)
+    with pytest.raises(DamageError):
+        restart_after_a_gap(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("harm", ["deleted", "truncated", "flipped", "refuted", "other cluster"])
+def test_doubtful_run_is_not_continued(tmp_path, monkeypatch, harm):
+    site = Site(tmp_path)
+    name = str(*site.points)
+    site.write()
+    site.point()
+    if harm == "flipped":
+        site.objects[name] = site.objects[name][::-1]
+    else:
+        monkeypatch.setattr(resume, "MAX_REREAD_BYTES", 0)
+    if harm == "truncated":
+        site.objects[name] = site.objects[name][:-1]
+    elif harm in ("deleted", "other cluster"):
+        del site.objects[name if harm == "deleted" else "label"]
+    earlier = Progress(refuted="keys differ") if harm == "refuted" else None
+    site.start("b", harm if harm == "other cluster" else "cluster", earlier)
+    assert site.point().run == "run02"
+
+
+def test_loss_of_an_inherited_object_is_healed(tmp_path):
+    site = Site(tmp_path)
+    (first,) = site.points
+    site.start()
+    site.point()
+    del site.objects[str(first)]
+    site.service.check_target()
+    assert site.service.progress().damage
+    site.service.request_due_snapshots()
+    site.capture()
+    assert site.point().first > first.number
+
+
+@pytest.mark.parametrize("writes", [1, 3, 5])
+def test_node_that_starts_from_an_old_directory_is_copied_again(tmp_path, writes):
+    site, saved = Site(tmp_path), {}
+    data = dict(site.data)
+    site.restart_nodes(
+        lambda: saved.update(
+            segments=deepcopy(site.cluster.segments), engines={1: deepcopy(site.cluster.engines[1])}
+        )
+    )
+    for _ in range(3):
+        site.write(b"lost")
+    site.point()
+    site.restart_nodes(lambda: vars(site.cluster).update(saved))
+    site.data = data
+    for _ in range(writes):
+        site.write()
+    site.start()
+    site.point()
+
+
+@pytest.mark.parametrize("writes", [0, 5])
+def test_shard_that_lost_entries_with_its_primary_is_copied_again(tmp_path, writes):
+    site = Site(tmp_path, 3)
+    assert (
+        Client(site.cluster)(
+            "KEYSPACE CREATE fast REPLICATION primary-backup OPTION mode async REPLICAS 2 NODES 3,2"
+        )
+        == OK
+    )
+    site.prefixes = ("fast",)
+    site.write()
+    groups = site.backup.archive.read_pack(site.point()).moment.groups
+    ((number, (primary,)),) = [(key, each.group.nodes) for key, each in groups.items() if each.group.nodes]
+    data = dict(site.data)
+    site.cluster.cut |= {(2, 3), (3, 2)}
+    site.write(b"lost")
+    site.point()
+    site.cluster.kill(primary)
+    site.cluster.run(5000)
+    site.data = data
+    for _ in range(writes):
+        site.write()
+    site.start()
+    site.point()
+    assert site.copied == {number}
+
+
+def test_interrupted_catch_up_is_continued(tmp_path, monkeypatch):
+    site = Site(tmp_path)
+    site.write()
+    site.start()
+    site.write()
+    site.service.packer._max_bytes = 1
+    monkeypatch.setattr(capture, "CATCH_UP_STEP_BYTES", 1)
+    monkeypatch.setattr("comity.node.commands.backup_session.MAX_REPLY_BYTES", 1)
+    site.backup.taker.must_pause = lambda: len(site.spool.queued) > 1
+    assert not site.backup.once()
+    assert {name.kind for name in site.spool.queued} == {DATA}
+    site.start()
+    site.point()
+    assert not site.copied
+
+
+def test_flush_while_the_backup_is_down_is_undone_exactly(tmp_path):
+    site = Site(tmp_path)
+    client = Client(site.cluster)
+    assert client("DEL plain:0") == 1
+    site.cluster.run(4000)
+    fill(client, "old", 0)
+    assert client.pipeline("FLUSHALL", "SET later v") == [OK] * 2
+    site.data = {b"later": b"v"}
+    site.start("b")
+    site.point()
+    found = before(site.backup)
+    assert (found.incomplete_groups, contents(found, "default")) == (set(), dict.fromkeys(KEYS, "old"))
