@@ -80,6 +80,8 @@ class PrimaryBackupCore(LoggedCore):
             self.view(now_ns, self.context.view)
         else:
             self.assume_role(now_ns)
+        if not self.fresh:
+            self.primary.on_restart(now_ns)
 
     def wake(self, now_ns: int) -> None:
         """Handle the timers that have expired."""

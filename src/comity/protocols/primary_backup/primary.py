@@ -62,6 +62,8 @@ class Primary:
         """Tracks the backups that commits wait for, and promotes joining nodes."""
         self.hold_deadline_ns = NEVER
         """The time at which the earlier primaries' leases expire and commits may resume."""
+        self.unconfirmed_until_ns = 0
+        """After a restart in async mode, the time until which commits wait for any backup to follow."""
         self.superseding_epoch = self.superseded_ns = 0
         """A newer epoch that a member has reported (0 for none), and when it last did so."""
         self.handlers: dict[type, Handler] = {
@@ -95,6 +97,14 @@ class Primary:
         self.followers.clear()
         self.joining.required_backups = self.joining.declared_caught_up = ()
         self.hold_deadline_ns, self.superseding_epoch = NEVER, 0
+        self.unconfirmed_until_ns = 0
+
+    def on_restart(self, now_ns: int) -> None:
+        """Wait to learn whether the view still holds. In an old one, even committing the no-op would make
+        this replica diverge, and need a snapshot.
+        """
+        if self.joining.required_backups and not self.options.sync:
+            self.unconfirmed_until_ns = now_ns + self.options.silent_ns
 
     def wake(self, now_ns: int) -> None:
         """Handle the timers that have expired."""
@@ -164,7 +174,7 @@ class Primary:
         index = self.quorum_match()
         if index <= self.log.commit or self.superseding_epoch:
             return
-        hold_ns = self.commits_blocked_until_ns()
+        hold_ns = max(self.commits_blocked_until_ns(), self.unconfirmed_until_ns)
         # An earlier primary may still be serving lease reads, which would miss these entries.
         if hold_ns > now_ns:
             self.hold_deadline_ns = min(self.hold_deadline_ns, hold_ns)
@@ -205,6 +215,7 @@ class Primary:
             if peer.has_lost_entries:
                 self.loss_tracker.update(self.joining.required_backups)
         elif followers.on_ack(now_ns, peer, message.match):
+            self.unconfirmed_until_ns = 0
             self.loss_tracker.update(self.joining.required_backups)
             self.advance_commit(now_ns)
             self.joining.advance(now_ns)
