@@ -9,6 +9,7 @@ from tests.support.memory_client import OK, Client
 from tests.support.narrow_cluster import NarrowCluster
 from tests.support.settled_cluster import settled_cluster
 
+from comity.node.groups import backlogs as stored_backlogs
 from comity.version import ALLOW_ANY_ORDER
 
 pytestmark = pytest.mark.slow
@@ -69,6 +70,26 @@ def test_byzantine_replica_catches_up_although_writes_outrun_the_log(monkeypatch
     cluster.run(12_000)
     assert target.digest() == source.digest()
     assert not source.core.stored_backlog_bytes()
+
+
+def test_byzantine_replica_needs_only_the_log_although_the_others_restarted(monkeypatch):
+    monkeypatch.setattr(stored_backlogs, "LARGE_SHARD_BYTES", 1)
+    cluster = NarrowByzantineCluster(open_=True)
+    cluster.run(3000)
+    fill(cluster, 500)
+    cluster.run(1000)
+    height, generation = cluster.log(4).machine.applied, cluster.log(4).machine.stats()["generation"]
+    cluster.kill(4)
+    fill(cluster, 300)
+    for node in (1, 2, 3):
+        cluster.kill(node)
+        cluster.start(node)
+        cluster.run(2000)
+        assert cluster.log(node).compaction_index() > height
+    cluster.start(4)
+    cluster.run(5000)
+    assert cluster.log(4).digest() == cluster.log(1).digest()
+    assert cluster.log(4).machine.stats()["generation"] == generation
 
 
 @pytest.mark.parametrize(
