@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any
 
-from benchmarks.sizing.data import SAMPLE_KEYS, VALUE_BYTES
+from benchmarks.sizing.plan import DEFAULT_STEPS, STEP_TITLES
 
 MIB = 1 << 20
-STEPS = ("import", "restart", "split", "replace a node", "back up", "restore")
+STEPS = tuple(STEP_TITLES[step] for step in DEFAULT_STEPS)
 MAX_GROWTH = 1.2
 """How much faster than the number of keys a step's time may grow: 12-fold for ten times the keys."""
 NODE_BUDGET_BYTES = 512 * MIB
@@ -42,6 +42,15 @@ class Measurement:
     """The CPU time of all processes during the step, including the benchmark's own."""
     background_seconds: float = 0.0
     """How long the nodes stayed busy after the step, mostly with compactions."""
+    tool_cpu_seconds: float = 0.0
+    """The part of the CPU time that tools such as the backup took."""
+    rocksdb_cpu_seconds: float = 0.0
+    """The part that RocksDB's own threads took, in nodes and tools."""
+    disk_growth_bytes: int = 0
+    """The most by which the files of all processes together had grown during the step."""
+    written_bytes: int = 0
+    catch_up_seconds: dict[str, float] = field(default_factory=dict)
+    """For each process that was away, the time from its start until it had caught up."""
 
 
 def medians(runs: Sequence[Measurement]) -> list[Measurement]:
@@ -70,7 +79,7 @@ def missed_goals(results: Sequence[Measurement]) -> list[str]:
         for name, memory in each.memory.items()
         if memory.peak_bytes > memory.budget_bytes
     ]
-    for step in STEPS:
+    for step in STEP_TITLES.values():
         for small, large in pairwise(_finished(results, step).values()):
             growth, allowed = large.seconds / small.seconds, MAX_GROWTH * large.keys / small.keys
             if growth > allowed:
@@ -87,14 +96,20 @@ def _finished(results: Sequence[Measurement], step: str) -> dict[int, Measuremen
     return {each.keys: each for each in ordered if each.step == step and not each.error}
 
 
-def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict[str, Any]) -> str:
+def markdown(
+    results: Sequence[Measurement],
+    sizes: Sequence[int],
+    machine: dict[str, Any],
+    steps: Sequence[str] = STEPS,
+    options: str = "",
+) -> str:
     """Return the method, the tables and the verdict for the ascending `sizes`."""
     columns = [f"{keys:,} keys" for keys in sizes]
     growth_columns = ["Growth"] * (len(sizes) - 1)
     times = [["Step", *columns, *growth_columns, *(f"CPU, {each}" for each in columns), *growth_columns]]
     memory, disk = [["Step", "Process", "Budget", *columns]], [["Step", *columns]]
     background = [["Step", *columns]]
-    for step in STEPS:
+    for step in steps:
         found = _finished(results, step)
         row = [found.get(keys) for keys in sizes]
         wall, cpu = _times(row, lambda each: each.seconds), _times(row, lambda each: each.cpu_seconds)
@@ -108,14 +123,13 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
         for role, budget_bytes in budgets.items():
             memory.append([step, role, _mib(budget_bytes), *(_peak(each, role) for each in row)])
     missed = missed_goals(results)
-    complete = len(results) == len(sizes) * len(STEPS)
+    complete = len(results) == len(sizes) * len(steps)
     verdict = "All goals were met." if complete else "The run is incomplete."
     parts = [
-        f"```sh\npython -m benchmarks.sizing --keys {' '.join(map(str, sizes))}\n```",
+        f"```sh\npython -m benchmarks.sizing {options}\n```",
         f"All processes share one machine: {machine['cores']} cores ({machine['processor']}), "
         f"{machine['memory_gib']} GiB of memory, Python {machine['python']}.\n"
-        f"Values are {VALUE_BYTES} random bytes. After each step, the number of keys and a seeded "
-        f"sample of {SAMPLE_KEYS:,} keys are checked, and after the restore every key. "
+        "After each step, the number of keys and a seeded sample are checked, and after a restore every key. "
         "The checks are not timed.",
         "## Time",
         "The goal applies to the wall time. The CPU time is that of all processes, including the benchmark.",
@@ -128,10 +142,27 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
         "## Disk",
         "The table shows the largest data directory after each step, or the backup.",
         _table(disk, 1),
+        "## Details",
+        _details(results),
         "## Goals",
         "\n".join(f"- Missed: {each}" for each in missed) or verdict,
     ]
     return "\n\n".join(parts) + "\n"
+
+
+def _details(results: Sequence[Measurement]) -> str:
+    rows = [["Step", "Keys", "CPU of tools", "CPU of RocksDB", "Peak disk growth", "Written", "Catching up"]]
+    rows += [
+        [
+            *(each.step, f"{each.keys:,}"),
+            *(f"{each.tool_cpu_seconds:,.1f} s", f"{each.rocksdb_cpu_seconds:,.1f} s"),
+            *(_mib(each.disk_growth_bytes), _mib(each.written_bytes)),
+            ", ".join(f"{name}: {seconds:.1f} s" for name, seconds in each.catch_up_seconds.items()),
+        ]
+        for each in results
+        if not each.error
+    ]
+    return _table(rows, 1)
 
 
 def _times(row: Sequence[Measurement | None], seconds_of: Callable[[Measurement], float]) -> list[str]:

@@ -118,6 +118,8 @@ def _sizing(output: Any) -> Rows:
             max((peak for name, peak in peaks.items() if not name.startswith("node")), default=""),
             step["disk_bytes"] // MIB,
         ]
+        for name, seconds in step["catch_up_seconds"].items():
+            yield [f"Of that, {name} starts and catches up", seconds, "", "", "", ""]
 
 
 class Table(NamedTuple):
@@ -142,5 +144,10 @@ TABLES = {
     "choices": Table("benchmarks.scale --only choices --rounds 15", _FILE, _choices),
     "failover": Table("benchmarks --only failover", _FOLDER, _failover),
     "sustained": Table("benchmarks.sustained", "--output={}/result.json", _sustained),
-    "sizing": Table("benchmarks.sizing --keys 30000000", "--out={}", _sizing),
+    "sizing": Table(
+        "benchmarks.sizing --keys 1250000 --value-bytes 4096 --default-settings "
+        "--steps load backup reboot replace restore verify",
+        "--out={}",
+        _sizing,
+    ),
 }

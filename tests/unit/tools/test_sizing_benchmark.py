@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from benchmarks.sizing.data import SAMPLE_KEYS, sample
+import pytest
+from benchmarks.sizing import data
+from benchmarks.sizing.data import SAMPLE_KEYS, DataSet, WrongData, sample
+from benchmarks.sizing.plan import Plan
 from benchmarks.sizing.report import (
     MIB,
     STEPS,
@@ -60,3 +63,19 @@ def test_page_of_an_interrupted_run_says_so() -> None:
     page = markdown(RESULTS[:7], [100, 1000], MACHINE)
     assert "| split | 1.0 s | - | - |" in page
     assert "The run is incomplete." in page
+
+
+def test_key_that_lacks_its_last_write_is_wrong(monkeypatch) -> None:
+    keys = DataSet(3)
+    stored = [keys.write_of(number)[2] for number in range(3)]
+    monkeypatch.setattr(data, "_execute", lambda _, commands: [[*stored] for _ in commands])
+    keys.compare(None, range(3))
+    keys.versions[2] = 1
+    with pytest.raises(WrongData, match="data:0000000002 is wrong"):
+        keys.compare(None, range(3))
+
+
+@pytest.mark.parametrize("steps", ["backup", "load import", "load restore", "load backup split reboot"])
+def test_steps_in_an_impossible_order_are_refused(steps) -> None:
+    with pytest.raises(ValueError, match="step"):
+        Plan(steps.split(), 100, False, False, False, False, 1.0, None, 0)
