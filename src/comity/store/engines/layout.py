@@ -12,7 +12,7 @@ order    ...                                      -> msgpack, see ordered_index.
 deletions .. | slot u8                            -> msgpack, see state/deletions.py
 feed     ... | [log index u64]                    -> a header, or an entry's events, see feed/log.py
 search   ... | [index number u64]                 -> a version, or an index, see state/index_set.py
-backlog  ... | owner u8 | log index u64           -> msgpack, see persistence/backlog.py
+backlog  ... | kind u8 | [last index u64 | ...]   -> msgpack, see persistence/backlog.py
 Generation 0 holds the meta record and the backlog, generations 1 and up the data: one is current, a
 second one may be arriving as a snapshot, others are leftovers to be cleared.
 """
