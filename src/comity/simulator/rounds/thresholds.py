@@ -166,6 +166,7 @@ BACKEND_THRESHOLDS: dict[str, tuple[int, ...]] = {
 """The thresholds of which a seed with an external backend shrinks most."""
 
 _MOVED = {
+    "node.groups.log.catch_up.LARGE_SHARD_BYTES": "node.groups.backlogs.LARGE_SHARD_BYTES",
     "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (
         "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES"
     ),
