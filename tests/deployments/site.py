@@ -35,7 +35,7 @@ class Site:
         """Called with a host's address before and after each request that may change it."""
         self.network.attach(monkeypatch)
         self._attach(monkeypatch)
-        _isolate(root, seed, monkeypatch)
+        isolate(root, seed, monkeypatch)
 
     def close(self):
         for each in self.machines.values():
@@ -92,7 +92,7 @@ class _VirtualDatetime(datetime):
         return datetime.fromtimestamp(time.time(), tz)
 
 
-def _isolate(root, seed, monkeypatch):
+def isolate(root, seed, monkeypatch):
     """Keep a run off the real machine, repeatable and cheap."""
 
     def forbidden(*arguments, **_):

@@ -26,7 +26,7 @@ def await_recovery_point(world) -> None:
 
 
 def back_up(world, random):
-    """End the backup, so that its next run takes new snapshots, or verify it."""
+    """End the backup, so that it starts again, or verify it."""
     yield ("backup",)
     if (choice := random.random()) < 0.2:
         world.tool(random, "backup", "verify", *world.archive)
