@@ -6,6 +6,13 @@ from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
 
+from comity.node.commands import backup_fetch
+
+
+@pytest.fixture(autouse=True)
+def without_kept_logs(monkeypatch):
+    monkeypatch.setattr(backup_fetch, "oldest_index", lambda group: group.machine.applied)
+
 
 def take_snapshots(backup):
     """Let the backup fetch snapshots, but store no recovery point."""
