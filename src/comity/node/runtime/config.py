@@ -122,7 +122,7 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The bytes of snapshots per second that a node sends to replicas that catch up or are repaired."""
     backlog_bytes: int = 16 << 30
     """The limit on the log entries that a node keeps on disk for replicas that catch up."""
-    # Applied entries buffered for the backup, above which it needs a new snapshot.
+    # Applied entries buffered for the backup, above which it reads the kept log.
     backup_bytes: int = 256 << 20
     # Applied log entries that all groups together keep in memory for replicas that are behind.
     retained_log_bytes: int = 1 << 30
