@@ -239,6 +239,7 @@ class ConfigCommands(Commands):
                 # A database inherits the values without a prefix, so for it the default is a value too.
                 inherits = node != ALL_NODES or is_database_keyspace(name.rpartition(":")[0])
                 is_kept = inherits or name == SESSION_ID_SETTING  # Its default records a stopped backup.
+                is_kept |= setting_of(name).has_adaptive_default
                 wanted[name] = None if text == setting_of(name).default and not is_kept else text
             except (SettingError, UnicodeDecodeError) as error:
                 fixed = self._all_settings().get(printable(word).lower())

@@ -68,6 +68,8 @@ class Setting(NamedTuple):
     """
     since: int = WITH_COLLECTIONS
     """The cluster format version that introduced the setting. Older clusters cannot set it."""
+    has_adaptive_default: bool = False
+    """Whether the cluster may depart from the default, but not from the same value if it is set."""
 
 
 def integer_parser(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], str]:
@@ -309,6 +311,7 @@ SETTINGS = {
         quantity_parser("s", 0, 366 * 86400),
         "Seconds within which the scrub reads all stored data; 0 scrubs only on request.",
         since=WITH_REPLICA_COMPARISON,
+        has_adaptive_default=True,
     ),
     ELEMENTS_SETTING: Setting(
         str(MAX_ELEMENTS),
@@ -339,6 +342,7 @@ SETTINGS = {
         parse_memory,
         "Size above which a hash-partitioned shard is split automatically; 0 disables splitting. "
         "The default applies only with more nodes than replicas.",
+        has_adaptive_default=True,
     ),
     "comity-alert-to": Setting(
         "",

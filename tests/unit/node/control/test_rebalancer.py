@@ -135,6 +135,8 @@ def test_by_default_a_large_shard_is_split_only_if_other_nodes_can_take_a_part(n
     load = SimpleNamespace(bytes={group: 100 << 30}, commands={}, busy=0)
     policy = cluster.hosts[1].reconciler.controller.rebalancer.split_merge
     assert (policy.next_change(catalogue(cluster), {1: load}, nodes) is not None) == is_split
+    assert cluster.call(1, ("CONFIG", "SET", "comity-shard-bytes", "4gb"), within_ms=500) == b"+OK\r\n"
+    assert policy.next_change(catalogue(cluster), {1: load}, nodes), "the default size, but set explicitly"
 
 
 class ZonedCluster(Cluster):

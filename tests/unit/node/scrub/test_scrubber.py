@@ -157,7 +157,7 @@ def test_only_the_default_period_stretches_and_only_while_the_scrub_advances(mon
     monkeypatch.setattr(scrubber.Scrubber, "_period_ms", 2000)
     cluster = settled_cluster(WatchedCluster(1))
     if is_explicit:
-        assert cluster.call(1, ("CONFIG", "SET", "comity-scrub-period", "2s")) == b"+OK\r\n"
+        assert cluster.call(1, ("CONFIG", "SET", "comity-scrub-period", "86400")) == b"+OK\r\n"
     verifier = cluster.hosts[1].scrubber._verifier
     verifier.is_running = True  # A pass that advances only as the test says.
     for _ in range(6):
