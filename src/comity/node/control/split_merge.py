@@ -41,7 +41,6 @@ class SplitMergePolicy:
     def next_change(self, catalogue: Catalogue, loads: Mapping[int, Load], members: int) -> Catalogue | None:
         """Return the catalogue with one split or merge started, or None if no shard needs one."""
         max_bytes = self.context.settings.number("comity-shard-bytes")
-        is_explicit = "comity-shard-bytes" in self.context.settings.overrides
         shard_maps = catalogue.shard_maps()
         if self._idle_since_ns:
             existing = {group for shards in shard_maps.values() for group in shards.groups}
@@ -51,15 +50,13 @@ class SplitMergePolicy:
         for name, shards in shard_maps.items():
             if shards.partition != HASH or not catalogue.has_keyspace(name):
                 continue
-            spec = migrations.current_spec(catalogue, name, members)
-            # Smaller shards help only if they can go to different nodes.
-            can_spread = spec.replicas < (len(spec.allowed_nodes) or members)
-            found = _find_split(shards, loads, max_bytes if can_spread or is_explicit else 0)
+            found = _find_split(shards, loads, max_bytes)
             if found is None and len(shards.groups) > catalogue.requested_shards.get(name, 1):
                 found = _find_merge(shards, loads, max_bytes, self._idle_groups(shards, loads))
             if found is None or migrations.lacks_replicas(catalogue, name):
                 continue
             part, reason = found
+            spec = migrations.current_spec(catalogue, name, members)
             count = spec.shards - len(part.groups) + len(part.starts) + 1
             with_spec = migrations.with_desired_state(
                 catalogue, name, msgspec.structs.replace(spec, part=part, shards=count)

@@ -340,9 +340,7 @@ SETTINGS = {
     "comity-shard-bytes": Setting(
         str(4 << 30),
         parse_memory,
-        "Size above which a hash-partitioned shard is split automatically; 0 disables splitting. "
-        "The default applies only with more nodes than replicas.",
-        has_adaptive_default=True,
+        "Size above which a hash-partitioned shard is split automatically; 0 disables splitting.",
     ),
     "comity-alert-to": Setting(
         "",

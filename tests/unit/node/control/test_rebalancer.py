@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -125,18 +124,6 @@ def test_large_shard_is_split_and_merged_again_when_empty() -> None:
         if len(catalogue(cluster).shard_maps()["o"].groups) == 1:
             return
     pytest.fail("the shards were not merged")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "is_split"), [(3, False), (4, True)])
-def test_by_default_a_large_shard_is_split_only_if_other_nodes_can_take_a_part(nodes, is_split) -> None:
-    cluster = sharded(nodes, "PARTITION", "hash", "REPLICAS", "3")
-    (group,) = catalogue(cluster).shard_maps()["k"].groups
-    load = SimpleNamespace(bytes={group: 100 << 30}, commands={}, busy=0)
-    policy = cluster.hosts[1].reconciler.controller.rebalancer.split_merge
-    assert (policy.next_change(catalogue(cluster), {1: load}, nodes) is not None) == is_split
-    assert cluster.call(1, ("CONFIG", "SET", "comity-shard-bytes", "4gb"), within_ms=500) == b"+OK\r\n"
-    assert policy.next_change(catalogue(cluster), {1: load}, nodes), "the default size, but set explicitly"
 
 
 class ZonedCluster(Cluster):
