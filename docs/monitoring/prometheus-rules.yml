@@ -121,7 +121,7 @@ groups:
         expr: "rate(comity_keyspace_commands_total[4m]) > on (instance) group_left () (0.5 * sum by (instance) (rate(comity_keyspace_commands_total[4m]))) and on (instance) (count by (instance) (comity_keyspace_commands_total) > 1) and on (instance) ((rate(process_cpu_seconds_total{job='comity'}[4m]) + rate(comity_processor_lacked_seconds_total[4m])) > 0.8)"
         for: 60s
         annotations:
-          summary: "One shard receives most of the commands on a node whose CPU is saturated. Split the keyspace into more shards."
+          summary: "One shard receives most of the commands on a node whose CPU is saturated. Scale out with more nodes, shards and cluster clients."
       - alert: ComityHotKey
         expr: "comity_hottest_key_share > 0.25 and on (instance) ((rate(process_cpu_seconds_total{job='comity'}[4m]) + rate(comity_processor_lacked_seconds_total[4m])) > 0.8)"
         for: 60s

@@ -680,7 +680,7 @@ RULES = (
     Rule(
         "hot-shard",
         "One shard receives most of the commands on a node whose CPU is saturated.",
-        "[Split the keyspace](../operating/scaling.md) into more shards.",
+        "[Scale out](../operating/sizing.md#when-shards-help) with more nodes, shards and cluster clients.",
         f"{_SHARD_LOAD_EXPRESSION} > on (instance) group_left () "
         f"({HOT_SHARD_SHARE} * sum by (instance) ({_SHARD_LOAD_EXPRESSION})) "
         "and on (instance) (count by (instance) (comity_keyspace_commands_total) > 1) "
