@@ -84,8 +84,11 @@ class MemoryBudget:
             cache_bytes = SHARD_CACHE_BYTES
         elif not self.setting_bytes:
             pool_bytes = UNLIMITED_BYTES
+        vector_bytes = self.cache_bytes(vector_cache_bytes, VECTOR_CACHE_BYTES)
+        if isinstance(vector_cache_bytes, DefaultBytes) and not self.setting_bytes:
+            vector_bytes = min(vector_bytes, VECTOR_CACHE_BYTES)  # Other nodes may share the machine.
         return StoreLimits(
             cache_bytes=min(cache_bytes, pool_bytes),
             all_caches_bytes=pool_bytes,
-            vector_cache_bytes=self.cache_bytes(vector_cache_bytes, VECTOR_CACHE_BYTES),
+            vector_cache_bytes=vector_bytes,
         )

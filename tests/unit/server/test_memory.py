@@ -119,6 +119,7 @@ def test_only_a_huge_request_asks_for_other_memory_and_once_per_poll(
         ({"memory_bytes": "16gb"}, (64 * MIB, 4072 * MIB, 4096 * MIB)),
         ({"memory_bytes": "16gb", "vector_cache_bytes": "256mb"}, (64 * MIB, 4072 * MIB, 256 * MIB)),
         ({"memory_bytes": "512mb", "cache_bytes": "1gb"}, (104 * MIB, 104 * MIB, 128 * MIB)),
+        ({"cache_bytes": "64mb"}, (64 * MIB, UNLIMITED_BYTES, 256 * MIB)),
         ({"cache_bytes": "64mb", "vector_cache_bytes": "1mb"}, (64 * MIB, UNLIMITED_BYTES, MIB)),
     ],
 )
