@@ -20,7 +20,7 @@ from comity.backup.image import Image
 from comity.backup.replay import ProgressCallback, Replay, read_restore_point
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import destructive_events
-from comity.keyspaces.catalogue import DestructiveEvent
+from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
 from comity.replica import NEVER
 from comity.store.commands.catalogue import NAME as CATALOGUE_COMMAND
 from comity.store.engines import Engine
@@ -125,10 +125,12 @@ def replay_before(
     rest = EventCut(replaying, event, markers)
     rest.end_at_markers()
     for name in later:
-        if not rest.running or name.at_ms > event.at_ms + SEARCH_MS:
+        if not rest.running:
             break
         rest.feed(archive.read_pack(name).pieces)
         rest.advance()
+        if name.kind != DATA and name.at_ms > event.at_ms + SEARCH_MS:
+            break
     rest.resolve_transactions()
     return EventImage(image, point, frozenset(image.groups), destructive_events.index_of(event))
 
@@ -159,6 +161,13 @@ def _discard(image: Image) -> None:
     """Empty the storage engine for another attempt."""
     for machine in image.machines.values():
         machine.erase()
+
+
+def _has_missed_migration(image: Image, catalogue: Catalogue, affected: set[int]) -> bool:
+    """Return whether an affected keyspace has moved from groups that the image has to some that it lacks."""
+    names = {keyspace_of_group(image.groups[number].name) for number in affected & image.machines.keys()}
+    maps = catalogue.shard_maps()
+    return any(set(maps[name].groups) - image.groups.keys() for name in names & maps.keys())
 
 
 def _replay_located(
@@ -210,7 +219,7 @@ def _replay_located(
                 is_over or rest.has_passed_command() or name.at_ms > location.after.at_ms + SEARCH_MS
             ):
                 break
-    if rest.catalogue is None:
+    if rest.catalogue is None or _has_missed_migration(image, rest.catalogue, rest.affected):
         _discard(image)
         return None
     image.catalogue = rest.catalogue

@@ -21,7 +21,7 @@ from comity.backup.archive import (
     restorable_points,
 )
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, WHOLE, BundleName, PackName
+from comity.backup.format import DATA, WHOLE, BundleName, PackName, superseded
 from comity.backup.request_policy import TransferPool
 
 INTERVAL_S = 600
@@ -76,10 +76,11 @@ def _is_worth_bundling(names: Sequence[PackName], bundles: Iterable[BundleName])
 
 
 def _summarize(names: Sequence[PackName]) -> list[PackName]:
-    """Return the few segments of a bundle that decide what has expired: the last one, and the earliest and
-    latest of each series of recovery points that need the same segments.
+    """Return the few segments of a bundle that decide what has expired: the last one, the first of each
+    continuing process, and the earliest and latest of each series of points that need the same segments.
     """
-    kept = {names[-1]}
+    starts = {name.at_ms: name for name in reversed(names) if name.kind == DATA and name.at_ms}
+    kept = {names[-1], *starts.values()}
     points = (name for name in names if name.kind != DATA)
     for _, series in groupby(points, lambda name: (name.first, name.kind)):
         by_time = sorted(series, key=lambda name: name.at_ms)
@@ -166,7 +167,8 @@ class Housekeeper:
         """Delete the objects that no restore to a time from `horizon_ms` on needs."""
         loose, bundles = self.archive.list_objects()
         last_expired: dict[str, int] = {}
-        names = self._known_segments(loose, bundles)
+        known = self._known_segments(loose, bundles)
+        names = sorted(set(known) - superseded(known))
         for name in expired_packs(names, horizon_ms, self.run, self._restorable(names, loose, horizon_ms)):
             last_expired[name.run] = max(name.number, last_expired.get(name.run, 0))
         old_bundles = [each for each in bundles if each.last <= last_expired.get(each.run, 0)]
@@ -179,7 +181,11 @@ class Housekeeper:
     def compact(self) -> None:
         """Move small segments and small bundles into larger bundles."""
         loose, bundles = self.archive.list_objects()
-        starts = {(name.run, name.first) for name in self._known_segments(loose, bundles)}
+        known = self._known_segments(loose, bundles)
+        late = superseded(chain(known, *self._small.values()))  # These stay as they are until they expire.
+        loose = {name: size for name, size in loose.items() if name not in late}
+        self._small = {each: index for each, index in self._small.items() if late.isdisjoint(index)}
+        starts = {(name.run, name.first) for name in known if name not in late}
         by_place = {(name.run, name.number): name for name in loose}
         for bundle in bundles:  # An earlier pass may have stopped before it had deleted the originals.
             if left := [name for n in bundle.numbers if (name := by_place.get((bundle.run, n)))]:

@@ -119,6 +119,8 @@ class LogCopy:
         """The checksum of the entry at `position`, or 0 if it is unknown."""
         self._must_compare = False
         """Whether the entry at `position` must be fetched again before any later one."""
+        self._failed_comparisons = 0
+        """How many replies have said that a replica no longer has that entry."""
 
     def resume(self, stored: GroupManifest) -> None:
         """Continue the copy that an earlier process has stored."""
@@ -185,8 +187,12 @@ class LogCopy:
             self._finish_snapshot()
 
     def _compare(self, entries: list[Committed] | None) -> None:
-        """Handle a replica's entry at `position`. Without it, the next fetch still compares the term."""
-        self._must_compare = entries == []
+        """Handle a replica's entry at `position`. If none has it, the next fetch still compares the term."""
+        if entries is None:
+            self._failed_comparisons += 1
+            self.sources.append(self.sources.pop(0))
+        if entries or self._failed_comparisons >= len(self.sources):
+            self._must_compare, self._failed_comparisons = False, 0
         if entries:
             checksum = entry_checksum(entries[0])
             if entries[0].term == self.position[0] and self.checksum in (0, checksum):

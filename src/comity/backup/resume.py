@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, Entries, GroupManifest, Pack, PackName, superseded
+from comity.backup.format import DATA, Chunk, Entries, GroupManifest, Pack, PackName, superseded
 from comity.backup.log_copy import entry_checksum
 from comity.backup.spool import Spool
 
@@ -84,7 +84,9 @@ def _advanced(logs: Mapping[int, GroupManifest], packs: Iterable[Pack]) -> dict[
     """Move the logs past the entries of later segments, and leave out those that may have started over."""
     found = dict(logs)
     for piece in (piece for pack in packs for piece in pack.pieces):
-        if isinstance(piece, Entries) and (log := found.pop(piece.group, None)):
+        if isinstance(piece, Chunk) and not piece.cursor:
+            found.pop(piece.group, None)
+        elif isinstance(piece, Entries) and (log := found.pop(piece.group, None)):
             (term, index), first, last = log.position, piece.entries[0], piece.entries[-1]
             may_have_lost_entries = bool(log.group.nodes) and first.term != term
             if first.index == index + 1 and not may_have_lost_entries:

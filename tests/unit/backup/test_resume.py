@@ -10,7 +10,7 @@ from tests.support.backup_timeline import DEFAULT_PLAN
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
 
-from comity.backup import capture, housekeeping, resume
+from comity.backup import before_event, capture, housekeeping, resume
 from comity.backup.archive import Archive, newest_recovery_point
 from comity.backup.errors import DamageError
 from comity.backup.format import DATA, WHOLE
@@ -185,22 +185,49 @@ def test_loss_of_an_inherited_object_is_healed(tmp_path):
     assert site.point().first > first.number
 
 
-@pytest.mark.parametrize("writes", [1, 3, 5])
-def test_node_that_starts_from_an_old_directory_is_copied_again(tmp_path, writes):
-    site, saved = Site(tmp_path), {}
-    data = dict(site.data)
+def with_another_history(path, writes, nodes=1):
+    """Back up three writes, put older directories back, and make other writes."""
+    site, saved = Site(path, nodes), {}
+    data, cluster = dict(site.data), site.cluster
     site.restart_nodes(
         lambda: saved.update(
-            segments=deepcopy(site.cluster.segments), engines={1: deepcopy(site.cluster.engines[1])}
+            segments=deepcopy(cluster.segments),
+            engines={node: deepcopy(engine) for node, engine in cluster.engines.items()},
         )
     )
     for _ in range(3):
         site.write(b"lost")
     site.point()
-    site.restart_nodes(lambda: vars(site.cluster).update(saved))
+    site.restart_nodes(lambda: vars(cluster).update(saved))
     site.data = data
     for _ in range(writes):
         site.write()
+    site.start()
+    return site
+
+
+@pytest.mark.parametrize("writes", [1, 3, 5])
+def test_node_that_starts_from_an_old_directory_is_copied_again(tmp_path, writes):
+    with_another_history(tmp_path, writes).point()
+
+
+def test_other_history_is_noticed_if_only_the_leader_has_the_entry(tmp_path, monkeypatch):
+    site, oldest = with_another_history(tmp_path, 5, nodes=3), backup_fetch.oldest_index
+    monkeypatch.setattr(
+        backup_fetch,
+        "oldest_index",
+        lambda group: oldest(group) if group.leader == group.context.node else group.machine.applied,
+    )
+    site.point()
+
+
+def test_interrupted_copy_of_another_history_is_not_joined_to_the_old_one(tmp_path):
+    site = with_another_history(tmp_path, 2)  # With the backup's start, both logs are equally long.
+    site.service.packer._max_bytes = 1
+    assert not site.backup.once()
+    site.write()
+    site.capture()
+    site.spool.discard([name for name in site.spool.queued if name.kind != DATA])
     site.start()
     site.point()
 
@@ -260,3 +287,69 @@ def test_flush_while_the_backup_is_down_is_undone_exactly(tmp_path):
     site.point()
     found = before(site.backup)
     assert (found.incomplete_groups, contents(found, "default")) == (set(), dict.fromkeys(KEYS, "old"))
+
+
+def test_flush_after_a_reshard_that_the_backup_missed_is_undone_in_part(tmp_path):
+    site = Site(tmp_path)
+    site.backup.do("KEYSPACE", "ALTER", "default", "SHARDS", 2)
+    site.cluster.run(4000)
+    site.backup.do("FLUSHALL")
+    site.data = {}
+    site.start()
+    site.point()
+    found = before(site.backup)
+    assert contents(found, "default") == {"plain:0": "x"}
+    assert found.incomplete_groups >= set(found.image.shard_maps["default"].groups)
+
+
+def test_undo_uses_a_shards_log_after_a_long_absence_although_the_metadata_has_a_gap(tmp_path, monkeypatch):
+    site, oldest = Site(tmp_path), backup_fetch.oldest_index
+    site.backup.do("KEYSPACE", "ALTER", "default", "SHARDS", 2)
+    site.cluster.run(4000)
+    site.point()
+    monkeypatch.setattr(before_event, "SEARCH_MS", 500)
+    monkeypatch.setattr(
+        backup_fetch, "oldest_index", lambda group: oldest(group) if group.number else group.machine.applied
+    )
+    site.cluster.run(4000)
+    site.write()
+    site.backup.do("FLUSHALL")
+    site.cluster.run(1000)
+    site.data = {}
+    site.start()
+    site.point()
+    assert contents(before(site.backup), "default") == {"plain:0": "x", "plain:1": "x"}
+
+
+def with_late_uploads(path):
+    """Return a site whose replaced process has yet to upload snapshots and points, and that one's spool."""
+    site = Site(path)
+    old = site.spool
+    site.backup.taker.request_snapshots()
+    for _ in range(4):
+        site.write()
+        site.capture()
+    site.start("b")
+    return site, old
+
+
+def test_retention_does_not_rely_on_a_late_recovery_point(tmp_path):
+    site, old = with_late_uploads(tmp_path)
+    assert site.spool.upload_queued()
+    assert old.upload_queued()
+    housekeeping.Housekeeper(site.spool.archive, "run01", 1, print).expire(site.cluster.wall_ms)
+    site.point()
+
+
+@pytest.mark.parametrize("size", [2, 3, 5])
+def test_compaction_leaves_late_uploads_alone(tmp_path, monkeypatch, size):
+    monkeypatch.setattr(housekeeping, "BUNDLE_SEGMENTS", size)
+    (site, old), reports = with_late_uploads(tmp_path), []
+    housekeeper = housekeeping.Housekeeper(site.spool.archive, "run01", 10**6, reports.append)
+    for step in range(6):
+        site.write()
+        site.point()
+        if step == 3:
+            assert old.upload_queued()
+        housekeeper.compact()
+    assert not reports
