@@ -452,6 +452,7 @@ class Archive:
 
         plan = list(_series_by_object(names, sorted(bundles)))
         unrequested, coming_bytes = deque(source for source, _ in plan), 0
+        last = None
         with TransferPool() as pool:
             coming: deque[Future[dict[PackName, tuple[bytes, str]]]] = deque()
             for source, series in plan:
@@ -464,7 +465,16 @@ class Archive:
                 coming_bytes -= size_of(source)
                 fetched = coming.popleft().result()
                 for name in series:
-                    yield self._decode_pack(name, *(fetched.pop(name, None) or self._fetch_pack(name)))
+                    pack = self._decode_pack(name, *(fetched.pop(name, None) or self._fetch_pack(name)))
+                    self._check_continuity(last, name, pack)
+                    last = name
+                    yield pack
+
+    def _check_continuity(self, last: PackName | None, name: PackName, pack: Pack) -> None:
+        """Reject a mixture of two processes' segments, which `superseded` misses if their clocks differ."""
+        is_next = last is not None and (last.run, last.number + 1) == (name.run, name.number)
+        if is_next and pack.previous not in ("", str(last)):
+            raise DamageError(f"{self.url}/{name} does not continue {last}, which another process stored")
 
     def _fetch_segments(self, source: PackName | BundleName) -> dict[PackName, tuple[bytes, str]]:
         """Return the object and the place of a segment, or of those that a bundle still has intact."""

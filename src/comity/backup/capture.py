@@ -17,6 +17,7 @@ from comity.backup.log_copy import LogCopy, barrier_position
 from comity.backup.node_client import Nodes, same_request
 from comity.backup.transfer import SnapshotTransfer
 from comity.formats.keyspace_names import keyspace_of_group
+from comity.formats.versions import WITH_CONTINUED_BACKUPS
 from comity.node.runtime.backup_buffer import ENTRY_BYTES
 from comity.node.runtime.backup_messages import (
     MAX_FETCH_SCALE,
@@ -231,7 +232,7 @@ class BackupCapture:
                 copy.position,
                 copy.exact,
                 cut_off.get(number, ()),
-                copy.checksum,
+                copy.checksum if self.packer.format >= WITH_CONTINUED_BACKUPS else 0,
             )
             for number, copy in self._copies.items()
         }

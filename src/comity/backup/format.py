@@ -213,6 +213,8 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
     """With a recovery point, the cluster's ID, if it is known."""
     earlier_bytes: int | None = None
     """With a recovery point, the stored size of the earlier segments that it needs, if it is known."""
+    previous: str = ""
+    """The name of the segment that this one continues, if it is known."""
 
 
 class Packer:

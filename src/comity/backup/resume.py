@@ -16,9 +16,10 @@ from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import DATA, Chunk, Entries, GroupManifest, Pack, PackName, superseded
 from comity.backup.log_copy import entry_checksum
 from comity.backup.spool import Spool
+from comity.formats.versions import WITH_CONTINUED_BACKUPS
 
 MAX_REREAD_BYTES = 128 << 20
-"""The segments of a recovery point are all read if they have at most this size."""
+"""The segments of a recovery point are read before it is continued if they have at most this size."""
 
 
 class Continuation(NamedTuple):
@@ -31,6 +32,8 @@ class Continuation(NamedTuple):
     logs: dict[int, GroupManifest]
     """The restorable logs as of the last segment, by group ID."""
     format: int
+    unread: list[PackName]
+    """The needed segments of which only the sizes were checked."""
 
 
 def find_continuation(spool: Spool) -> Continuation | None:
@@ -50,21 +53,23 @@ def find_continuation(spool: Spool) -> Continuation | None:
     if point is None:
         return None
     pack = archive.read_pack(point)
+    if pack.format < WITH_CONTINUED_BACKUPS:
+        raise BackupError("the last recovery point precedes `comity upgrade finalize`")
     if pack.moment is None or pack.cluster not in ("", archive.cluster):
         raise BackupError(f"{archive.url}/{point} has no recovery point of this cluster")
     sizes = {name: size for name, size in listing.items() if name.run == run and name.number >= point.first}
-    _check_segments(archive, sizes, point, pack.earlier_bytes)
+    unread = _check_segments(archive, sizes, point, pack.earlier_bytes)
     logs = {
         number: each for number, each in pack.moment.groups.items() if each.base and not each.group.holders
     }
     later = archive.read_packs([name for name in sizes if name.number > point.number])
-    return Continuation(point, sizes, _advanced(logs, later), pack.format)
+    return Continuation(point, sizes, _advanced(logs, later), pack.format, unread)
 
 
 def _check_segments(
     archive: Archive, sizes: Mapping[PackName, int], point: PackName, earlier_bytes: int | None
-) -> None:
-    """Raise `DamageError` if a segment that later recovery points would need is missing or damaged."""
+) -> list[PackName]:
+    """Raise `DamageError` if a needed segment is missing or damaged. Return those that were not read."""
     for bundle, error in archive.damaged_bundles.items():
         if bundle.run == point.run and bundle.last >= point.first:
             raise DamageError(error)
@@ -75,9 +80,11 @@ def _check_segments(
     listed_bytes = sum(sizes[name] for name in earlier)
     if earlier_bytes not in (None, listed_bytes):
         raise DamageError(f"a segment that {archive.url}/{point} needs was truncated or overwritten")
-    if earlier_bytes is None or listed_bytes <= MAX_REREAD_BYTES:
-        for _ in archive.read_packs(earlier):
-            pass
+    if listed_bytes > MAX_REREAD_BYTES:
+        return earlier
+    for _ in archive.read_packs([*earlier, point]):
+        pass
+    return []
 
 
 def _advanced(logs: Mapping[int, GroupManifest], packs: Iterable[Pack]) -> dict[int, GroupManifest]:

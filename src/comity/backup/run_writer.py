@@ -1,14 +1,15 @@
-"""Adds to each recovery point what a later process must know in order to continue from it."""
+"""Adds to each segment what a later process must know in order to continue from it."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
 from comity.backup.format import Pack, PackName
 from comity.backup.spool import Spool
+from comity.formats.versions import WITH_CONTINUED_BACKUPS
 
 
 class RunWriter:
@@ -19,10 +20,12 @@ class RunWriter:
         self._sizes: deque[int] = deque()
         """The stored sizes of the latest segments, from the first that the last recovery point needs."""
         self._total_bytes = 0
+        self._previous = ""
 
-    def count(self, sizes: Iterable[int]) -> None:
+    def count(self, sizes: Mapping[PackName, int]) -> None:
         """Note the sizes of the run's next segments."""
-        for size in sizes:
+        for name, size in sizes.items():
+            self._previous = str(name)
             self._sizes.append(size)
             self._total_bytes += size
 
@@ -31,5 +34,8 @@ class RunWriter:
         if pack.moment is not None:
             while len(self._sizes) > name.number - name.first:
                 self._total_bytes -= self._sizes.popleft()
-            pack = replace(pack, cluster=self._spool.archive.cluster, earlier_bytes=self._total_bytes)
-        self.count([self._spool.add(name, pack)])
+        if pack.format >= WITH_CONTINUED_BACKUPS:
+            pack = replace(pack, previous=self._previous)
+            if pack.moment is not None:
+                pack = replace(pack, cluster=self._spool.archive.cluster, earlier_bytes=self._total_bytes)
+        self.count({name: self._spool.add(name, pack)})

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
-from comity.backup.errors import BackupError, format_time
+from comity.backup.errors import BackupError, DamageError, format_time
 from comity.backup.format import DATA, PACK_BYTES, Pack, PackName
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.idle import IdleAwarePacker
@@ -99,6 +99,7 @@ class Service:
         )
         self.capture.must_pause = lambda: spool.full or self._is_out_of_time()
         self._stop_by_s = 0.0
+        self._unread: list[PackName] = []
         self.stopping: bool = False
         self._snapshots = SnapshotSchedule(
             plan.snapshot_s, plan.keep_s, time.monotonic(), spool.path / COST_FILE
@@ -183,7 +184,8 @@ class Service:
         self.spool.broken_runs.discard(found.point.run)
         self.spool.archive.adopt(found.sizes)
         self._watch.follow(found.point.run)
-        self._writer.count(found.sizes.values())
+        self._writer.count(found.sizes)
+        self._unread = found.unread
         self._snapshots.resume(found.sizes, found.point, time.monotonic(), self.nodes.wall_ms())
         self.packer.format = max(self.packer.format, found.format)
         self.packer.resume(max(found.sizes), found.point.first, self.nodes.wall_ms() + 1)
@@ -261,6 +263,19 @@ class Service:
         """Check that the target still has the objects of the newest recovery point."""
         self._watch.check(self.spool.newest_point, self._earlier.newest_ms)
 
+    def check_inherited_segments(self) -> None:
+        """Read the segments that were too large to wait for, and request new snapshots if one is corrupt."""
+        unread, self._unread = self._unread, []
+        try:
+            for _ in self.spool.archive.read_packs(unread) if unread else ():
+                if self._ended.is_set():
+                    return
+        except DamageError as error:
+            self.report(f"taking new snapshots: {error}")
+            self._snapshots.urgent = True
+        except BackupError as error:
+            self.report(f"could not check the earlier segments: {error}")
+
     def _fetch_snapshots(self, until_s: float) -> None:
         """Fetch snapshots until `until_s`, limited by the plan's rate and by the upload backlog."""
         self.request_due_snapshots()
@@ -285,6 +300,7 @@ class Service:
         schedule = self.verifications
         if self.plan.verify_s and not schedule.record.since_ms:
             schedule.start(self._oldest_point_ms())
+        self.check_inherited_segments()
         while self.plan.verify_s and not self._ended.wait(1.0):
             point = self.spool.newest_point
             if schedule.is_due and point is not None and not self._watch.damage(point):

@@ -20,7 +20,7 @@ format what is new in it
        transactions and divided collections in external backends; notices of their changes and errors
 13     external backends describe their rows, which can be attached; receipts for each process;
        cached rows; requests to pause writes to a key; sentinels probe their peers;
-       notices of full shards
+       notices of full shards; a restarted backup continues its run
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -146,6 +146,7 @@ WITH_ROW_CACHE = 13
 WITH_PAUSE_REQUESTS = 13
 WITH_MERGED_FLUSHES = 13
 WITH_FULL_SHARD_NOTICES = 13
+WITH_CONTINUED_BACKUPS = 13
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -13,10 +13,11 @@ from tests.support.recording_cluster import RecordingCluster
 from comity.backup import before_event, capture, housekeeping, resume
 from comity.backup.archive import Archive, newest_recovery_point
 from comity.backup.errors import DamageError
-from comity.backup.format import DATA, WHOLE
+from comity.backup.format import DATA, WHOLE, Pack
 from comity.backup.log_copy import LogCopy
 from comity.backup.service import Service
 from comity.backup.spool import Spool
+from comity.formats.versions import FIRST, Formats
 from comity.node.commands import backup_fetch
 from comity.node.runtime.backup_messages import SESSION_ID_SETTING, Progress, ReadSnapshot
 from comity.replica import NEVER
@@ -29,8 +30,8 @@ PLAN = DEFAULT_PLAN._replace(rate=1 << 40)
 class Site:
     """A cluster whose backup has a first recovery point. Each host has a spool of its own."""
 
-    def __init__(self, path, nodes=1, modes=()):
-        self.cluster = started(nodes, RecordingCluster)
+    def __init__(self, path, nodes=1, modes=(), **options):
+        self.cluster = started(nodes, RecordingCluster, **options)
         self.backup, self.path = BackupHarness(self.cluster, KEY), path
         self.objects, self.prefixes = self.backup.shelf.objects, ("plain", *modes)
         self.data, self.points, self.starts = {}, {}, 0
@@ -353,3 +354,58 @@ def test_compaction_leaves_late_uploads_alone(tmp_path, monkeypatch, size):
             assert old.upload_queued()
         housekeeper.compact()
     assert not reports
+
+
+def test_late_upload_with_a_clock_that_is_ahead_is_never_mixed_into_a_restore(tmp_path, monkeypatch):
+    site = Site(tmp_path)
+    site.backup.do("KEYSPACE", "CREATE", "q", "REPLICATION", "quorum")
+    site.point()
+    old = site.spool
+    site.backup.do("SET", "q:a", "v")
+    site.capture()
+    with monkeypatch.context() as patch:
+        patch.setattr(site.backup, "wall_ms", lambda: site.cluster.wall_ms + 60_000)
+        site.backup.do("SET", "q:b", "v")
+        site.capture()
+    late = old.queued[-1]
+    site.start("b")
+    assert site.spool.upload_queued()
+    assert old.upload_queued()
+    with pytest.raises(DamageError, match="another process"):
+        site.backup.image(late)
+
+
+def test_corrupt_segment_of_a_large_backup_is_replaced_after_a_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr(resume, "MAX_REREAD_BYTES", 0)
+    site = Site(tmp_path)
+    name = str(*site.points)
+    site.write()
+    site.point()
+    site.objects[name] = site.objects[name][::-1]
+    site.start()
+    site.service.check_inherited_segments()
+    site.service.request_due_snapshots()
+    site.capture()
+    assert site.point().run == "run01"
+
+
+def test_run_is_not_continued_before_the_upgrade_is_finalized(tmp_path):
+    site = Site(tmp_path, formats=Formats(FIRST, 12))
+    site.write()
+    pack = site.backup.archive.read_pack(site.point())
+    assert pack == Pack(12, pack.pieces, pack.moment)
+    assert not pack.moment.groups[0].checksum
+    site.start()
+    assert site.point().run == "run02"
+
+
+def test_reshard_while_the_backup_is_down_keeps_every_point(tmp_path):
+    site = Site(tmp_path, modes=("raft",))
+    for shards in (3, 1):
+        site.write()
+        site.backup.do("KEYSPACE", "ALTER", "raft", "SHARDS", shards)
+        site.cluster.run(3000)
+        site.write()
+        site.start()
+        assert site.point().run == "run01"
+    assert {name: image_contents(site.backup.image(name)) for name in site.points} == site.points
