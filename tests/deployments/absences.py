@@ -23,7 +23,7 @@ from comity.store.engines.memory import MemoryEngine
 
 MODES = "default", "raft", "chain", "primary-backup"
 REACH_BYTES = KEPT_BYTES // 2
-"""Whoever has missed less than this must get no snapshot. The rest allows for overhead and whole blocks."""
+"""A reader that missed less must get no snapshot. The rest allows for overhead and whole blocks."""
 LONG_S = 70
 
 

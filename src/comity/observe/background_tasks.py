@@ -1,4 +1,4 @@
-"""A node's background tasks that can fail while it goes on serving, and which of them keep failing.
+"""A node's background tasks that can fail while it keeps serving, and which of them keep failing.
 
 A task reports a failure by logging its event. A test requires that each event about a failure either belongs
 to a task here, or reaches the verdict in another way.
@@ -25,7 +25,7 @@ class BackgroundTask(NamedTuple):
     """What fails and what to do. The error replaces the braces."""
     recovery_event: str = ""
     is_logged_once: bool = False
-    """Whether one event stands for a failure that goes on. Otherwise, only a repeated event counts."""
+    """Whether one event stands for a lasting failure. Otherwise, only a repeated event counts."""
     quiet_s: int = 0
     """If not 0, a time within which the task logs its event again for as long as it fails."""
     owns: Callable[[Mapping[str, object]], bool] = lambda _: True

@@ -35,7 +35,7 @@ def start(
     old_host = deployment.host_of(old.host) if old and old.host else host
     old_options, is_moving = host.read(BACKUP_OPTIONS_FILE), str(old_host) != str(host)
     is_new_target = old is not None and not backup.is_same_target(target, old_target)
-    if is_new_target:  # The new backup goes on if this task ends early.
+    if is_new_target:  # The new backup continues if this task ends early.
         target_copy.link(deployment, old_host, old_target, target, old_options, is_certain=False)
     try:
         deployment.install_backup(host, target, options=options)

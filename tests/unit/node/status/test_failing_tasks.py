@@ -58,7 +58,7 @@ def test_every_event_about_a_failure_is_accounted_for():
     }
     known = {task.failure_event for task in BACKGROUND_TASKS}
     known = known.union(IN_THE_VERDICT_WITHOUT_ALERT, ABOUT_NO_TASK, *EVENTS_BY_ALERT.values())
-    assert failures == known, "add a BackgroundTask if the failure can go on"
+    assert failures == known, "add a BackgroundTask if the failure can last"
     assert EVENTS_BY_ALERT.keys() <= {rule.name for rule in RULES}
     assert {task.recovery_event for task in BACKGROUND_TASKS} <= {"", *MESSAGES}
 
