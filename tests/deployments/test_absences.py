@@ -18,6 +18,11 @@ def test_shard_is_copied_only_after_an_absence_beyond_the_log(seed, tmp_path, mo
     assert counts["restarts of the backup, from the log"] >= 1
 
 
+def test_backup_looks_beyond_the_first_node_that_answers_after_all_have_restarted(tmp_path, monkeypatch):
+    """In this seed, that node has just installed a snapshot."""
+    Absences(tmp_path, 27, monkeypatch).run([1])
+
+
 def test_backup_that_resumes_across_a_gap_is_caught(tmp_path, monkeypatch):
     restart = LogCopy._restart_from_snapshot
 

@@ -56,7 +56,9 @@ MAX_DIGEST_SAMPLES = 4
 CATCH_UP_STEP_BYTES = 16 << 20
 """A long fetch reports to the nodes, and may be given up, each time that it has copied this much."""
 CONNECT_WAIT_S = 2.0
-"""How long a continued backup waits for all nodes. Those that answer first may have the shortest logs."""
+"""How long a backup waits for all nodes after its restart or theirs. Those that answer first may have the
+shortest logs.
+"""
 
 
 class BackupCapture:
@@ -118,7 +120,6 @@ class BackupCapture:
             self._log_copies[number] = LogCopy(number, self.nodes, self.packer)
             self._log_copies[number].resume(stored)
         self._last_complete_s = self.nodes.now_s()
-        self._await_nodes_until_s = self._last_complete_s + CONNECT_WAIT_S
 
     def _logs(self) -> Collection[LogCopy]:
         return self._log_copies.values()
@@ -249,9 +250,10 @@ class BackupCapture:
         return True
 
     def _note_restarts(self, greetings: Collection[Greeting]) -> None:
-        """Check the history of every log if no node has kept running since the last capture."""
+        """Await all nodes and check each log's history, if none has kept running since the last capture."""
         before, self._incarnations = self._incarnations, {(each.node, each.incarnation) for each in greetings}
-        if before.isdisjoint(self._incarnations):
+        if self._log_copies and before.isdisjoint(self._incarnations):
+            self._await_nodes_until_s = self.nodes.now_s() + CONNECT_WAIT_S
             for log in self._logs():
                 log.recheck_history()
 
