@@ -54,6 +54,8 @@ class _Location(NamedTuple):
     """For each log with a marker, the index from which it has no gap up to there."""
     bases: dict[int, Base]
     """For such a log, a later recovery point's base that lies between these two indexes."""
+    restarts: dict[int, int]
+    """For each log whose copy started over before its marker, the last segment that says so."""
 
 
 def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) -> _Location | None:
@@ -68,11 +70,14 @@ def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) ->
     token, before, after = event.token.encode(), None, None
     markers, resumed, ends = dict[int, int](), dict[int, int](), dict[int, int]()
     snapshots, bases = dict[tuple[int, int], int](), dict[int, Base]()
+    restarts: dict[int, int] = {}
     for name, pack in zip(searched, archive.read_packs(searched), strict=True):
         for piece in pack.pieces:
             if isinstance(piece, Chunk):
                 snapshots[piece.group, piece.serial] = piece.chunk.index
             elif isinstance(piece, Entries) and piece.group not in markers:
+                if not piece.entries:
+                    restarts[piece.group], ends[piece.group] = name.number, NEVER
                 for entry in piece.entries:
                     if ends.get(piece.group) != entry.index - 1:
                         resumed[piece.group] = entry.index
@@ -90,7 +95,7 @@ def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) ->
                 break
         elif name.kind != DATA and (before is None or not 0 < event.saved_ms < name.at_ms):
             before = name
-    return _Location(before, after, markers, resumed, bases)
+    return _Location(before, after, markers, resumed, bases, restarts)
 
 
 def replay_before(
@@ -122,15 +127,16 @@ def replay_before(
     image = replaying.image
     if destructive_events.find(image.catalogue, event.token) is not None:
         return None
-    rest = EventCut(replaying, event, markers)
-    rest.end_at_markers()
-    for name in later:
-        if not rest.running:
-            break
-        rest.feed(archive.read_pack(name).pieces)
-        rest.advance()
-        if name.kind != DATA and name.at_ms > event.at_ms + SEARCH_MS:
-            break
+    with tempfile.TemporaryFile(dir=scratch) as aside:
+        rest = EventCut(replaying, event, markers, aside)
+        rest.end_at_markers()
+        for name in later:
+            if not rest.running:
+                break
+            rest.feed(archive.read_pack(name).pieces, name.number)
+            rest.advance()
+            if name.kind != DATA and name.at_ms > event.at_ms + SEARCH_MS:
+                break
     rest.resolve_transactions()
     return EventImage(image, point, frozenset(image.groups), destructive_events.index_of(event))
 
@@ -170,6 +176,20 @@ def _has_missed_migration(image: Image, catalogue: Catalogue, affected: set[int]
     return any(set(maps[name].groups) - image.groups.keys() for name in names & maps.keys())
 
 
+def _with_later_bases(point: RestorePoint, after: RestorePoint, location: _Location) -> RestorePoint:
+    """Give the groups whose logs do not lead from `point` to the event a later start, if they have one."""
+    shares = dict(point.groups)
+    for number, share in after.groups.items():
+        old = point.groups.get(number)
+        if number in location.bases:
+            has_restarted = location.before and location.restarts.get(number, 0) > location.before.number
+            if has_restarted or not (old and old.base and old.position[1] + 1 >= location.resumed[number]):
+                shares[number] = replace(share, base=location.bases[number])
+        elif old is None and share.base and not (share.base.serial or share.group.holders):
+            shares[number] = share  # A group that is newer than the recovery point starts empty.
+    return replace(point, groups=shares)
+
+
 def _replay_located(
     archive: Archive,
     names: list[PackName],
@@ -193,32 +213,25 @@ def _replay_located(
         ):
             return None
         point = replace(after, groups={})
-    shares = dict(point.groups)
-    for number, share in after.groups.items():
-        old = point.groups.get(number)
-        if number in location.bases:
-            if not (old and old.base and old.position[1] + 1 >= location.resumed[number]):
-                shares[number] = replace(share, base=location.bases[number])
-        elif old is None and share.base and not (share.base.serial or share.group.holders):
-            shares[number] = share  # A group that is newer than the recovery point starts empty.
-    start = replace(point, groups=shares)
+    start = _with_later_bases(point, after, location)
     replaying, later = _start(archive, names, start, location.before, engine, advance, scratch)
     image = replaying.image
     if replaying.awaits_snapshots or event.token.encode() in image.machines[0].catalogue[1]:
         _discard(image)
         return None
-    rest = EventCut(replaying, event, location.markers)
-    logs = set(rest.running)
-    for name, pack in zip(later, archive.read_packs(later), strict=True):
-        rest.feed(pack.pieces)
-        if pack.moment is not None:
-            rest.advance()
-            # A dropped group has no further entries.
-            is_over = not rest.affected.intersection(rest.running, pack.moment.groups)
-            if name.number >= location.after.number and (
-                is_over or rest.has_passed_command() or name.at_ms > location.after.at_ms + SEARCH_MS
-            ):
-                break
+    with tempfile.TemporaryFile(dir=scratch) as aside:
+        rest = EventCut(replaying, event, location.markers, aside)
+        logs = set(rest.running)
+        for name, pack in zip(later, archive.read_packs(later), strict=True):
+            rest.feed(pack.pieces, name.number)
+            if pack.moment is not None:
+                rest.advance()
+                # A dropped group has no further entries.
+                is_over = not rest.affected.intersection(rest.running, pack.moment.groups)
+                if name.number >= location.after.number and (
+                    is_over or rest.has_passed_command() or name.at_ms > location.after.at_ms + SEARCH_MS
+                ):
+                    break
     if rest.catalogue is None or _has_missed_migration(image, rest.catalogue, rest.affected):
         _discard(image)
         return None

@@ -14,10 +14,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from io import SEEK_END, BytesIO
+from typing import IO, NamedTuple
 
 import msgspec
 
+from comity.backup.archive import ephemeral_cipher
 from comity.backup.errors import BackupError
 from comity.backup.format import AnyPiece, Entries
 from comity.backup.replay import Replay
@@ -59,6 +61,46 @@ def _read(entry: Committed) -> _Entry:
     return _Entry(entry, stamp_ms, commits, emptied)
 
 
+_GAP = Committed(NEVER, 0, EntryKind.NOOP, b"")
+"""An entry that continues no log."""
+
+
+class _Queue:
+    """The next entries of a log. All but the first record wait in a file, because the entries between two
+    recovery points can be those of a long absence of the backup.
+    """
+
+    def __init__(self, aside: IO[bytes]) -> None:
+        self._aside, self._cipher = aside, ephemeral_cipher()
+        self._loaded = deque[_Entry]()
+        self._stored = deque[tuple[int, int]]()
+        """The offset and size of each later record."""
+
+    def __bool__(self) -> bool:
+        return bool(self._loaded)
+
+    @property
+    def first(self) -> _Entry:
+        return self._loaded[0]
+
+    def extend(self, entries: list[Committed]) -> None:
+        if self._loaded:
+            data = self._cipher.encrypt(msgspec.msgpack.encode(entries))
+            self._stored.append((self._aside.seek(0, SEEK_END), len(data)))
+            self._aside.write(data)
+        else:
+            self._loaded.extend(map(_read, entries))
+
+    def popleft(self) -> _Entry:
+        entry = self._loaded.popleft()
+        if self._stored and not self._loaded:
+            offset, size = self._stored.popleft()
+            self._aside.seek(offset)
+            data = self._cipher.decrypt(self._aside.read(size))
+            self.extend(msgspec.msgpack.decode(data, type=list[Committed]))
+        return entry
+
+
 class _FlushReached(BaseException):
     """Stops a state machine in the middle of a log entry. It would turn an `Exception` into a reply."""
 
@@ -78,14 +120,22 @@ def _stop_at_flushing_transaction(commands: Iterable[list[bytes] | bytes]) -> No
 
 
 class EventCut:
-    """Applies the log entries between the last recovery point and an event."""
+    """Applies the log entries between the last recovery point and an event. They wait in `aside`."""
 
-    def __init__(self, replaying: Replay, event: DestructiveEvent, markers: Mapping[int, int]) -> None:
+    def __init__(
+        self,
+        replaying: Replay,
+        event: DestructiveEvent,
+        markers: Mapping[int, int],
+        aside: IO[bytes] | None = None,
+    ) -> None:
         self._replaying, self._event, self._markers = replaying, event, markers
         image = replaying.image
         self._machines = image.machines
         self.running = {
-            number: deque[_Entry]() for number in image.machines if not image.groups[number].holders
+            number: _Queue(aside or BytesIO())
+            for number in image.machines
+            if not image.groups[number].holders
         }
         """The next entries of each log that has not ended."""
         names = {*dict(event.keyspaces), *event.kept}
@@ -114,11 +164,16 @@ class EventCut:
         self._end_ms = -1
         self.running = {number: queue for number, queue in self.running.items() if number in self._markers}
 
-    def feed(self, pieces: Iterable[AnyPiece]) -> None:
-        """Queue the log entries in a segment."""
+    def feed(self, pieces: Iterable[AnyPiece], pack: int = NEVER) -> None:
+        """Queue the log entries in the segment with the number `pack`."""
         for piece in pieces:
-            if isinstance(piece, Entries) and piece.group in self.running:
-                self.running[piece.group].extend(map(_read, piece.entries))
+            group = piece.group
+            if (
+                isinstance(piece, Entries)
+                and group in self.running
+                and pack >= self._replaying.bases[group].first
+            ):
+                self.running[group].extend(piece.entries or [_GAP])
 
     def advance(self) -> None:
         """Apply the queued entries that precede the event. Call it at each recovery point, since all logs
@@ -126,7 +181,7 @@ class EventCut:
         """
         waiting: set[int] = set()
         while heads := [
-            (not self._is_before_marker(number), queue[0].stamp_ms, number)
+            (not self._is_before_marker(number), queue.first.stamp_ms, number)
             for number, queue in self.running.items()
             if queue and number not in waiting
         ]:
@@ -178,7 +233,7 @@ class EventCut:
         """Apply a group's next entry, or end its log. Return False if neither is possible now."""
         if not (queue := self.running.get(number)) or number in dependents:
             return False
-        machine, entry = self._machines[number], queue[0]
+        machine, entry = self._machines[number], queue.first
         if entry.logged.index <= machine.applied:
             queue.popleft()
         elif entry.logged.index > machine.applied + 1:

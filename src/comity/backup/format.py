@@ -124,7 +124,10 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Entries(Piece, frozen=True, tag="Entries"):
-    """A backup record with the next consecutive entries of a group's replicated log."""
+    """A backup record with the next consecutive entries of a group's replicated log.
+
+    Since format 13, one without entries says that the copy starts over: later ones may be of another history.
+    """
 
     entries: list[Committed]
 
@@ -183,7 +186,7 @@ class GroupManifest(msgspec.Struct, frozen=True, array_like=True):
     cut_off: tuple[int, ...] = ()
     """Unreachable replicas that may hold acknowledged writes which the backup lacks, even if `exact`."""
     checksum: int = 0
-    """The checksum of the entry at `position`, or 0 if it is unknown."""
+    """The checksum of the last command up to `position`, or 0 if it is unknown."""
 
 
 class RestorePoint(msgspec.Struct, frozen=True, array_like=True):

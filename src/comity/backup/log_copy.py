@@ -10,7 +10,9 @@ from xxhash import xxh3_64_intdigest
 
 from comity.backup.format import Base, Chunk, DigestSample, Entries, GroupManifest, Packer
 from comity.backup.node_client import NO_REPLY, Nodes
+from comity.formats.versions import WITH_CONTINUED_BACKUPS
 from comity.node.runtime.backup_messages import (
+    ANY_TERM,
     ContinueSnapshot,
     Group,
     LogPosition,
@@ -18,7 +20,7 @@ from comity.node.runtime.backup_messages import (
     ReadSnapshot,
     Sample,
 )
-from comity.replica import Committed
+from comity.replica import Committed, EntryKind
 from comity.store.persistence.snapshots import SnapshotChunkData
 
 EMPTY_LOG_POSITION = (0, 0)
@@ -31,9 +33,10 @@ SERIAL_BITS = 20
 """A continued copy numbers its snapshots from its first segment's number, shifted by this many bits."""
 
 
-def entry_checksum(entry: Committed) -> int:
-    """Return a number that tells different entries at the same log position apart."""
-    return xxh3_64_intdigest(entry.payload)
+def last_checksum(entries: list[Committed], default: int = 0) -> int:
+    """Return the last command's checksum. Only commands have time stamps, which tell histories apart."""
+    commands = (each for each in reversed(entries) if each.kind == EntryKind.COMMAND)
+    return next((xxh3_64_intdigest(each.payload) for each in commands), default)
 
 
 def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
@@ -116,11 +119,11 @@ class LogCopy:
         self.is_advancing = False
         """Whether the replicas have applied entries since the previous recovery point."""
         self.checksum = 0
-        """The checksum of the entry at `position`, or 0 if it is unknown."""
+        """The checksum of the last command up to `position`, or 0 if it is unknown."""
+        self._sought_index = 0
+        """The next entry to fetch in a backward search for that command, or 0. Later entries must wait."""
         self._must_compare = False
-        """Whether the entry at `position` must be fetched again before any later one."""
-        self._failed_comparisons = 0
-        """How many replies have said that a replica no longer has that entry."""
+        """Whether the search has to confirm `checksum`. Otherwise it only looks it up."""
 
     def resume(self, stored: GroupManifest) -> None:
         """Continue the copy that an earlier process has stored."""
@@ -129,10 +132,12 @@ class LogCopy:
         self.recheck_history()
 
     def recheck_history(self) -> None:
-        """Compare the last copied entry with a replica's before going on. Nodes that start from old copies of
-        their directories use the same terms and indexes again.
+        """Compare the last copied command with a replica's before going on. Nodes that start from old
+        copies of their directories use the same terms and indexes again.
         """
-        self._must_compare = self.position != EMPTY_LOG_POSITION
+        if self.packer.format >= WITH_CONTINUED_BACKUPS:  # Earlier releases serve no old entries.
+            self._sought_index = self.position[1]
+            self._must_compare = self.position != EMPTY_LOG_POSITION
 
     @property
     def exact(self) -> bool:
@@ -160,18 +165,18 @@ class LogCopy:
     @property
     def has_entries_to_fetch(self) -> bool:
         """Whether there are entries to fetch and a replica to fetch them from."""
-        return (self._must_compare or self.position[1] < self.target_position[1]) and bool(self.sources)
+        return (self._sought_index > 0 or self.position[1] < self.target_position[1]) and bool(self.sources)
 
     @property
     def wanted(self) -> tuple[Position, int]:
         """The position after which to fetch entries, and the last index to include."""
-        term, index = self.position
-        return ((term, index - 1), index) if self._must_compare else (self.position, self.target_position[1])
+        index = self._sought_index
+        return ((ANY_TERM, index - 1), index) if index else (self.position, self.target_position[1])
 
     def on_entries(self, entries: list[Committed] | None) -> None:
         """Add entries fetched from `sources[0]` to the backup. None means that it no longer has them."""
-        if self._must_compare:
-            self._compare(entries)
+        if self._sought_index:
+            self._search(entries)
         elif entries is None:
             del self.sources[0]
             self._next_entry_compacted = True
@@ -180,29 +185,41 @@ class LogCopy:
         elif entries:
             self.packer.add(Entries(self.number, entries), sum([len(each.payload) for each in entries]))
             self.position = entries[-1].term, entries[-1].index
-            self.checksum = entry_checksum(entries[-1])
+            self.checksum = last_checksum(entries, self.checksum)
             self._next_entry_compacted = False
             if self.snapshot is not None:
                 self.snapshot.last_index_by_term.update({each.term: each.index for each in entries})
             self._finish_snapshot()
 
-    def _compare(self, entries: list[Committed] | None) -> None:
-        """Handle a replica's entry at `position`. If none has it, the next fetch still compares the term."""
+    def _search(self, entries: list[Committed] | None) -> None:
+        """Handle a replica's entry at the sought index."""
         if entries is None:
-            self._failed_comparisons += 1
-            self.sources.append(self.sources.pop(0))
-        if entries or self._failed_comparisons >= len(self.sources):
-            self._must_compare, self._failed_comparisons = False, 0
-        if entries:
-            checksum = entry_checksum(entries[0])
-            if entries[0].term == self.position[0] and self.checksum in (0, checksum):
-                self.checksum = checksum
+            del self.sources[0]
+            self._next_entry_compacted = True
+            if not self.sources:
+                self._end_search(None)
+        elif entries:
+            (entry,), checksum = entries, last_checksum(entries)
+            if entry.index == self.position[1] and entry.term != self.position[0]:
+                self._end_search(None)
+            elif checksum or entry.index == 1:
+                self._end_search(checksum)
             else:
-                self._restart_from_snapshot()
+                self._sought_index -= 1
+
+    def _end_search(self, checksum: int | None) -> None:
+        """Go on, or start over if the history remains in doubt. None means that the search has failed."""
+        self._sought_index, self._next_entry_compacted, self.sources = 0, False, list(self._replicas)
+        is_in_doubt = self._must_compare and checksum != self.checksum
+        self.checksum, self._must_compare = checksum or 0, False
+        if is_in_doubt:
+            self._restart_from_snapshot()
 
     def on_fetch_timeout(self) -> None:
         """Stop waiting for lagging replicas, and fall back to a snapshot if the others have compacted."""
-        if self._next_entry_compacted and self.position < self._highest_applied:
+        if self._next_entry_compacted and self._sought_index:
+            self._end_search(None)
+        elif self._next_entry_compacted and self.position < self._highest_applied:
             self._restart_from_snapshot()
 
     def sample_digest(self) -> bool:
@@ -227,6 +244,10 @@ class LogCopy:
         """Start the copy over with a snapshot, because no replica can continue the log that was copied so
         far.
         """
+        if self.packer.format >= WITH_CONTINUED_BACKUPS:
+            self._sought_index = self._highest_applied[1]
+            if self.position != EMPTY_LOG_POSITION:
+                self.packer.add(Entries(self.number, []), 0)
         self.base, self.snapshot, self.position = None, None, self._highest_applied
         self.checksum, self._must_compare = 0, False
         self.sources = list(self._replicas)
@@ -251,7 +272,6 @@ class LogCopy:
         if renewal is not None and renewal.done and renewal.index <= self.position[1]:
             if renewal.index <= renewal.last_index_by_term.get(renewal.term, 0):
                 self.base, self.snapshot = Base(renewal.first_pack, self._snapshot_serial), None
-                self._must_compare |= not self.checksum  # No entry has been copied, so fetch one for it.
             else:  # The snapshot includes entries that were lost with an asynchronous primary.
                 renewal.done, renewal.stalled_since_s = False, self.nodes.now_s() - STALL_TIMEOUT_S
 

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, Chunk, Entries, GroupManifest, Pack, PackName, superseded
-from comity.backup.log_copy import entry_checksum
+from comity.backup.format import DATA, Entries, GroupManifest, Pack, PackName, superseded
+from comity.backup.log_copy import last_checksum
 from comity.backup.spool import Spool
 from comity.formats.versions import WITH_CONTINUED_BACKUPS
 
@@ -88,16 +88,15 @@ def _check_segments(
 
 
 def _advanced(logs: Mapping[int, GroupManifest], packs: Iterable[Pack]) -> dict[int, GroupManifest]:
-    """Move the logs past the entries of later segments, and leave out those that may have started over."""
+    """Move the logs past the entries of later segments, and leave out those that have started over."""
     found = dict(logs)
     for piece in (piece for pack in packs for piece in pack.pieces):
-        if isinstance(piece, Chunk) and not piece.cursor:
-            found.pop(piece.group, None)
-        elif isinstance(piece, Entries) and (log := found.pop(piece.group, None)):
-            (term, index), first, last = log.position, piece.entries[0], piece.entries[-1]
-            may_have_lost_entries = bool(log.group.nodes) and first.term != term
-            if first.index == index + 1 and not may_have_lost_entries:
-                found[piece.group] = replace(
-                    log, position=(last.term, last.index), checksum=entry_checksum(last)
+        if isinstance(piece, Entries) and (log := found.pop(piece.group, None)):
+            entries = piece.entries
+            if entries and entries[0].index == log.position[1] + 1:
+                position, checksum = (
+                    (entries[-1].term, entries[-1].index),
+                    last_checksum(entries, log.checksum),
                 )
+                found[piece.group] = replace(log, position=position, checksum=checksum)
     return found

@@ -130,7 +130,7 @@ class TargetWatch:
         # Some stores list a new object late.
         while lost and len(archive.target.get(str(lost[-1])) or b"") == stored[lost[-1]]:
             lost.pop()
-        of_run = [name for text in listed if (name := parse_pack_name(text)) and name.run == self._run]
+        of_run = [pack for text in listed if (pack := parse_pack_name(text)) and pack.run == self._run]
         self.resumed_ms = max([self.resumed_ms, *(name.at_ms for name in of_run if name.kind == DATA)])
         lost += sorted(superseded(of_run))  # Another process still writes to the run.
         loss, needed = "", []

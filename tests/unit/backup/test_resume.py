@@ -1,6 +1,7 @@
 """A restarted backup continues the stored run, but never across a gap, a lost object or another history."""
 
 import random
+import tracemalloc
 from copy import deepcopy
 
 import pytest
@@ -186,7 +187,7 @@ def test_loss_of_an_inherited_object_is_healed(tmp_path):
     assert site.point().first > first.number
 
 
-def with_another_history(path, writes, nodes=1):
+def with_another_history(path, writes, nodes=1, then=lambda site: None):
     """Back up three writes, put older directories back, and make other writes."""
     site, saved = Site(path, nodes), {}
     data, cluster = dict(site.data), site.cluster
@@ -198,11 +199,13 @@ def with_another_history(path, writes, nodes=1):
     )
     for _ in range(3):
         site.write(b"lost")
+    then(site)
     site.point()
     site.restart_nodes(lambda: vars(cluster).update(saved))
     site.data = data
     for _ in range(writes):
         site.write()
+    then(site)
     site.start()
     return site
 
@@ -222,12 +225,67 @@ def test_other_history_is_noticed_if_only_the_leader_has_the_entry(tmp_path, mon
     site.point()
 
 
-def test_interrupted_copy_of_another_history_is_not_joined_to_the_old_one(tmp_path):
-    site = with_another_history(tmp_path, 2)  # With the backup's start, both logs are equally long.
-    site.service.packer._max_bytes = 1
+def test_other_history_is_noticed_if_no_replica_has_the_entry(tmp_path, monkeypatch):
+    site = with_another_history(tmp_path, 5)
+    stored = site.backup.archive.read_pack(max(site.points)).moment.groups
+    monkeypatch.setattr(backup_fetch, "oldest_index", lambda group: stored[group.number].position[1])
+    site.point()
+
+
+def test_other_history_is_noticed_if_both_end_with_the_same_election(tmp_path):
+    with_another_history(tmp_path, 3, then=Site.restart_nodes).point()
+
+
+def test_log_that_ends_with_elections_is_continued(tmp_path):
+    site = Site(tmp_path)
+    for _ in range(2):
+        site.restart_nodes()
+        site.point()
+    site.start()
+    site.point()
+    assert not site.copied
+
+
+def test_undo_does_not_join_two_histories(tmp_path):
+    site = with_another_history(tmp_path, 2)
     assert not site.backup.once()
     site.write()
-    site.capture()
+    expected = {key.decode(): value.decode() for key, value in site.data.items()}
+    site.backup.do("FLUSHALL")
+    site.data = {}
+    site.point()
+    assert contents(before(site.backup), "default") == expected
+
+
+def test_undo_does_not_hold_the_entries_of_an_absence_in_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr("comity.node.commands.backup_session.MAX_REPLY_BYTES", 1)
+    site, value = Site(tmp_path), "v" * 20_000
+    for _ in range(100):
+        site.backup.do("SET", "plain:0", value)
+    site.backup.do("FLUSHALL")
+    site.data = {}
+    site.start()
+    site.service.packer._max_bytes = 1
+    site.point()
+    tracemalloc.start()
+    try:
+        found = before(site.backup)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert (found.incomplete_groups, contents(found, "default")) == (set(), {"plain:0": value})
+    assert peak_bytes < 75 * len(value)
+
+
+@pytest.mark.parametrize("has_chunks", [True, False])
+def test_interrupted_copy_of_another_history_is_not_joined_to_the_old_one(tmp_path, has_chunks):
+    site = with_another_history(tmp_path, 2)  # With the backup's start, both logs are equally long.
+    site.service.packer._max_bytes = 1
+    if not has_chunks:
+        site.backup.taker.transfer.is_blocked = lambda: True
+    assert not site.backup.once()
+    site.write()
+    assert site.backup.once() == has_chunks
     site.spool.discard([name for name in site.spool.queued if name.kind != DATA])
     site.start()
     site.point()

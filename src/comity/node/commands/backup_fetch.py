@@ -9,7 +9,7 @@ from comity.node.groups.log.old_entries import OldEntries, oldest_index, read_en
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, BackupBuffer, Tail
-from comity.node.runtime.backup_messages import Fetch, Fetched, Position
+from comity.node.runtime.backup_messages import ANY_TERM, Fetch, Fetched, Position
 
 MAX_OLD_LOGS = 16
 """The number of kept logs that one request reads. The others get no entries until a later request."""
@@ -27,7 +27,7 @@ class LogFetch:
                 continue
             tail = buffer.tails.get(number) or Tail((group.machine.applied_term, group.machine.applied))
             # A reader that has nothing yet is better served by a snapshot than by the whole log.
-            if 0 < position[1] < tail.base[1] and oldest_index(group) <= position[1]:
+            if position != (0, 0) and oldest_index(group) <= position[1] < tail.base[1]:
                 self.found[number] = []
                 if len(self._unread) < MAX_OLD_LOGS:
                     self._unread[number] = group, position, last
@@ -50,7 +50,7 @@ class LogFetch:
 
     def _on_read(self, number: int, answer: Callable[[Fetched], None], old: OldEntries | None) -> None:
         _, (term, _), last = self._unread.pop(number)
-        if old is None or old.previous_term != term:
+        if old is None or term not in (ANY_TERM, old.previous_term):
             self.found[number] = None
         else:
             self.found[number] = [entry for entry in old.entries if entry.index <= last]

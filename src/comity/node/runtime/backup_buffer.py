@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from itertools import islice
 
-from comity.node.runtime.backup_messages import Position
+from comity.node.runtime.backup_messages import ANY_TERM, Position
 from comity.replica import Committed
 
 ENTRY_BYTES = 128
@@ -36,7 +36,10 @@ class Tail:
         known = position[1] - self.base[1]
         if known > len(self.entries):
             return []
-        if known < 0 or (self.entries[known - 1].term if known else self.base[0]) != position[0]:
+        if known < 0 or position[0] not in (
+            ANY_TERM,
+            self.entries[known - 1].term if known else self.base[0],
+        ):
             return None
         found = []
         for entry in islice(self.entries, known, None):

@@ -37,6 +37,8 @@ MAX_OPEN_SNAPSHOTS = 16
 
 Position = tuple[Natural, Natural]
 """(term, index) of an entry."""
+ANY_TERM = (1 << 62) - 1
+"""In a `Fetch`, matches every term, since cluster format 13."""
 Text = Annotated[str, msgspec.Meta(max_length=1000)]
 
 
