@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from comity.backup.errors import BackupError
 from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, flush
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
@@ -22,12 +24,14 @@ from comity.node.groups.local import LogReplicaBase, Replica
 from comity.replica import Committed
 from comity.replica.logged.log import Log
 from comity.server.config import ServerConfig
+from comity.server.memory_budget import BLOCK_CACHE_BYTES
 from comity.server.node import Node
 from comity.store.commands.migration import EXPORT_KEY, decode_give_reply
 from comity.store.engines import Engine
 from comity.store.feed.records import FeedState
 from comity.store.leaderless.keyed_store import CLIENT
 from comity.store.machine.state_machine import StateMachine
+from comity.system.limits import scaled_cache_bytes
 
 
 class SalvagedGroup(NamedTuple):
@@ -48,6 +52,9 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
     """Open a stopped node and apply all its logs, in memory only. Raises `StartError`, `StoreError` and
     `BackupError`.
     """
+    # The data is read once, so a cache that grows with the machine would only take memory from its nodes.
+    cache_bytes = min(int(settings.block_cache_bytes), scaled_cache_bytes(BLOCK_CACHE_BYTES))
+    settings = replace(settings, block_cache_bytes=cache_bytes)
     node = Node(settings, lambda *_, **__: None)
     try:
         host = node.open_offline(DriverHooks(on_replica_created=_apply_whole_log))
