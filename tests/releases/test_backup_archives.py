@@ -47,6 +47,17 @@ def test_version_2_backup_restores_from_bundles_and_idle_periods(kind, tmp_path)
         assert image_contents(replay(archive, listing, name, MemoryEngine())) == {b"counter": b"%d" % counter}
 
 
+def test_run_that_several_processes_continued_restores_each_recovery_point(tmp_path):
+    points = unpack(Path(__file__).parent / "archives" / "continued", tmp_path)
+    archive = Archive(Folder(tmp_path / "backup"), KEYS["encrypted"])
+    listing = archive.list_packs()
+    names = {str(name): name for name in listing}
+    assert len(points) == 5
+    for name, keys in points.items():
+        found = image_contents(replay(archive, listing, names[name], MemoryEngine()))
+        assert {key.decode(): value.decode() for key, value in found.items()} == keys
+
+
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.parametrize("new_object", ["bundle", "idle period"])
 def test_label_gets_version_2_with_the_first_bundle_or_idle_period(kind, new_object):
