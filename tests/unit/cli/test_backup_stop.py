@@ -18,6 +18,11 @@ from comity.ops import backup_control
 from comity.system import calls
 
 
+@pytest.fixture(autouse=True)
+def backup_has_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup, "retire_missing_backup", lambda _: False)
+
+
 @pytest.mark.parametrize(
     ("host", "polls_until_exit", "exits"),
     [(socket.gethostname(), 3, True), (socket.gethostname(), 1000, False), ("elsewhere.invalid", 0, False)],
