@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import redis
 from tests.deployments.network import Network, NodeProcess
+from tests.support.waiting import until
 
 from comity.node.groups import backlogs
 from comity.server.config import ServerConfig
@@ -95,11 +96,7 @@ class SmallCluster:
         return self.wait_until("the shard has a leader", leaders)[0]
 
     def wait_until(self, what, condition):
-        deadline_s = time.monotonic() + PATIENCE_S
-        while not (result := condition()):
-            assert time.monotonic() < deadline_s, f"not within {PATIENCE_S} s: {what}"
-            time.sleep(0.2)
-        return result
+        return until(what, condition, PATIENCE_S, pause_s=0.2)
 
     def send(self, *commands):
         """Repeat a pipeline until it succeeds, and return its replies."""

@@ -34,6 +34,7 @@ DEFAULTS = {
 WITHOUT_A_MACHINE = because(
     "it needs an operating system",
     *(f"hooks.{name}" for name in ("resources", "process", "send_alert", "export_launcher", "data_path")),
+    "hooks.expects_backup",
 ) | because("nodes in one process have the same stemmer", "hooks.stemmers")
 IN_MEMORY = {
     **DEFAULTS,
