@@ -208,7 +208,7 @@ class LogCopy:
                 self._sought_index -= 1
 
     def _end_search(self, checksum: int | None) -> None:
-        """Go on, or start over if the history remains in doubt. None means that the search has failed."""
+        """Continue, or start over if the history remains in doubt. None means that the search failed."""
         self._sought_index, self._next_entry_compacted, self.sources = 0, False, list(self._replicas)
         is_in_doubt = self._must_compare and checksum != self.checksum
         self.checksum, self._must_compare = checksum or 0, False

@@ -111,7 +111,7 @@ def test_node_of_the_previous_release_gets_no_history_message(
     old, local_status = cluster.hosts[3], cluster.hosts[3].cluster_status.local_status
     handlers = {kind: each for kind, each in old.peer_input.handlers.items() if kind not in HISTORY_KINDS}
     monkeypatch.setattr(old.peer_input, "handlers", handlers)
-    monkeypatch.setattr(old.alerts, "on_tick", lambda: None)
+    monkeypatch.setattr(old.alerts, "on_tick", ())
     monkeypatch.setattr(
         old.cluster_status,
         "local_status",
