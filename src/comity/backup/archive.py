@@ -470,6 +470,15 @@ class Archive:
                     last = name
                     yield pack
 
+    def read_packs_singly(self, names: Iterable[PackName]) -> Iterator[Pack]:
+        """Like `read_packs`, but without the threads and the memory that prefetching takes."""
+        last = None
+        for name in names:
+            pack = self.read_pack(name)
+            self._check_continuity(last, name, pack)
+            last = name
+            yield pack
+
     def _check_continuity(self, last: PackName | None, name: PackName, pack: Pack) -> None:
         """Reject a mixture of two processes' segments, which `superseded` misses if their clocks differ."""
         is_next = last is not None and (last.run, last.number + 1) == (name.run, name.number)

@@ -267,7 +267,7 @@ class Service:
         """Read the segments that were too large to wait for, and request new snapshots if one is corrupt."""
         unread, self._unread = self._unread, []
         try:
-            for _ in self.spool.archive.read_packs(unread) if unread else ():
+            for _ in self.spool.archive.read_packs_singly(unread):
                 if self._ended.is_set():
                     return
         except DamageError as error:
