@@ -17,9 +17,9 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from comity.server.expectations import EXPECT_BACKUP_FILE, EXPECT_DATA_FILE
 from comity.system.files import replace_file
 
+EXPECT_DATA_FILE, EXPECT_BACKUP_FILE = "expect-data", "expect-backup"
 INITIAL_NODES = (1, 2, 3)
 REBUILD_ID_STEP = 1000
 """`comity rebuild` adds this to a node's ID. Nodes 3 and 1003 run in the same pod or container."""
