@@ -75,7 +75,9 @@ class MemoryBudget:
         """Return the size of a cache: its setting if that is explicit, and otherwise its share."""
         if not isinstance(setting, DefaultBytes):
             return setting
-        return max(MIN_CACHE_BYTES, bytes_per_gib * self.total_bytes // (1024 * MIB))
+        share = max(MIN_CACHE_BYTES, bytes_per_gib * self.total_bytes // (1024 * MIB))
+        # Without an explicit budget, other nodes may share the machine.
+        return share if self.setting_bytes else min(share, bytes_per_gib)
 
     def store_limits(self, cache_bytes: int, vector_cache_bytes: int) -> StoreLimits:
         """Return the store's limits for these settings. Only an explicit budget limits an explicit size."""
@@ -84,11 +86,8 @@ class MemoryBudget:
             cache_bytes = SHARD_CACHE_BYTES
         elif not self.setting_bytes:
             pool_bytes = UNLIMITED_BYTES
-        vector_bytes = self.cache_bytes(vector_cache_bytes, VECTOR_CACHE_BYTES)
-        if isinstance(vector_cache_bytes, DefaultBytes) and not self.setting_bytes:
-            vector_bytes = min(vector_bytes, VECTOR_CACHE_BYTES)  # Other nodes may share the machine.
         return StoreLimits(
             cache_bytes=min(cache_bytes, pool_bytes),
             all_caches_bytes=pool_bytes,
-            vector_cache_bytes=vector_bytes,
+            vector_cache_bytes=self.cache_bytes(vector_cache_bytes, VECTOR_CACHE_BYTES),
         )
