@@ -170,6 +170,8 @@ def test_quick_start(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("page", [page for page in PAGES if page not in (QUICK_START, IMPORTING, RESHARDING)])
 def test_examples_produce_the_output_shown(terminal: Terminal, page: str) -> None:
+    if page.endswith("/databases.md"):  # It drops a database, which only a write creates.
+        terminal.run("redis-cli -p 7001 -n 2 SET greeting hello", ["OK"])
     terminal.follow(page)
 
 

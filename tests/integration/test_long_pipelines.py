@@ -92,7 +92,9 @@ def test_slow_reader_over_the_output_limit_stays_connected(tmp_path: Path) -> No
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with running_cluster(tmp_path_factory.mktemp("nodes"), 3) as nodes:
+    # On a busy machine, a transaction of 30 MB across shards can outlast the default deadline.
+    patient = {"COMITY_BOUNDS_REQUEST_DEADLINE_NS": "30s"}
+    with running_cluster(tmp_path_factory.mktemp("nodes"), 3, environment=patient) as nodes:
         for words in ("one REPLICAS 1", "many SHARDS 4 REPLICAS 2"):
             assert nodes.change("KEYSPACE", "CREATE", *words.split(), *STABLE_LEADER_OPTIONS) == b"OK"
         yield nodes

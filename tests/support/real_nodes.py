@@ -211,11 +211,14 @@ def processes_of(value: object) -> list[Node]:
 
 
 @contextmanager
-def running_cluster(directory: Path, count: int = 1, **flags: Any) -> Iterator[Nodes]:
+def running_cluster(
+    directory: Path, count: int = 1, *, environment: dict[str, str] | None = None, **flags: Any
+) -> Iterator[Nodes]:
     """Start a cluster, wait until it is ready, and kill its nodes on exit."""
     nodes = Nodes(directory, count, **flags)
     try:
         for node in nodes.all:
+            node.environment |= environment or {}
             node.start()
         for node in nodes.all:
             node.ready()
