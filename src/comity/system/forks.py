@@ -1,0 +1,81 @@
+"""What the library's objects do in a forked child, which has the parent's memory and none of its threads.
+
+Each object with a thread, a lock, a descriptor or a unique ID follows one of two rules:
+
+- It starts afresh in the child, with `after_fork`.
+- It stays with the parent, and has a `HomeProcess`. In the child its calls raise before they take any lock,
+  and closing it does nothing. It passes its file locks and sockets to `keep_from_children`.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+_resets: dict[tuple[int, Callable[[Any], object]], weakref.ref[Any]] = {}
+_kept: dict[int, tuple[int, int]] = {}
+"""The device and inode of each descriptor, which tell whether its number has been reused."""
+_process = object()
+"""Stands for this process. Unlike a process ID, it is never reused by a descendant."""
+
+
+class HomeProcess:
+    """The process that created an object. `what` names the object in the error, as in "this copy"."""
+
+    def __init__(self, what: str, advice: str = "create one after the fork") -> None:
+        self.message = f"{what} runs in the parent process; {advice}"
+        self._process = _process
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the caller is a forked child of that process."""
+        return self._process is not _process
+
+    def check(self) -> None:
+        """Raise `RuntimeError` in a forked child."""
+        if self._process is not _process:
+            raise RuntimeError(self.message)
+
+
+def after_fork(owner: T, reset: Callable[[T], object]) -> None:
+    """Have each forked child call `reset(owner)`, while `owner` exists. `reset` must take no lock."""
+    key, forget = (id(owner), reset), _resets.pop
+    _resets[key] = weakref.ref(owner, lambda _: forget(key, None))
+
+
+def keep_from_children(descriptor: int) -> None:
+    """Have each forked child give up a descriptor, so that its lock or socket ends with this process."""
+    status = os.fstat(descriptor)
+    if status.st_ino:  # Some systems do not number their sockets.
+        _kept[descriptor] = status.st_dev, status.st_ino
+
+
+def _give_up_descriptors() -> None:
+    """Replace each by the null device. Its number stays taken, because its owner may still close it."""
+    with open(os.devnull, "r+b", buffering=0) as null:
+        while _kept:
+            descriptor, identity = _kept.popitem()
+            with suppress(OSError):  # It has been closed.
+                status = os.fstat(descriptor)
+                if (status.st_dev, status.st_ino) == identity:
+                    os.dup2(null.fileno(), descriptor, inheritable=False)
+
+
+def _enter_child() -> None:
+    global _process  # noqa: PLW0603
+    _process = object()
+    with ExitStack() as steps:  # One that fails does not stop the others. The last runs first.
+        for (_, reset), reference in reversed(_resets.copy().items()):
+            if (owner := reference()) is not None:
+                steps.callback(reset, owner)
+        if _kept:
+            steps.callback(_give_up_descriptors)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_enter_child)
