@@ -12,6 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 MOVED: dict[str, tuple[str, dict[str, str]]] = {
+    "comity.checkers.pytest_plugin": ("comity.pytest_plugin", {}),
     "comity.console.http": ("comity.ops.admin_http", {}),
     "comity.console.login": ("comity.ops.login", {}),
     "comity.lab": ("comity.learn.lab", {}),

@@ -111,6 +111,8 @@ class ServerProcess:
         self._exit_expected = self._signal(signal.SIGKILL) or self._exit_expected
         if self._child is not None:
             self._child.wait()
+            if self._child.stdin is not None:
+                self._child.stdin.close()
         self.paused = False
 
     def pause(self) -> None:

@@ -1,5 +1,7 @@
-"""A pytest plugin that records the operations of a test's clients, and checks the history once the test has
-passed.
+"""The pytest plugin. Every run of pytest loads it, so each fixture imports what it needs when it is used.
+
+`comity_store` and `comity_cluster` provide the servers of `comity.testing`. `comity_history` records the
+operations of a test's clients, and checks the history once the test has passed:
 
     @pytest.mark.comity(type="register", model="linearizable")
     def test_readers_see_the_latest_write(comity_history):
@@ -12,7 +14,8 @@ With `--comity-save DIR`, a history that fails the check is saved in DIR togethe
 from __future__ import annotations
 
 import re
-from collections.abc import Generator
+import shutil
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +23,9 @@ import pytest
 
 if TYPE_CHECKING:
     from comity.checkers.recording import Recording
+    from comity.testing import Cluster, Store
 
+_SESSION_STORE: pytest.StashKey[Store] = pytest.StashKey()
 _RECORDING: pytest.StashKey[Any] = pytest.StashKey()
 
 
@@ -36,6 +41,56 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "comity(type, model='linearizable'): check the recorded history against a model."
     )
+
+
+@pytest.fixture
+def comity_store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    """Provide an empty store in memory, and set COMITY_URL to its `url`."""
+    from comity.testing import Store
+
+    is_shared = "comity_session_url" in request.fixturenames
+    store = _replace_session_store(request.session) if is_shared else Store()
+    monkeypatch.setenv("COMITY_URL", store.url)
+    yield store
+    if not is_shared:
+        store.close()
+    elif store.closed:
+        _replace_session_store(request.session)
+
+
+@pytest.fixture(scope="session")
+def comity_session_url(request: pytest.FixtureRequest) -> Iterator[str]:
+    """Provide a URL that lasts for the session. A test that also uses `comity_store` has its store there."""
+    from comity.testing import Store
+
+    stash = request.session.stash
+    stash[_SESSION_STORE] = Store()
+    yield stash[_SESSION_STORE].url
+    stash[_SESSION_STORE].close()
+
+
+def _replace_session_store(session: pytest.Session) -> Store:
+    from comity.testing import Store
+
+    previous = session.stash[_SESSION_STORE]
+    previous.close()
+    store = session.stash[_SESSION_STORE] = Store(port=previous.port)
+    return store
+
+
+@pytest.fixture
+def comity_cluster(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Cluster]:
+    """Provide a new cluster of three processes, and set COMITY_URL to its `url`."""
+    from comity.testing import Cluster
+
+    directory = tmp_path_factory.mktemp("comity")
+    with Cluster(directory=directory) as cluster:
+        monkeypatch.setenv("COMITY_URL", cluster.url)
+        yield cluster
+    for data in filter(Path.is_dir, directory.iterdir()):  # Only the logs are small enough to keep.
+        shutil.rmtree(data)
 
 
 @pytest.fixture
