@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
-from typing import TypeVar
+import time
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime, timedelta
+from typing import Any, TypeAlias, TypeVar
+from uuid import UUID
 
+from comity.parsing.python_arguments import warn_caller
 from comity.units import SECOND_NS
 
 MAX_INTEGER = (1 << 31) - 1
+_CLOCKS_IN_OTHER_UNITS = (time.time_ns, time.monotonic_ns, time.perf_counter_ns, datetime.now)
 
 T = TypeVar("T")
+AnyKey: TypeAlias = str | bytes | int | UUID
 
 
 def integer(name: str, value: int, low: int = 1, high: int = MAX_INTEGER) -> int:
@@ -35,7 +41,14 @@ def clock_function(clock: Callable[[], float]) -> Callable[[], float]:
     """Return `clock` if it can be called."""
     if not callable(clock):
         raise TypeError(f"clock must be a function that returns seconds, not {clock!r}")
+    if clock in _CLOCKS_IN_OTHER_UNITS:
+        warn_caller(f"clock must return seconds, as time.time does, but {clock.__name__} does not")
     return clock
+
+
+def in_seconds(duration: float | timedelta) -> float:
+    """Convert a `timedelta` to seconds. The caller checks the result."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def duration_ns(name: str, seconds: float, max_s: int = MAX_INTEGER) -> int:
@@ -54,9 +67,18 @@ def text_bytes(name: str, value: str) -> bytes:
     return value.encode()
 
 
-def key_bytes(key: str | bytes) -> bytes:
+def id_bytes(name: str, value: str | int | UUID) -> bytes:
+    """Encode an ID as its text, so that 42 and "42" are the same."""
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, bool) or not isinstance(value, int | UUID):
+        raise TypeError(f"{name} must be a string, an integer or a UUID, not {type(value).__name__}")
+    return b"%d" % value if isinstance(value, int) else str(value).encode()
+
+
+def key_bytes(key: AnyKey) -> bytes:
     """Return a key as bytes."""
-    return key if isinstance(key, bytes) else text_bytes("a key", key)
+    return key if isinstance(key, bytes) else id_bytes("a key", key)
 
 
 def reject_single_string(name: str, values: Iterable[object]) -> None:
@@ -73,3 +95,20 @@ def collection(name: str, values: Iterable[T]) -> list[T]:
     except TypeError:
         raise TypeError(f"{name} must be a collection such as a list, not {values!r}") from None
     return list(elements)
+
+
+def with_weights(name: str, given: Iterable[T], weights: Iterable[Any] | None) -> list[tuple[T, Any]]:
+    """Pair each element with its weight, from a list in the same order or a mapping. The default is 1."""
+    listed = collection(name, given)
+    if weights is None:
+        weights = [1] * len(listed)
+    elif isinstance(weights, Mapping):
+        if unknown := [each for each in weights if each not in listed]:
+            raise ValueError(f"weights has {unknown[0]!r}, which is not one of the {name}")
+        weights = [weights.get(each, 1) for each in listed]
+    elif isinstance(given, set | frozenset) or isinstance(weights, set | frozenset):
+        warn_caller(f"a set has no order, so the weights go to arbitrary {name}: pass weights as a dict")
+    weights = collection("weights", weights)
+    if len(weights) != len(listed):
+        raise ValueError(f"there are {len(listed)} {name} but {len(weights)} weights")
+    return list(zip(listed, weights, strict=True))

@@ -20,6 +20,7 @@ import msgspec
 
 from comity.blocks import _json_values
 from comity.blocks._arguments import clock_function, integer
+from comity.blocks._node_ids import NodeId, plain_id
 from comity.blocks._subclasses import Subclassable
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt import cell
@@ -37,7 +38,7 @@ class Replica(Subclassable):
     """The name of the type in an encoded state."""
 
     def __init__(
-        self, node: str | int, *, clock: Callable[[], float] | None = None, seed: int | None = None
+        self, node: NodeId, *, clock: Callable[[], float] | None = None, seed: int | None = None
     ) -> None:
         """Create an empty, thread-safe replica with the ID `node`.
 
@@ -45,10 +46,9 @@ class Replica(Subclassable):
         ID must be unique, and after a restart the replica must merge its own latest state before it writes.
         `clock` returns the Unix time in seconds, and `seed` fixes the random number in a simulation.
         """
-        if type(node) is int:
+        node = plain_id("node", node)
+        if isinstance(node, int):
             integer("node", node, INTEGER_MIN, INTEGER_MAX)
-        elif not isinstance(node, str):
-            raise TypeError(f"node must be a string or an integer, not {type(node).__name__}")
         if seed is not None and type(seed) is not int:
             raise TypeError(f"seed must be an integer, not {seed!r}")
         self._node, self._clock = node, None if clock is None else clock_function(clock)
@@ -93,7 +93,7 @@ class Replica(Subclassable):
             cells = dict(self._cells)
         return self._encode(cells)
 
-    def merge(self, state: bytes | Self) -> None:
+    def merge(self, state: bytes | bytearray | memoryview | Self) -> None:
         """Merge another replica or its `state()`, in any order and any number of times.
 
         Raises `ValueError`, and changes nothing, if the state is malformed or of another type, or shows that
@@ -104,7 +104,7 @@ class Replica(Subclassable):
             raise TypeError(
                 f"merge takes the bytes that state() returns, or a replica, not {type(state).__name__}"
             )
-        arrived = self._decode(encoded)
+        arrived = self._decode(bytes(encoded))
         with self._lock:
             for name in arrived.keys() & self._written:
                 if _is_foreign(arrived[name].get(self._writer), self._cells[name][self._writer]):

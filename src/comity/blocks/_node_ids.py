@@ -1,23 +1,50 @@
-"""Node IDs, which are strings or integers. JSON turns the key 1 into "1", so both name the same node."""
+"""Node IDs. An ID names the same node as its text, because JSON turns the key 1 into "1"."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TypeAlias
+from uuid import UUID
 
 from comity.blocks._arguments import collection
 from comity.clocks.fields import canonical_id
+from comity.parsing.addresses import address_of_pair
+from comity.parsing.python_arguments import warn_caller
+
+NodeId: TypeAlias = int | str | UUID | tuple[str, int]
+_LOWEST_LIKELY_PORT = 80
+"""A lower number is more likely to be the ID of a second node."""
+
+
+def plain_id(name: str, node: object) -> int | str:
+    """Return a node ID as JSON can hold it: a UUID or a `(host, port)` becomes its text."""
+    if isinstance(node, int | str) and not isinstance(node, bool):
+        return node
+    if text := str(node) if isinstance(node, UUID) else address_of_pair(node):
+        return text
+    raise TypeError(f"{name} must be a string or an integer, or else a UUID or (host, port), not {node!r}")
+
+
+def checked_id(name: str, node: object) -> int | str:
+    """Return `plain_id` if it is not empty."""
+    if (plain := plain_id(name, node)) == "":
+        raise ValueError(f"{name} must not be empty")
+    return plain
 
 
 def node_key(name: str, node: object) -> int | str:
     """Check a node ID, and return the form in which it is compared."""
-    if isinstance(node, bool) or not isinstance(node, int | str):
-        raise TypeError(f"{name} must be a string or an integer, not {node!r}")
-    if node == "":
-        raise ValueError(f"{name} must not be empty")
-    key: int | str = canonical_id(node)
+    key: int | str = canonical_id(checked_id(name, node))
     return key
 
 
 def node_keys(name: str, nodes: Iterable[object]) -> list[int | str]:
     """Return `node_key` of each node in a collection."""
+    warn_of_single_address(name, nodes)
     return [node_key(f"a node ID in {name}", node) for node in collection(name, nodes)]
+
+
+def warn_of_single_address(name: str, nodes: object) -> None:
+    """Warn of a `(host, port)` in place of a collection."""
+    if isinstance(nodes, tuple) and address_of_pair(nodes) and nodes[1] >= _LOWEST_LIKELY_PORT:
+        warn_caller(f"{name} is {nodes!r}, which counts as two nodes: for one address, pass [{nodes!r}]")

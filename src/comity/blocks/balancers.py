@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from comity.blocks._arguments import collection, integer, key_bytes, number
+from comity.blocks._arguments import AnyKey, collection, integer, key_bytes, number, with_weights
 from comity.blocks._lock import CopyableLock
+from comity.blocks._node_ids import warn_of_single_address
 from comity.blocks._subclasses import Subclassable
+from comity.parsing.python_arguments import warn_caller, warn_of_weights
 from comity.placement.balancers import BALANCERS, Balancer, RoundRobin
 
 __all__ = ["LoadBalancer", "RoundRobinLB", "Server"]
@@ -122,7 +124,7 @@ class LoadBalancer(Subclassable, Generic[T]):
         servers: Iterable[T],
         algorithm: str = ...,
         *,
-        weights: Sequence[int] | Mapping[T, int] | None = None,
+        weights: Iterable[int] | Mapping[T, int] | None = None,
         name: Callable[[T], str] | None = None,
         seed: int | None = None,
     ) -> None: ...
@@ -130,7 +132,7 @@ class LoadBalancer(Subclassable, Generic[T]):
     def __init__(
         self,
         *arguments: Any,
-        weights: Sequence[int] | Mapping[T, int] | None = None,
+        weights: Iterable[int] | Mapping[T, int] | None = None,
         name: Callable[[T], str] | None = None,
         seed: int | None = None,
         **named: Any,
@@ -140,6 +142,8 @@ class LoadBalancer(Subclassable, Generic[T]):
             raise ValueError(f"algorithm must be one of {', '.join(BALANCERS)}, not {algorithm!r}")
         if name is not None and not callable(name):
             raise TypeError(f"name must be a function that returns a server's name, not {name!r}")
+        if name is not None and algorithm != "consistent-hashing":
+            warn_caller(f"{algorithm} ignores name: only consistent-hashing uses it")
         self._algorithm, self._name, self._lock = algorithm, name or _default_name, CopyableLock()
         draw = random.Random(seed).random
         self._balancer: Balancer = BALANCERS[algorithm](draw)
@@ -157,7 +161,7 @@ class LoadBalancer(Subclassable, Generic[T]):
             return tuple(member.server for member in self._members)
 
     @contextmanager
-    def acquire(self, key: str | bytes | None = None) -> Iterator[T]:
+    def acquire(self, key: AnyKey | None = None) -> Iterator[T]:
         """Choose a server as `next_server` does, and count a call in flight until the `with` block ends.
 
         It never waits, so it also serves in a coroutine.
@@ -171,7 +175,7 @@ class LoadBalancer(Subclassable, Generic[T]):
             with self._lock:
                 member.in_flight -= 1
 
-    def next_server(self, key: str | bytes | None = None) -> T:
+    def next_server(self, key: AnyKey | None = None) -> T:
         """Return a server without counting a call. Raises `LookupError` if none has a weight above 0.
 
         Only `consistent-hashing` uses the request's `key`, and requires it.
@@ -221,8 +225,9 @@ class LoadBalancer(Subclassable, Generic[T]):
             self._member(server).weight = integer("a weight", weight, 0, _MAX_WEIGHT)
             self._shares = None
 
-    def choose(self, servers: Sequence[Server], key: str | bytes | None = None) -> Server:
+    def choose(self, servers: Iterable[Server], key: AnyKey | None = None) -> Server:
         """Return one of `servers`, by the load that the caller has recorded in them."""
+        servers = collection("servers", servers or ())
         if not servers:
             raise ValueError("servers must not be empty")
         for server in servers:
@@ -234,9 +239,13 @@ class LoadBalancer(Subclassable, Generic[T]):
         with self._lock:
             return self._balancer.choose(servers, self._key(key))
 
-    def _key(self, key: str | bytes | None) -> bytes:
+    def _key(self, key: AnyKey | None) -> bytes:
         if key is None and self._algorithm == "consistent-hashing":
             raise ValueError("consistent-hashing needs the key of the request")
+        if key is not None and self._algorithm != "consistent-hashing":
+            warn_caller(
+                f"{self._algorithm} ignores the key: to keep a key on one server, use consistent-hashing"
+            )
         return b"" if key is None else key_bytes(key)
 
     def _member(self, server: T) -> _Member[T]:
@@ -246,7 +255,7 @@ class LoadBalancer(Subclassable, Generic[T]):
             raise ValueError(f"{server!r} is not one of the servers")
         return found[0]
 
-    def _next_member(self, key: str | bytes | None) -> _Member[T]:
+    def _next_member(self, key: AnyKey | None) -> _Member[T]:
         if self._shares is None:
             self._shares = _shares(self._members)
         if not self._shares:
@@ -264,9 +273,9 @@ class RoundRobinLB(LoadBalancer[T]):
     """A `LoadBalancer` that takes its servers in turn, beginning with the first or the heaviest."""
 
     def __init__(
-        self, servers: Iterable[T], *, weights: Sequence[int] | Mapping[T, int] | None = None
+        self, servers: Iterable[T], *, weights: Iterable[int] | Mapping[T, int] | None = None
     ) -> None:
-        servers = servers if isinstance(servers, Mapping) else collection("servers", servers)
+        servers = servers if isinstance(servers, Collection) else collection("servers", servers)
         super().__init__(servers=servers, algorithm="round-robin", weights=weights)
 
 
@@ -274,19 +283,14 @@ def _weighted(servers: Any, weights: Any) -> list[tuple[Any, int]]:
     """Pair each server with its weight."""
     if servers is None and weights is None:
         return []
-    listed = collection("servers", servers)
-    if not listed:
+    warn_of_single_address("servers", servers)
+    if weights is None and isinstance(servers, Mapping):
+        weights = servers
+    if weights is not servers:
+        warn_of_weights("servers", servers, "weights takes their place")
+    if not (weighted := with_weights("servers", servers, weights)):
         raise ValueError("servers must not be empty: use LoadBalancer(algorithm) to add them later")
-    if weights is None:
-        weights = servers if isinstance(servers, Mapping) else [1] * len(listed)
-    if isinstance(weights, Mapping):
-        if unknown := [server for server in weights if server not in listed]:
-            raise ValueError(f"weights has {unknown[0]!r}, which is not one of the servers")
-        weights = [weights.get(server, 1) for server in listed]
-    weights = collection("weights", weights)
-    if len(weights) != len(listed):
-        raise ValueError(f"there are {len(listed)} servers but {len(weights)} weights")
-    return list(zip(listed, weights, strict=True))
+    return weighted
 
 
 def _shares(members: Sequence[_Member[T]]) -> list[_Share[T]]:

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import timedelta
 from typing import Any, NoReturn, TypeAlias
 
 from comity import clocks
-from comity.blocks._arguments import clock_function, duration_ns, integer
+from comity.blocks._arguments import clock_function, duration_ns, in_seconds, integer
 from comity.blocks._lock import CopyableLock
-from comity.blocks._node_ids import node_key
+from comity.blocks._node_ids import NodeId, checked_id, node_key
 from comity.clocks import Causality, ClockDriftExceeded, HybridTime, LamportTime
 from comity.clocks.fields import canonical_id
 from comity.units import SECOND_NS
@@ -26,10 +27,9 @@ _Counts: TypeAlias = Mapping[Any, int] | list[int] | clocks.VectorClock
 
 
 class _ScalarClock:
-    def __init__(self, node_id: int | str | None) -> None:
-        if node_id is not None:
-            node_key("node_id", node_id)
-        self._node_id, self._time, self._lock = node_id, 0, CopyableLock()
+    def __init__(self, node_id: NodeId | None) -> None:
+        self._node_id = None if node_id is None else checked_id("node_id", node_id)
+        self._time, self._lock = 0, CopyableLock()
 
     @property
     def node_id(self) -> int | str | None:
@@ -78,10 +78,10 @@ class _ScalarClock:
 class LamportClock(_ScalarClock):
     """A counter that gives an event a higher time than all its causes (Lamport 1978).
 
-    Only `stamp` needs `node_id`, a string or an integer.
+    Only `stamp` needs `node_id`.
     """
 
-    def __init__(self, node_id: int | str | None = None) -> None:
+    def __init__(self, node_id: NodeId | None = None) -> None:
         super().__init__(node_id)
 
     def _next(self, received: int | None) -> int:
@@ -94,18 +94,19 @@ class HybridClock(_ScalarClock):
 
     A time is also the nanoseconds since 1970, to within 66 microseconds. `clock` returns the seconds since
     1970. `update` raises `ClockDriftExceeded`, and changes nothing, if a time is more than `max_drift_s`
-    ahead of `clock`. Only `stamp` needs `node_id`, a string or an integer.
+    ahead of `clock`. Only `stamp` needs `node_id`.
     """
 
     def __init__(
         self,
-        node_id: int | str | None = None,
+        node_id: NodeId | None = None,
         *,
-        max_drift_s: float = 1.0,
+        max_drift_s: float | timedelta = 1.0,
         clock: Callable[[], float] = time.time,
     ) -> None:
         super().__init__(node_id)
-        self._max_drift_ns, self._clock = duration_ns("max_drift_s", max_drift_s), clock_function(clock)
+        self._max_drift_ns = duration_ns("max_drift_s", in_seconds(max_drift_s))
+        self._clock = clock_function(clock)
         self._now_ns()
 
     def _next(self, received: int | None) -> int:
@@ -165,15 +166,19 @@ class VectorTime(dict[int | str, int]):
         """Return the earliest time that includes the events of both."""
         return VectorTime(self._value.merge(_vector(other)))
 
-    def __getitem__(self, node: int | str) -> int:
+    def __getitem__(self, node: NodeId) -> int:
         return super().get(node_key("a node ID", node), 0)
 
-    def get(self, node: int | str, default: Any = None, /) -> Any:
+    def get(self, node: NodeId, default: Any = None, /) -> Any:
         """Return a node's count, or `default` if it is 0."""
         return self[node] or default
 
     def __contains__(self, node: object) -> bool:
-        return super().__contains__(canonical_id(node))
+        try:
+            key = node_key("a node ID", node)
+        except (TypeError, ValueError):
+            key = None
+        return super().__contains__(canonical_id(node)) or super().__contains__(key)
 
     def __eq__(self, other: object) -> bool:
         try:
@@ -216,12 +221,12 @@ class VectorTime(dict[int | str, int]):
 class VectorClock:
     """A clock whose times tell whether two events are ordered or concurrent (Fidge 1988, Mattern 1989).
 
-    `node_id` is a string or an integer, and nodes may join at any time. With `num_nodes`, the nodes are 0 to
-    `num_nodes - 1`, and any other raises `ValueError`.
+    Nodes may join at any time. With `num_nodes`, the nodes are 0 to `num_nodes - 1`, and any other raises
+    `ValueError`.
     """
 
-    def __init__(self, node_id: int | str, num_nodes: int | None = None) -> None:
-        self._node_id = node_id
+    def __init__(self, node_id: NodeId, num_nodes: int | None = None) -> None:
+        self._node_id = checked_id("node_id", node_id)
         self._key: Any = node_key("node_id", node_id)
         self._num_nodes = None if num_nodes is None else integer("num_nodes", num_nodes)
         self._check_nodes([self._key])

@@ -13,11 +13,13 @@ from collections.abc import (
     MutableSet,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Any, Generic, Self
 
 from comity.blocks._arguments import integer
 from comity.blocks._crdt_replica import Replica
 from comity.blocks._json_values import decode, encode, hashable, identity
+from comity.blocks._node_ids import NodeId
+from comity.parsing.python_arguments import warn_caller
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt.cell import Entries
 from comity.store.errors import CommandError
@@ -187,6 +189,20 @@ class ORSet(_Collection, MutableSet[V]):
     def _from_iterable(cls, elements: Iterable[Any]) -> frozenset[Any]:
         return frozenset(map(hashable, elements))
 
+    if not TYPE_CHECKING:  # These keep the types of the inherited methods.
+
+        def __ior__(self, elements: Iterable[V]) -> Self:
+            return super().__ior__(_operand(elements))
+
+        def __isub__(self, elements: Iterable[V]) -> Self:
+            return super().__isub__(_operand(elements))
+
+
+def _operand(elements: Iterable[object]) -> Iterable[object]:
+    if isinstance(elements, str | bytes):
+        warn_caller("each character of a string counts as an element: put the string in a set")
+    return elements
+
 
 def _element(key: object, data: bytes) -> Any:
     """Return an element as it was added. Its cell has content only if that differs from its normal form."""
@@ -275,7 +291,7 @@ class EventualStore(ORMap[K, V]):
 
     def __init__(
         self,
-        node: str | int,
+        node: NodeId,
         replicate: Callable[[bytes], object] | None = None,
         *,
         clock: Callable[[], float] | None = None,

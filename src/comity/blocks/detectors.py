@@ -1,6 +1,6 @@
 """Timeout, heartbeat, phi accrual and SWIM failure detectors. All are thread-safe.
 
-Node IDs are strings or integers, and `clock` returns a monotonic time in seconds. `FailureDetector` only
+Node IDs are returned as given, and `clock` returns a monotonic time in seconds. `FailureDetector` only
 listens. The others run on each node of a group, and the caller carries their messages: `node` is the
 detector's own ID, `members` are the IDs of the group, and `seed` varies the random choices, which otherwise
 follow from `node`.
@@ -10,15 +10,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Generic, TypeVar
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
 from comity import detectors
-from comity.blocks._arguments import MAX_INTEGER, clock_function, collection, duration_ns, integer, number
+from comity.blocks._arguments import (
+    MAX_INTEGER,
+    clock_function,
+    collection,
+    duration_ns,
+    in_seconds,
+    integer,
+    number,
+)
 from comity.blocks._lock import CopyableLock
-from comity.blocks._node_ids import node_key
+from comity.blocks._node_ids import NodeId, node_key, warn_of_single_address
 from comity.blocks._subclasses import Subclassable
 from comity.detectors import Status
 from comity.detectors.beats import BeatDetector
@@ -31,27 +40,27 @@ __all__ = ["FailureDetector", "HeartbeatDetector", "PhiAccrualDetector", "Status
 if TYPE_CHECKING:
     import typing_extensions
 
-    Node = typing_extensions.TypeVar("Node", bound=int | str, default=int)
+    Node = typing_extensions.TypeVar("Node", bound=NodeId, default=int)
 else:
-    Node = TypeVar("Node", bound=int | str)
+    Node = TypeVar("Node", bound=NodeId)
 
 
 class _Verdicts:
     """Derives every answer from the suspicion, so that the answers agree."""
 
-    def suspicion(self, member: int | str) -> float:
+    def suspicion(self, member: NodeId) -> float:
         """Return a level that grows with silence: below 1 is alive, from 1 suspect, and 2 dead."""
         raise NotImplementedError
 
-    def status(self, member: int | str) -> Status:
+    def status(self, member: NodeId) -> Status:
         """Return whether a node is alive, suspect or dead. An unknown node is dead."""
         return Status(int(self.suspicion(member)))
 
-    def is_alive(self, node_id: int | str) -> bool:
+    def is_alive(self, node_id: NodeId) -> bool:
         """Return False if a node is dead or unknown. A node that is only suspect is still alive."""
         return self.status(node_id) is not Status.DEAD
 
-    def check_node(self, node_id: int | str) -> bool:
+    def check_node(self, node_id: NodeId) -> bool:
         """Return `is_alive(node_id)`."""
         return self.is_alive(node_id)
 
@@ -65,36 +74,36 @@ class FailureDetector(_Verdicts):
 
     def __init__(
         self,
-        timeout_s: float | None = None,
+        timeout_s: float | timedelta | None = None,
         *,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         if timeout is not None and timeout_s is not None:
             raise TypeError("pass timeout_s or timeout, not both")
         seconds = timeout if timeout_s is None else timeout_s
-        self._timeout_ns = duration_ns("timeout_s", 5 if seconds is None else seconds)
+        self._timeout_ns = duration_ns("timeout_s", 5 if seconds is None else in_seconds(seconds))
         self._clock, self._lock = clock_function(clock), CopyableLock()
-        self._heartbeats: dict[int | str, tuple[int | str, int]] = {}
+        self._heartbeats: dict[int | str, tuple[NodeId, int]] = {}
         """Each node's ID as the caller last gave it, and the time of its last heartbeat."""
 
     @property
-    def members(self) -> tuple[int | str, ...]:
+    def members(self) -> tuple[Any, ...]:
         """The nodes that have sent a heartbeat, including dead ones."""
         with self._lock:
             return tuple(node for node, _ in self._heartbeats.values())
 
-    def receive_heartbeat(self, node_id: int | str) -> None:
+    def receive_heartbeat(self, node_id: NodeId) -> None:
         """Record that a node is alive now. Any message counts, such as a reply to a request."""
         with self._lock:
             self._heartbeats[node_key("node_id", node_id)] = node_id, _now_ns(self._clock)
 
-    def forget(self, node_id: int | str) -> None:
+    def forget(self, node_id: NodeId) -> None:
         """Remove a node that has left, if it is known."""
         with self._lock:
             self._heartbeats.pop(node_key("node_id", node_id), None)
 
-    def suspicion(self, member: int | str) -> float:
+    def suspicion(self, member: NodeId) -> float:
         """Return a level that grows with silence: below 1 is alive, from 1 suspect, and 2 dead."""
         last = self._heartbeats.get(node_key("a node ID", member))
         if last is None:
@@ -109,7 +118,7 @@ def _now_ns(clock: Callable[[], float]) -> int:
     return round(clock() * SECOND_NS)
 
 
-def _summary(detector: _Verdicts, members: Iterable[int | str]) -> str:
+def _summary(detector: _Verdicts, members: Iterable[NodeId]) -> str:
     statuses = [detector.status(member) for member in members]
     return " ".join(f"{status.name.lower()}={statuses.count(status)}" for status in Status)
 
@@ -123,6 +132,7 @@ def _wire_id(name: str, node: object) -> int:
 
 
 def _by_wire_id(members: Iterable[Node]) -> dict[int, Node]:
+    warn_of_single_address("members", members)
     return {_wire_id("a member", member): member for member in collection("members", members)}
 
 
@@ -184,7 +194,7 @@ class _GroupDetector(_Verdicts, Subclassable, Generic[Node]):
         with self._lock:
             self._detector.receive(_now_ns(self._clock), wire_id, decoded)
 
-    def suspicion(self, member: int | str) -> float:
+    def suspicion(self, member: NodeId) -> float:
         """Return a level that grows with silence: below 1 is alive, from 1 suspect, and 2 dead."""
         with self._lock:
             return self._detector.level(_now_ns(self._clock), _wire_id("member", member))
@@ -226,14 +236,15 @@ class HeartbeatDetector(_BeatDetector[Node]):
         node: Node,
         members: Iterable[Node],
         *,
-        interval_s: float = 1.0,
-        timeout_s: float = 5.0,
+        interval_s: float | timedelta = 1.0,
+        timeout_s: float | timedelta = 5.0,
         clock: Callable[[], float] = time.monotonic,
         seed: int | None = None,
         incarnation: int | None = None,
     ) -> None:
         super().__init__(node, members, clock)
-        interval_ns, dead_ns = duration_ns("interval_s", interval_s), duration_ns("timeout_s", timeout_s)
+        interval_ns = duration_ns("interval_s", in_seconds(interval_s))
+        dead_ns = duration_ns("timeout_s", in_seconds(timeout_s))
         if dead_ns // 2 <= interval_ns:
             raise ValueError(f"timeout_s ({timeout_s}) must be more than twice interval_s ({interval_s})")
         options = detectors.HeartbeatOptions(
@@ -256,7 +267,7 @@ class PhiAccrualDetector(_BeatDetector[Node]):
         node: Node,
         members: Iterable[Node],
         *,
-        interval_s: float = 1.0,
+        interval_s: float | timedelta = 1.0,
         suspect: float = 3.0,
         dead: float = 8.0,
         clock: Callable[[], float] = time.monotonic,
@@ -264,7 +275,7 @@ class PhiAccrualDetector(_BeatDetector[Node]):
         incarnation: int | None = None,
     ) -> None:
         super().__init__(node, members, clock)
-        interval_ns = duration_ns("interval_s", interval_s)
+        interval_ns = duration_ns("interval_s", in_seconds(interval_s))
         options = detectors.PhiOptions(
             interval_ns=interval_ns,
             min_std_ns=interval_ns // 4,
@@ -287,11 +298,11 @@ class SwimDetector(_GroupDetector[Node]):
         node: Node,
         members: Iterable[Node],
         *,
-        interval_s: float = 1.0,
+        interval_s: float | timedelta = 1.0,
         clock: Callable[[], float] = time.monotonic,
         seed: int | None = None,
     ) -> None:
         super().__init__(node, members, clock)
-        interval_ns = duration_ns("interval_s", interval_s)
+        interval_ns = duration_ns("interval_s", in_seconds(interval_s))
         options = detectors.SwimOptions(interval_ns=interval_ns, timeout_ns=interval_ns // 2)
         self._start(detectors.Swim(*self._identity(seed), options))

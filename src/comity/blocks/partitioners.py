@@ -1,23 +1,26 @@
 """Range, hash and consistent-hash partitioning, as sharded and `quorum` keyspaces use them.
 
-Nodes are strings or integers, and keys are strings or bytes. All partitioners are thread-safe. A key's owner
-depends only on the current nodes and boundaries, and not on the changes that led to them.
+Keys are strings, bytes, integers or UUIDs. All partitioners are thread-safe. A key's owner depends only on
+the current nodes, weights and boundaries, and not on the changes that led to them.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
-from comity.blocks._arguments import collection, integer, key_bytes
+from comity.blocks._arguments import AnyKey, collection, integer, key_bytes, number, with_weights
 from comity.blocks._lock import CopyableLock
+from comity.blocks._node_ids import NodeId, plain_id, warn_of_single_address
 from comity.blocks._subclasses import Subclassable
+from comity.parsing.python_arguments import warn_caller, warn_of_weights
 from comity.placement import HASH, RANGE, SLOTS, Shards, initial_shards
 from comity.protocols.quorum import preference
 
@@ -33,10 +36,10 @@ __all__ = [
 if TYPE_CHECKING:
     import typing_extensions
 
-    Node = typing_extensions.TypeVar("Node", bound=int | str, default=str)
+    Node = typing_extensions.TypeVar("Node", bound=NodeId, default=str)
 else:
-    Node = TypeVar("Node", bound=int | str)
-Key = TypeVar("Key", bound=str | bytes)
+    Node = TypeVar("Node", bound=NodeId)
+Key = TypeVar("Key", bound=AnyKey)
 Partitioner = TypeVar("Partitioner", covariant=True)  # noqa: PLC0105
 
 
@@ -85,9 +88,26 @@ class Rebalance(Generic[Partitioner]):
 
 
 def _name(node: object) -> str:
-    if isinstance(node, bool) or not isinstance(node, int | str):
-        raise TypeError(f"a node's name must be a string or an integer, not {node!r}")
-    return node if isinstance(node, str) else str(node)
+    name = plain_id("a node's name", node)
+    return name if isinstance(name, str) else str(name)
+
+
+def _warn_if_misread(nodes: object) -> None:
+    warn_of_single_address("nodes", nodes)
+    warn_of_weights("nodes", nodes, "for weights, use ConsistentHashPartitioner(nodes, weights=...)")
+
+
+def _range_point(key: AnyKey, boundaries: Sequence[AnyKey]) -> bytes:
+    """Return bytes that sort as the key does. As text, 10 would come before 9."""
+    text = key_bytes(key)
+    if boundaries and isinstance(key, int) != isinstance(boundaries[0], int):
+        raise TypeError(
+            f"{key!r} cannot be compared with the boundary {boundaries[0]!r}: "
+            "use integers for all keys and boundaries, or for none"
+        )
+    if not isinstance(key, int):
+        return text
+    return (integer("a key", int(key), -(1 << 128), 1 << 128) + (1 << 128)).to_bytes(17)
 
 
 def _distinct(nodes: Iterable[Node]) -> tuple[Node, ...]:
@@ -118,7 +138,7 @@ class _Partitioner(Subclassable, Generic[Node]):
         """The current nodes."""
         return self._nodes
 
-    def owner(self, key: str | bytes) -> Node:
+    def owner(self, key: AnyKey) -> Node:
         """Return the node that stores a key."""
         raise NotImplementedError
 
@@ -153,10 +173,13 @@ class _ShardMap(_Partitioner[Node]):
     _edges: dict[bytes | None, Any]
     """How a `RangeMove` shows each shard's start, and under None the end of the last shard."""
 
-    def owner(self, key: str | bytes) -> Node:
+    def owner(self, key: AnyKey) -> Node:
         """Return the node that stores a key."""
         with self._lock:
-            return self._nodes[self._shards.group_of(key_bytes(key))]
+            return self._nodes[self._shards.group_of(self._encoded_key(key))]
+
+    def _encoded_key(self, key: AnyKey) -> bytes:
+        return key_bytes(key)
 
     def _owner_of_point(self, point: bytes) -> Node:
         return self._nodes[bisect_right(self._shards.starts, point) - 1]
@@ -173,30 +196,38 @@ class _ShardMap(_Partitioner[Node]):
 class RangePartitioner(_ShardMap[Node]):
     """Gives each node a range of keys in byte order. Each boundary is the first key of the next node.
 
+    With integers as boundaries, the keys are integers in numeric order.
+
     The range of a removed node goes to the node before it, or from the first node to the second.
     """
 
-    def __init__(self, nodes: Sequence[Node], boundaries: Sequence[str | bytes]) -> None:
+    def __init__(self, nodes: Iterable[Node], boundaries: Iterable[AnyKey]) -> None:
+        _warn_if_misread(nodes)
+        if isinstance(boundaries, Mapping):
+            warn_caller("the values in boundaries are ignored: pass a list of keys")
         super().__init__(nodes, boundaries)
 
     @property
-    def boundaries(self) -> tuple[str | bytes, ...]:
+    def boundaries(self) -> tuple[Any, ...]:
         """The first key of each node but the first."""
         return self._boundaries
 
-    def add_node(self, node: Node, boundary: str | bytes) -> Rebalance[Self]:
+    def add_node(self, node: Node, boundary: AnyKey) -> Rebalance[Self]:
         """Split the range that contains `boundary`, give `node` its upper part, and return what moves.
 
         Raises `ValueError` if the node or the boundary exists.
         """
         with self._lock:
-            if key_bytes(boundary) in self._shards.starts:
+            if self._encoded_key(boundary) in self._shards.starts:
                 raise ValueError(f"a range already starts at {boundary!r}")
-            index = self._shards.group_of(key_bytes(boundary))
+            index = self._shards.group_of(self._encoded_key(boundary))
             nodes, boundaries = list(self._nodes), list(self._boundaries)
             nodes.insert(index + 1, node)
             boundaries.insert(index, boundary)
             return self._change(nodes, boundaries)
+
+    def _encoded_key(self, key: AnyKey) -> bytes:
+        return _range_point(key, self._boundaries)
 
     def _remove(self, index: int) -> Rebalance[Self]:
         nodes, boundaries = list(self._nodes), list(self._boundaries)
@@ -205,7 +236,7 @@ class RangePartitioner(_ShardMap[Node]):
 
     def _place(self, *layout: Any) -> None:
         nodes, boundaries = _ordered(layout[0]), tuple(collection("boundaries", layout[1]))
-        starts = [key_bytes(each) for each in boundaries]
+        starts = [_range_point(each, boundaries) for each in boundaries]
         if len(starts) != len(nodes) - 1:
             raise ValueError(
                 f"the number of boundaries must be {len(nodes) - 1}, one less than that of nodes"
@@ -213,7 +244,7 @@ class RangePartitioner(_ShardMap[Node]):
         if any(low >= high for low, high in pairwise([b"", *starts])):
             raise ValueError("boundaries must be non-empty keys in ascending order")
         self._nodes, self._shards = nodes, initial_shards(RANGE, range(len(nodes)), starts)
-        self._boundaries: tuple[str | bytes, ...] = boundaries
+        self._boundaries: tuple[Any, ...] = boundaries
         self._edges = {b"": None, None: None, **dict(zip(starts, boundaries, strict=True))}
 
     def __repr__(self) -> str:
@@ -227,7 +258,8 @@ class HashPartitioner(_ShardMap[Node]):
     A change of nodes divides the slots again, so keys also move between the nodes that stay.
     """
 
-    def __init__(self, nodes: Sequence[Node]) -> None:
+    def __init__(self, nodes: Iterable[Node]) -> None:
+        _warn_if_misread(nodes)
         super().__init__(nodes)
 
     def add_node(self, node: Node) -> Rebalance[Self]:
@@ -244,29 +276,68 @@ class HashPartitioner(_ShardMap[Node]):
 class ConsistentHashPartitioner(_Partitioner[Node]):
     """Rendezvous hashing (Thaler and Ravishankar 1998): adding or removing a node moves only its own keys.
 
-    The order of `nodes` does not matter. A lookup takes one hash for each node.
+    The order of `nodes` does not matter. A lookup takes one hash for each node. A node's share of the keys is
+    proportional to its number in `weights`, a mapping or a list. A weight is above 0, and 1 by default.
     """
 
-    def __init__(self, nodes: Iterable[Node]) -> None:
-        super().__init__(nodes)
+    _nodes_and_weights: tuple[dict[int, Node], dict[str, float]] | None = None
+    """The nodes by hash, and the weights other than 1 by name. As one value, it needs no lock to be read."""
 
-    def owner(self, key: str | bytes) -> Node:
+    def __init__(
+        self, nodes: Iterable[Node], *, weights: Mapping[Node, float] | Iterable[float] | None = None
+    ) -> None:
+        if weights is not nodes:
+            _warn_if_misread(nodes)
+        weighted = with_weights("nodes", nodes, weights)
+        super().__init__([node for node, _ in weighted], {_name(node): weight for node, weight in weighted})
+
+    def owner(self, key: AnyKey) -> Node:
         """Return the node that stores a key."""
         return self.replicas(key, 1)[0]
 
-    def replicas(self, key: str | bytes, count: int) -> list[Node]:
+    def replicas(self, key: AnyKey, count: int) -> list[Node]:
         """Return `count` distinct nodes for a key, beginning with its owner."""
-        nodes = self._nodes_by_hash
+        nodes, weights = self._weighted_layout()
         integer("count", count, high=len(nodes))
-        return [nodes[each] for each in preference(key_bytes(key), list(nodes))[:count]]
+        data = key_bytes(key)
+        order = list(preference(data, list(nodes)))
+        if weights:  # The sort is stable, so nodes of equal weight keep their order.
+            order.sort(key=lambda each: _distance(data, each) / weights.get(_name(nodes[each]), 1))
+        return [nodes[each] for each in order[:count]]
 
-    def add_node(self, node: Node) -> Rebalance[Self]:
+    def add_node(self, node: Node, *, weight: float = 1) -> Rebalance[Self]:
         """Add a node, and return what moves. Raises `ValueError` if it exists."""
         with self._lock:
-            return self._change([*self._nodes, node])
+            _, weights = self._weighted_layout()
+            return self._change([*self._nodes, node], {**weights, _name(node): weight})
+
+    def _weighted_layout(self) -> tuple[dict[int, Node], dict[str, float]]:
+        return self._nodes_and_weights or (self._nodes_by_hash, {})  # An earlier release's pickle has none.
 
     def _place(self, *layout: Any) -> None:
-        self._nodes = _distinct(layout[0])
+        nodes = _distinct(layout[0])
+        given = layout[1] if len(layout) > 1 else self._weighted_layout()[1]
+        weights = {name: number("a weight", given.get(name, 1)) for name in map(_name, nodes)}
+        if not all(weights.values()):
+            raise ValueError("a weight must be above 0: leave out a node that is to have no keys")
         self._nodes_by_hash: dict[int, Node] = {
-            xxh3_64_intdigest(_name(node).encode()): node for node in self._nodes
+            xxh3_64_intdigest(_name(node).encode()): node for node in nodes
         }
+        self._nodes = nodes
+        weights = {name: weight for name, weight in weights.items() if weight != 1}
+        self._nodes_and_weights = self._nodes_by_hash, weights
+
+    def __repr__(self) -> str:
+        nodes, weights = self._weighted_layout()
+        if not weights:
+            return super().__repr__()
+        listed = [weights.get(_name(node), 1) for node in nodes.values()]
+        return f"{type(self).__name__}({list(nodes.values())}, weights={listed})"
+
+
+def _distance(key: bytes, node_hash: int) -> float:
+    """Turn the hash by which `preference` ranks a node into an exponential variate.
+
+    If each is divided by a weight, the chance of being the least is proportional to that weight.
+    """
+    return -math.log((xxh3_64_intdigest(key, seed=node_hash) + 1) / (1 << 64))

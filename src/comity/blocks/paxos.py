@@ -16,7 +16,8 @@ from typing import Annotated, Any
 import msgspec
 
 from comity.blocks import _json_values
-from comity.blocks._node_ids import node_key, node_keys
+from comity.blocks._node_ids import NodeId, checked_id, node_key, node_keys
+from comity.parsing.python_arguments import warn_of_weights
 from comity.protocols.paxos import Acceptance, Acceptor, Proposer, value_to_propose
 from comity.protocols.paxos.ballots import NONE, Ballot
 from comity.protocols.paxos.quorums import majority
@@ -95,14 +96,14 @@ class PaxosProposer(_Role):
 
     def __init__(
         self,
-        proposer_id: str | int,
-        acceptors: Iterable[str | int],
+        proposer_id: NodeId,
+        acceptors: Iterable[NodeId],
         *,
         state: _Json | None = None,
         save: _Save | None = None,
     ) -> None:
         super().__init__()
-        self._id = _checked_id("proposer_id", proposer_id)
+        self._id = checked_id("proposer_id", proposer_id)
         self._acceptors = _checked_acceptors(acceptors)
         self._save = _checked_save(save)
         self._round = 0
@@ -188,11 +189,9 @@ class PaxosAcceptor(_Role):
     lost its state must never take part again.
     """
 
-    def __init__(
-        self, acceptor_id: str | int, *, state: _Json | None = None, save: _Save | None = None
-    ) -> None:
+    def __init__(self, acceptor_id: NodeId, *, state: _Json | None = None, save: _Save | None = None) -> None:
         super().__init__()
-        self._id = _checked_id("acceptor_id", acceptor_id)
+        self._id = checked_id("acceptor_id", acceptor_id)
         self._save = _checked_save(save)
         self._held = Acceptance()
         if state is not None:
@@ -245,7 +244,7 @@ class PaxosLearner(_Role):
     It needs no storage: after a restart, a new learner learns the same value from any later ballot.
     """
 
-    def __init__(self, acceptors: Iterable[str | int]) -> None:
+    def __init__(self, acceptors: Iterable[NodeId]) -> None:
         super().__init__()
         self._acceptors = _checked_acceptors(acceptors)
         self._voters: dict[Ballot, frozenset[Any]] = {}
@@ -323,12 +322,8 @@ def _parsed_reply(reply: _Json) -> _Reply:
     return message
 
 
-def _checked_id(name: str, given: str | int) -> str | int:
-    node_key(name, given)
-    return given
-
-
-def _checked_acceptors(acceptors: Iterable[str | int]) -> frozenset[Any]:
+def _checked_acceptors(acceptors: Iterable[NodeId]) -> frozenset[Any]:
+    warn_of_weights("acceptors", acceptors)
     ids = node_keys("acceptors", acceptors)
     if not ids or len(set(ids)) < len(ids):
         raise ValueError(f"acceptors must have at least one ID, and none twice: {ids}")
@@ -349,6 +344,6 @@ def _make_durable(save: _Save, state: _Json) -> None:
         raise TypeError("save must return once the state is durable, but it returned something to await")
 
 
-def _check_owner(stored: str | int, own: str | int) -> None:
+def _check_owner(stored: str | int, own: NodeId) -> None:
     if node_key("the ID in the state", stored) != node_key("the ID", own):
         raise ValueError(f"the state belongs to {stored!r}, not to {own!r}")

@@ -11,9 +11,10 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, ClassVar, Generic, NoReturn, Self, TypeVar
 
-from comity.blocks._arguments import integer, number
+from comity.blocks._arguments import clock_function, in_seconds, integer, number
 from comity.pooling.blocking import run_blocking
 from comity.pooling.fair_pool import FairPool
 from comity.pooling.transactions import is_in_transaction
@@ -106,7 +107,8 @@ class _Slots(FairPool[_Slot, None]):
             return self._take(0, None) if self.closed and self.free else None
 
 
-def _seconds(name: str, value: float) -> float:
+def _seconds(name: str, duration: float | timedelta) -> float:
+    value = in_seconds(duration)
     return value if value == math.inf else number(name, value)
 
 
@@ -120,10 +122,10 @@ class _Pool(Generic[T]):
         self,
         create_connection: Callable[[], object],
         max_connections: int,
-        timeout_s: float,
+        timeout_s: float | timedelta,
         check: Callable[[T], object] | None,
         close: Callable[[T], object] | None,
-        max_age_s: float | None,
+        max_age_s: float | timedelta | None,
         clock: Callable[[], float],
     ) -> None:
         optional = {name: each for name, each in (("check", check), ("close", close)) if each is not None}
@@ -132,7 +134,8 @@ class _Pool(Generic[T]):
                 raise TypeError(f"{name} must be a function, not {type(function).__name__}")
             if self._waiter_class is ThreadWaiter and inspect.iscoroutinefunction(function):
                 raise TypeError(f"{name} is a coroutine function; use AsyncConnectionPool")
-        self._create, self._check, self._close, self._clock = create_connection, check, close, clock
+        self._create, self._check, self._close = create_connection, check, close
+        self._clock = clock_function(clock)
         self._timeout_s = _seconds("timeout_s", timeout_s)
         self._max_age_s = None if max_age_s is None else _seconds("max_age_s", max_age_s)
         self._slots = _Slots(integer("max_connections", max_connections), self._waiter_class, clock)
@@ -169,7 +172,7 @@ class _Pool(Generic[T]):
             raise TypeError("a function of the pool returned a coroutine; use AsyncConnectionPool")
         return result
 
-    async def _borrow(self, timeout_s: float | None) -> _Loan[T]:
+    async def _borrow(self, timeout_s: float | timedelta | None) -> _Loan[T]:
         within_s = self._timeout_s if timeout_s is None else _seconds("timeout_s", timeout_s)
         slots, slot = self._slots, None
         try:
@@ -299,15 +302,15 @@ class ConnectionPool(_Pool[T]):
         create_connection: Callable[[], T],
         max_connections: int = 10,
         *,
-        timeout_s: float = 5.0,
+        timeout_s: float | timedelta = 5.0,
         check: Callable[[T], object] | None = None,
         close: Callable[[T], object] | None = None,
-        max_age_s: float | None = None,
+        max_age_s: float | timedelta | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(create_connection, max_connections, timeout_s, check, close, max_age_s, clock)
 
-    def get_connection(self, timeout_s: float | None = None) -> T:
+    def get_connection(self, timeout_s: float | timedelta | None = None) -> T:
         """Borrow a connection, which you must pass to `return_connection`.
 
         `timeout_s` overrides the pool's. Raises `PoolTimeoutError`, `PoolClosedError`, or the error of
@@ -323,7 +326,7 @@ class ConnectionPool(_Pool[T]):
         run_blocking(self._return(connection, discard))
 
     @contextmanager
-    def connection(self, timeout_s: float | None = None) -> Iterator[T]:
+    def connection(self, timeout_s: float | timedelta | None = None) -> Iterator[T]:
         """Borrow a connection for a `with` block, like `get_connection`.
 
         If the block raises, the connection is discarded, because it may be in the middle of a request.
@@ -364,15 +367,15 @@ class AsyncConnectionPool(_Pool[T]):
         create_connection: Callable[[], Awaitable[T]],
         max_connections: int = 10,
         *,
-        timeout_s: float = 5.0,
+        timeout_s: float | timedelta = 5.0,
         check: Callable[[T], object] | None = None,
         close: Callable[[T], object] | None = None,
-        max_age_s: float | None = None,
+        max_age_s: float | timedelta | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(create_connection, max_connections, timeout_s, check, close, max_age_s, clock)
 
-    async def get_connection(self, timeout_s: float | None = None) -> T:
+    async def get_connection(self, timeout_s: float | timedelta | None = None) -> T:
         """Borrow a connection; see `ConnectionPool.get_connection`."""
         return (await self._borrow(timeout_s)).connection
 
@@ -381,7 +384,7 @@ class AsyncConnectionPool(_Pool[T]):
         await self._return(connection, discard)
 
     @asynccontextmanager
-    async def connection(self, timeout_s: float | None = None) -> AsyncIterator[T]:
+    async def connection(self, timeout_s: float | timedelta | None = None) -> AsyncIterator[T]:
         """Borrow a connection for an `async with` block. It is discarded if the block raises or is
         cancelled.
         """

@@ -6,10 +6,13 @@ import secrets
 import time
 from collections.abc import Callable, MutableMapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import ClassVar
+from uuid import UUID
 
-from comity.blocks._arguments import duration_ns, integer, text_bytes
+from comity.blocks._arguments import clock_function, duration_ns, id_bytes, in_seconds, integer
 from comity.blocks._revocations import Store, kept_in
+from comity.parsing.python_arguments import warn_caller
 from comity.security import tokens
 from comity.units import MILLISECOND_NS
 
@@ -51,7 +54,7 @@ class Claims:
     """The content of a valid token."""
 
     user: str
-    """The user to whom the token was issued."""
+    """The user to whom the token was issued. An integer or a UUID comes back as its text."""
     token_id: str
     """A random ID, which is safe to log."""
     expires_s: float
@@ -87,16 +90,16 @@ class TokenSigner:
             raise ValueError(f"key must have at least {_MIN_KEY_BYTES} bytes; use secrets.token_hex()")
         if not callable(clock):
             raise TypeError(f"clock must be a function that returns seconds, not {type(clock).__name__}")
-        self._key, self._clock = key, clock
+        self._key, self._clock = key, clock_function(clock)
         self._revoked = kept_in({} if revocations is None else revocations)
         self._revoked_in = "memory" if revocations is None else f"a {type(revocations).__name__}"
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} with a hidden key and revocations in {self._revoked_in}>"
 
-    def issue(self, user: str, lifetime_s: float = 3600) -> str:
+    def issue(self, user: str | int | UUID, lifetime_s: float | timedelta = 3600) -> str:
         """Return a token that is valid for up to 366 days. It is not encrypted, so it reveals the user."""
-        name = text_bytes("user", user)
+        name, lifetime_s = id_bytes("user", user), in_seconds(lifetime_s)
         integer("the length of user in bytes", len(name), high=_MAX_USER_BYTES)
         if not isinstance(lifetime_s, int | float):  # Show no value, which could be a misplaced secret.
             raise TypeError(f"lifetime_s must be a number of seconds, not {type(lifetime_s).__name__}")
@@ -126,9 +129,12 @@ class TokenSigner:
         if now_ms < (until_ms := found.expires_ms + _KEEP_REVOKED_MS):
             self._revoked.add(found.number, until_ms, now_ms)
 
-    def _read(self, token: str) -> tokens.Token:
-        is_ascii = isinstance(token, str) and token.isascii()
-        found = tokens.read_signed(self._key, token.encode()) if is_ascii else None
+    def _read(self, token: object) -> tokens.Token:
+        if isinstance(token, bytes | bytearray):
+            warn_caller("a token in bytes is never valid: pass token.decode()")
+        found = None
+        if isinstance(token, str) and token.isascii():
+            found = tokens.read_signed(self._key, token.encode())
         if found is None:
             raise ForgedTokenError("the token is malformed, was altered, or was signed with another key")
         return found
@@ -154,7 +160,7 @@ class AuthService(TokenSigner):
             raise ValueError("revocations need a key, or no other process would accept the tokens")
         super().__init__(secrets.token_hex() if key is None else key, clock=clock, revocations=revocations)
 
-    def issue_token(self, user_id: str, lifetime_s: float = 3600) -> str:
+    def issue_token(self, user_id: str | int | UUID, lifetime_s: float | timedelta = 3600) -> str:
         """Return a token for a user, like `issue`."""
         return self.issue(user_id, lifetime_s)
 

@@ -11,9 +11,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import Any, Protocol, Self
+from uuid import UUID
 
-from comity.blocks._arguments import clock_function, duration_ns, integer, number
+from comity.blocks._arguments import clock_function, duration_ns, in_seconds, integer, number
 from comity.observe.trace_context import (
     ACTIVE_SPAN,
     OPTIONAL_WHITESPACE,
@@ -24,6 +26,7 @@ from comity.observe.trace_context import (
     join_traceparent,
     split_traceparent,
 )
+from comity.parsing.python_arguments import warn_caller
 
 __all__ = ["Span", "Trace"]
 
@@ -61,12 +64,22 @@ class Span:
         """The time from start to end, or None while the span is open."""
         return None if self.end_time is None else self.end_time - self.start_time
 
+    def __getitem__(self, name: str) -> Any:
+        """Return a field by its name. "start", "end" and "duration" give the times."""
+        attribute = {"start": "start_time", "end": "end_time", "duration": "duration_s"}.get(name, name)
+        if attribute != "duration_s" and attribute not in vars(self):
+            raise KeyError(name)
+        return getattr(self, attribute)
+
+    __iter__ = None  # Python would otherwise iterate by `__getitem__`.
+
 
 class Trace:
     """The spans of one request in this process. It is thread-safe, and `print` shows it as a tree.
 
     Args:
         trace_id: Random by default. Headers carry a hash of it unless it is 32 lowercase hexadecimal digits.
+            A UUID becomes its `hex`, which has that form.
         max_spans: The number of spans to keep. Later ones are only counted, in `dropped`.
         clock: Returns the time in seconds; by default Unix time.
         seed: Makes the random IDs reproducible.
@@ -77,12 +90,14 @@ class Trace:
 
     def __init__(
         self,
-        trace_id: str | None = None,
+        trace_id: str | UUID | None = None,
         *,
         max_spans: int = 1000,
         clock: Callable[[], float] = time.time,
         seed: int | None = None,
     ) -> None:
+        if isinstance(trace_id, UUID):
+            trace_id = trace_id.hex
         if trace_id is not None and split_traceparent(_name("trace_id", trace_id)):
             raise ValueError("trace_id is a traceparent header; use Trace.from_headers")
         self._max_spans, self._clock = integer("max_spans", max_spans), clock_function(clock)
@@ -174,13 +189,15 @@ class Trace:
     def add_span(
         self,
         operation: str,
-        start_time: float,
-        end_time: float,
+        start_time: float | datetime,
+        end_time: float | datetime,
         *,
         parent: Span | None = None,
         **attributes: object,
     ) -> Span:
-        """Record a span that you timed yourself, in seconds. The other arguments are those of `span`."""
+        """Record a span that you timed yourself, in seconds or as datetimes. See `span` for the rest."""
+        start_time = start_time.timestamp() if isinstance(start_time, datetime) else start_time
+        end_time = end_time.timestamp() if isinstance(end_time, datetime) else end_time
         if number("start_time", start_time) > number("end_time", end_time):
             raise ValueError(f"end_time {end_time} is before start_time {start_time}")
         span = self._begin(operation, self._parent_id(parent), start_time, attributes)
@@ -193,12 +210,13 @@ class Trace:
         headers = {"traceparent": join_traceparent(self._wire_id, parent_id, self._flags)}
         return headers | {"tracestate": self._tracestate} if self._tracestate else headers
 
-    def fetch(self, timeout_s: float = 1.0) -> bool:
+    def fetch(self, timeout_s: float | timedelta = 1.0) -> bool:
         """Add the spans that clusters have recorded for this trace's calls of comity's client.
 
         It blocks for about 0.1 s per client, and gives up on each after about `timeout_s`. It returns False
         if a cluster did not answer or denied access. The printed tree then gives the reason.
         """
+        timeout_s = in_seconds(timeout_s)
         duration_ns("timeout_s", timeout_s)
         with self._fetch_lock:
             with self._lock:
@@ -352,6 +370,10 @@ def _header_values(headers: Any, *names: str) -> list[list[str]]:
         name, value = (each.decode("latin-1") if isinstance(each, bytes) else each for each in pair)
         if isinstance(name, str) and isinstance(value, str) and name.lower() in values:
             values[name.lower()].append(value.strip(OPTIONAL_WHITESPACE))
+        elif name == "HTTP_TRACEPARENT" or (name == "headers" and isinstance(value, list | Mapping)):
+            warn_caller(f"{name} is ignored: pass the request's headers, not its WSGI environ or ASGI scope")
+        elif str(name).lower() in values and value is not None:
+            warn_caller(f"{name} is ignored: its value must be a string, not {type(value).__name__}")
     return list(values.values())
 
 

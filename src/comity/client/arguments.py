@@ -7,17 +7,20 @@ have worked in earlier releases.
 from __future__ import annotations
 
 import inspect
-import warnings
+import math
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import fields
 from difflib import get_close_matches
 from numbers import Real
 from typing import Any
+from uuid import UUID
 
 from comity.client.options import Options
 from comity.client.topology import DEFAULT_PORT, parse_address
 from comity.client.urls import with_port_from_host
+from comity.parsing.python_arguments import warn_caller
 from comity.parsing.scalars import InvalidValueError, parse_boolean
 
 _RIGHT_FORMS = {
@@ -42,7 +45,7 @@ _POOL_KEYWORDS = ("host", "port", "db", "username", "password", "decode_response
 
 def checked_keywords(given: dict[str, Any], options: Options) -> dict[str, Any]:
     """Return the keywords for redis-py, with the port split from the host. Raise `ValueError`, or warn."""
-    given = with_port_from_host(given)
+    given = with_port_from_host({name: _plain(name, value) for name, value in given.items()})
     if (pool := given.get("connection_pool")) is not None:
         own = getattr(pool, "connection_kwargs", {})
         differing = [name for name in _POOL_KEYWORDS if given.get(name) not in (None, own.get(name))]
@@ -53,6 +56,7 @@ def checked_keywords(given: dict[str, Any], options: Options) -> dict[str, Any]:
     _check_numbers(given)
     _check_options(options)
     _warn_of_false_text(given)
+    _warn_of_unusable_values(given | vars(options))
     if given.get("unix_socket_path") is not None:
         unused = [name for name in ("host", "port", "ssl") if given.get(name)]
         _warn_ignored(unused, "the client connects to a Unix socket")
@@ -83,9 +87,27 @@ def advice_for_unknown_keywords(given: Mapping[str, Any], base: type) -> Iterato
         raise TypeError(f"unexpected keyword argument {name!r}; {_RIGHT_FORMS.get(name, advice)}") from None
 
 
+def _plain(name: str, value: Any) -> Any:
+    """Return a path or a UUID as text. redis-py would fail on it at the first command."""
+    if name == "unix_socket_path" and isinstance(value, os.PathLike):
+        return os.fspath(value)
+    return str(value) if isinstance(value, UUID) else value
+
+
+def _warn_of_unusable_values(given: Mapping[str, Any]) -> None:
+    for name, value in given.items():
+        if isinstance(value, float) and math.isnan(value):
+            warn_caller(f"{name} is NaN; pass a number")
+    for name in ("near_cache", "near_cache_bytes"):
+        if (size := given[name]) and (size is True or not isinstance(size, Real) or size < 0):
+            warn_caller(f"{name} is a size, so pass a number above 0, not {size!r}")
+    if not isinstance(given["zone"], str | None):
+        _warn_ignored(["zone"], "a node's zone is a string")
+
+
 def _warn_ignored(names: list[str], reason: str) -> None:
     if names:
-        warnings.warn(f"the client ignores {', '.join(names)}, because {reason}", stacklevel=1)
+        warn_caller(f"the client ignores {', '.join(names)}, because {reason}")
 
 
 def _warn_of_false_text(given: Mapping[str, Any]) -> None:
@@ -93,7 +115,7 @@ def _warn_of_false_text(given: Mapping[str, Any]) -> None:
     for name in ("ssl", "decode_responses"):
         with suppress(InvalidValueError):
             if (text := given.get(name)) and isinstance(text, str) and not parse_boolean(text):
-                warnings.warn(f"the string {text!r} counts as true; pass {name}=False", stacklevel=1)
+                warn_caller(f"the string {text!r} counts as true; pass {name}=False")
 
 
 def _whole_number(value: Any) -> int | None:

@@ -22,6 +22,14 @@ def join_address(host: str, port: int | str) -> str:
     return f"{bracketed(host)}:{port}"
 
 
+def address_of_pair(value: object) -> str | None:
+    """Return HOST:PORT for a tuple `(host, port)`, and None for anything else."""
+    match value:
+        case tuple((str(host), port)) if type(port) is int and 0 <= port < 65536:
+            return join_address(host, port)
+    return None
+
+
 def host_in(address: str) -> str:
     """Return the host of HOST:PORT, without brackets."""
     return address.rpartition(":")[0].strip("[]")

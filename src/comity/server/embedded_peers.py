@@ -18,6 +18,7 @@ import hiredis
 import msgspec
 
 from comity.formats.calls import CommandError, IndeterminateError, encode_command
+from comity.parsing.addresses import address_of_pair
 from comity.replica import (
     REASON_INVALID,
     AddMember,
@@ -38,14 +39,15 @@ CHANNEL = "comity:peers"
 RETRY_S = 0.2
 _SIGNATURE_BYTES = 32
 
-Peers = Iterable[str] | Mapping[int, str]
+Peers = Iterable[str | tuple[str, int]] | Mapping[int, str | tuple[str, int]]
 
 
 def peer_settings(peers: Peers, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings `peer` and `members` that `peers` stands for. Raises `SettingsError`."""
     if isinstance(peers, str | bytes | set | frozenset) or not isinstance(peers, Iterable):
         raise SettingsError(f"peers must be a list of addresses, or a dict by node ID, not {peers!r}")
-    addresses = dict(peers) if isinstance(peers, Mapping) else dict(enumerate(peers, 1))
+    given = dict(peers) if isinstance(peers, Mapping) else dict(enumerate(peers, 1))
+    addresses = {number: address_of_pair(address) or address for number, address in given.items()}
     for number, address in addresses.items():
         if type(number) is not int or not isinstance(address, str) or set(address) & set(",/="):
             raise SettingsError(f"peers: node {number!r} at {address!r} is not a node ID and a host:port")

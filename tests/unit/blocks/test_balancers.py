@@ -12,6 +12,7 @@ from comity.placement.balancers import BALANCERS
 
 @pytest.mark.parametrize("calls_overlap", [False, True])
 @pytest.mark.parametrize("algorithm", BALANCERS)
+@pytest.mark.filterwarnings("ignore:.* ignores the key")
 def test_calls_follow_the_weights(algorithm, calls_overlap):
     balancer = LoadBalancer(["a", "b", "c", "d"], algorithm=algorithm, weights=[5, 2, 1, 0], seed=1)
     with ExitStack() as calls:

@@ -1,0 +1,50 @@
+"""Turns the Python values that `comity.open` is given into a node's settings."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+from comity.parsing.addresses import address_of_pair
+from comity.parsing.python_arguments import warn_caller
+
+_ADDRESSES = ("peer", "redis", "admin")
+_PORTS = ("cluster_port", "replica_port", "sentinel_port")
+
+
+def open_arguments(
+    path: object, settings: Mapping[str, Any], *, has_peers: bool
+) -> tuple[str, dict[str, Any]]:
+    """Return the directory and the settings, and warn of those that do not mean what they seem to.
+
+    The directory is always `str(path)`, because a release may have stored data there.
+    """
+    directory, plain = str(path), {name: _plain(name, value) for name, value in settings.items()}
+    if plain.get("data", directory) != directory:
+        warn_caller("comity.open ignores its path, because data= is set too")
+    elif str(plain.get("engine")).lower() != "memory" and (advice := _advice_on_path(path)):
+        warn_caller(f"comity.open takes str(path) as the name of a directory; {advice}")
+    if not has_peers and (unused := [name for name in (*_ADDRESSES, *_PORTS) if plain.get(name)]):
+        warn_caller(f"comity.open ignores {', '.join(unused)}, because it opens no port without peers=")
+    return directory, plain
+
+
+def _plain(name: str, value: object) -> object:
+    if isinstance(value, os.PathLike):
+        return os.fsdecode(value)
+    if isinstance(value, timedelta) and name.endswith("_s"):
+        return value.total_seconds()
+    return (address_of_pair(value) or value) if name in _ADDRESSES else value
+
+
+def _advice_on_path(path: object) -> str:
+    text = str(path)
+    if path is None or text == ":memory:":
+        return "for a store in memory, pass engine='memory'"
+    if "://" in text or address_of_pair(path):
+        return "for a server, use comity.connect(url)"
+    if not isinstance(path, str | os.PathLike) or os.fspath(path) != text:
+        return f"that is {text!r}, so pass a string or a Path"
+    return "for the home directory, use os.path.expanduser" if text.startswith("~/") else ""
