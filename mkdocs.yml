@@ -45,6 +45,7 @@ nav:
       - Frameworks: developing/frameworks.md
       - Python client: developing/python-client.md
       - Embedded mode: developing/embedded.md
+      - Testing an application: developing/testing.md
       - Scripts: developing/scripts.md
       - Blocking commands: developing/blocking-commands.md
       - JSON and search: developing/json-and-search.md

@@ -6,10 +6,12 @@ and a test can change the users so that those commands are refused.
 
 from __future__ import annotations
 
+import asyncio
 from concurrent.futures import Future
 from typing import Self
 
 from comity.chaos.ports import free_ports
+from comity.server.driver import AsyncioDriver
 from comity.server.embedded import Embedded
 
 
@@ -38,7 +40,15 @@ class Store(Embedded):
 
     def _listen(self, listening: Future[int]) -> None:
         assert self.node.driver is not None
+        self._ending = asyncio.create_task(self._end_on_close(self.node.driver))
         try:
             listening.set_result(self.node.driver.clients.listen(self.node.settings.redis))
         except Exception as error:  # noqa: BLE001  # Passed to the caller's thread.
             listening.set_exception(error)
+
+    async def _end_on_close(self, driver: AsyncioDriver) -> None:
+        """Cut short the graceful stop, which would give connected workers seconds to finish their jobs."""
+        assert self._close_requested is not None
+        await self._close_requested.wait()
+        driver.clients.disconnect_all()
+        driver.ended.set()
