@@ -7,11 +7,12 @@ from contextlib import suppress
 import pytest
 from tests.support.replicated_objects import Registers, check, outcome_of, random_call
 
-from comity.blocks import IndeterminateError, ReplicatedObject, SimulatedCluster
+from comity.blocks import CopyStoppedError, IndeterminateError, ReplicatedObject, SimulatedCluster
 from comity.blocks.replicated import checkpoints, entries, format_1
 from comity.blocks.replicated import copy as protocol
 from comity.blocks.replicated.position import Position
 from comity.blocks.replicated.simulated import SimulatedDriver
+from comity.blocks.replicated.waiters import Waiters
 from comity.units import SECOND_NS
 
 NODES = (1, 2, 3)
@@ -45,9 +46,42 @@ def delayed_appends(monkeypatch):
     monkeypatch.setattr(SimulatedDriver, "_send", send_or_delay)
 
 
+class Waits:
+    """Waits on random copies until given values are written. Some never are, and some waits are cancelled."""
+
+    def __init__(self, seed):
+        self.rng, self.waits = random.Random(seed), []
+
+    def start(self, copies, value, events):
+        copy, seen = copies[self.rng.choice(NODES)], []
+        acknowledged = {result for _, kind, result in events if kind == "ok"} - {None}
+
+        def condition(state):
+            seen.append(list(state.writes))
+            return value in state.writes
+
+        self.waits.append((copy, value, acknowledged, seen, copy.when(condition)))
+        if self.rng.random() < 0.1:
+            self.rng.choice(self.waits)[-1].cancel()
+
+    def check(self, copies, writes):
+        for copy, value, acknowledged, seen, future in self.waits:
+            assert all(each == writes[: len(each)] for each in seen), "a waiter saw a state that never was"
+            assert all(acknowledged <= set(each) for each in seen), "a waiter saw a stale state"
+            assert seen == sorted(seen, key=len), "a waiter went back in time"
+            if future.cancelled():
+                continue
+            if copy in copies.values():
+                assert future.done() == (value in writes), "a wake-up is lost, or has no cause"
+                assert not future.done() or future.result() is True
+            else:
+                assert isinstance(future.exception(0), CopyStoppedError | None)
+
+
 def simulate(seed):
     rng, cluster = random.Random(seed), SimulatedCluster(seed=seed)
     events, numbers, idle = [], itertools.count(), set(itertools.product(NODES, (1, 2)))
+    waits = Waits(seed)
 
     def new_copy(node):
         return ReplicatedObject(
@@ -59,7 +93,9 @@ def simulate(seed):
 
     def start_calls():
         for client in sorted(idle):
-            method, arguments = random_call(rng, next(numbers))
+            method, arguments = random_call(rng, number := next(numbers))
+            if number % 3 == 0:
+                waits.start(copies, number + waits.rng.randrange(-6, 12), events)
             idle.remove(client)
             events.append((client, "invoke", (method.__name__, arguments)))
             future = copies[client[0]].submit(method, *arguments)
@@ -96,6 +132,8 @@ def simulate(seed):
     cluster.run(3)
     writes = ReplicatedObject(Registers, cluster.client(1)).proxy.writes
     check(events, writes)
+    cluster.run(0.2)  # The new copy may have decided a batch whose caller has crashed.
+    waits.check(copies, writes)
     assert all(copy.proxy.writes == writes for copy in copies.values())
     return events
 
@@ -133,6 +171,11 @@ def read_without_catching_up(monkeypatch):
     monkeypatch.setattr(protocol.Copy, "submit", planted)
 
 
+def miss_changes(monkeypatch):
+    serve = Waiters.serve
+    monkeypatch.setattr(Waiters, "serve", lambda waiters, state, index: serve(waiters, state, index // 16))
+
+
 def take_unknown_for_failed(monkeypatch):
     monkeypatch.setattr(protocol, "_NOT_EXECUTED", protocol._NOT_EXECUTED | {"INDETERMINATE"})
 
@@ -142,6 +185,7 @@ def take_unknown_for_failed(monkeypatch):
     [
         (read_without_catching_up, "not linearizable"),
         (forget_callers, "executed twice"),
+        (miss_changes, "wake-up is lost"),
         pytest.param(take_unknown_for_failed, "executed twice|failed call", marks=pytest.mark.soak),
     ],
 )

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
+from comity.blocks._object_history import ObjectHistory
 from comity.checkers import Event, EventType, History, HistoryBuilder, UnsuitableHistory, freeze
 from comity.checkers.datatypes import commands as modelled
-from comity.formats.calls import Command, CommandError, IndeterminateError, argument_bytes
+from comity.formats.calls import CommandError, IndeterminateError
 from comity.store import command_table
 from comity.store.compat.arguments import NOT_AN_INTEGER, OVERFLOW
 
@@ -40,6 +41,8 @@ class CommandHistory:
         self._spoiled: dict[bytes, str] = {}
         """For each key without a history, the reason."""
         self._all_spoiled = ""
+        self._objects: dict[bytes, ObjectHistory] = {}
+        self._command_keys: set[bytes] = set()
 
     def invoke(self, words: list[bytes], after: str) -> Event | None:
         """Record that a command is sent, and return its invocation if it is modelled.
@@ -60,6 +63,7 @@ class CommandHistory:
         if not keys:
             return None
         self._commands += 1
+        self._command_keys.update(keys)
         self._count(sum(map(len, words)))
         if after or (invocation := self._invocation(words)) is None:
             self._spoiled |= dict.fromkeys((key for key in keys if key not in self._spoiled), reason)
@@ -67,11 +71,9 @@ class CommandHistory:
         self._events.append(invocation)
         return invocation
 
-    def leave_out(self, command: Command, sender: str) -> None:
-        """Spoil the keys of a command that is sent past the history, and that uses no other keys."""
-        words = list(map(argument_bytes, command))
-        for key in command_table.keys_of(command_table.TABLE[words[0].upper()], words):
-            self._spoiled.setdefault(key, f"{sender} uses it")
+    def of_object(self, name: str) -> ObjectHistory:
+        """Return the recorder for a replicated object's calls. Its own commands are sent past the history."""
+        return self._objects.setdefault(name.encode(), ObjectHistory(name, self._events.append, self._now_ns))
 
     def complete(self, invocation: Event, reply: Any) -> None:
         """Record a reply. A command that never gets one has an unknown outcome."""
@@ -89,19 +91,29 @@ class CommandHistory:
         )
 
     def history(self, keys: Collection[bytes]) -> History:
-        """Return the history of `keys`, or of all keys if there are none. Raises `UnsuitableHistory`."""
+        """Return the history of `keys`. Raises `UnsuitableHistory`.
+
+        The default is the keys of all commands, or else all objects. No data type would fit both.
+        """
         if self._all_spoiled:
             raise UnsuitableHistory(f"no key has a complete history: {self._all_spoiled}")
-        for key in keys or self._spoiled:
-            if key in self._spoiled:
+        builder, wanted = HistoryBuilder(), set(keys or self._command_keys or self._objects)
+        for key in (*(keys or self._spoiled), *self._objects):
+            if key in wanted and (reason := self._why_incomplete(key)):
                 raise UnsuitableHistory(
-                    f"the history of {_shown([key])} is incomplete: {self._spoiled[key]}. Pass other keys"
+                    f"the history of {_shown([key])} is incomplete: {reason}. Pass other keys"
                 )
-        builder, wanted = HistoryBuilder(), set(keys)
         for event in self._events:
-            if not wanted or event.key.encode() in wanted:
+            if event.key.encode() in wanted:
                 builder.add(event)
         return builder.build()
+
+    def _why_incomplete(self, key: bytes) -> str:
+        if key not in self._objects:
+            return self._spoiled.get(key, "")
+        if key in self._command_keys:
+            return "both a command and a replicated object use it"
+        return self._objects[key].spoiled
 
     def _invocation(self, words: list[bytes]) -> Event | None:
         try:

@@ -71,12 +71,16 @@ _PIPELINE_ERROR_PREFIX = " of pipeline caused error: "
 class NotDoneError(redis.ConnectionError):
     """The command was not executed, because no node could serve it in time. It is safe to retry."""
 
+    __repr__ = Exception.__repr__  # That of redis-py leaves out the message.
+
 
 class UnknownOutcomeError(redis.ConnectionError, redis.TimeoutError):
     """The write may have been executed, or may still be. A pipeline may have been executed in part.
 
     Retry only if the write is idempotent, or after checking whether it took effect.
     """
+
+    __repr__ = Exception.__repr__
 
 
 def is_rejection_by_node(error: BaseException) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -21,7 +21,7 @@ from comity.client.discovery import TopologyRefresher
 from comity.client.errors import reply_code
 from comity.client.failover import MIN_TIMEOUT_S
 from comity.client.topology import Member
-from comity.observe.trace_context import ACTIVE_SPAN, CallSpan, join_traceparent
+from comity.observe.trace_context import ACTIVE_SPAN, CallSpan, SpanSource, join_traceparent
 from comity.version import __version__
 
 TRACE_COMMAND = "COMITY.TRACE"
@@ -29,6 +29,29 @@ OPENTELEMETRY = "opentelemetry.trace"
 """The module that is used if the application has imported it."""
 POLL_INTERVAL_S = 0.05
 """The time that a node gets to collect its peers' spans, and in which the slower replicas finish theirs."""
+
+
+class _NoCluster:
+    """The `SpanSource` of a call whose context is sent to no node."""
+
+    def fetch(self, trace_id: str, within_s: float) -> list[dict[str, Any]]:
+        return []
+
+
+_NO_CLUSTER = _NoCluster()
+
+
+def begin_span(name: Callable[[], str], source: SpanSource = _NO_CLUSTER) -> CallSpan | None:
+    """Open a span in the caller's trace, if one is active."""
+    try:
+        if (caller := ACTIVE_SPAN.get()) is not None:
+            return caller.begin_call(name(), source)
+        if (api := sys.modules.get(OPENTELEMETRY)) is not None:
+            parent = api.get_current_span().get_span_context()
+            return _OpenTelemetrySpan(api, parent, name()) if parent.is_valid else None
+    except Exception:  # noqa: BLE001, S110 - the call continues without a span
+        pass
+    return None
 
 
 class CallTracer:
@@ -41,15 +64,7 @@ class CallTracer:
 
     def begin(self, call: Call) -> CallSpan | None:
         """Open a span for a call, if a trace is active."""
-        try:
-            if call.requests and (caller := ACTIVE_SPAN.get()) is not None:
-                return caller.begin_call(_name_of(call), self)
-            if call.requests and (api := sys.modules.get(OPENTELEMETRY)) is not None:
-                parent = api.get_current_span().get_span_context()
-                return _OpenTelemetrySpan(api, parent, _name_of(call)) if parent.is_valid else None
-        except Exception:  # noqa: BLE001, S110 - the call continues without a span
-            pass
-        return None
+        return begin_span(lambda: _name_of(call), self) if call.requests else None
 
     def end(self, span: CallSpan, call: Call, member: Member, error: BaseException | None = None) -> None:
         """End a call's span. Only the code or class of an error is recorded, as its text may hold data."""

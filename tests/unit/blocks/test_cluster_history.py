@@ -133,6 +133,45 @@ def test_key_of_a_replicated_object_has_no_history():
         cluster.history()
 
 
+class Cell:
+    value = None
+
+    def write(self, value):
+        self.value = value
+
+    def read(self):
+        return self.value
+
+
+class ForgetfulCell(Cell):
+    def write(self, value):
+        self.value = self.value or value
+
+
+@pytest.mark.slow
+def test_calls_of_a_replicated_object_are_checked_apart_from_commands():
+    cluster = SimulatedCluster(1)
+    good, bad = (ReplicatedObject(cls, cluster.client(1), timeout_s=1) for cls in (Cell, ForgetfulCell))
+    for cell in (good.proxy, bad.proxy):
+        cell.write(1)
+        cell.write(2)
+        cell.read()
+    assert not check_history(cluster.history(), "register").valid
+    cluster.execute(1, "SET", "key", "text")
+    cycle = []
+    cycle.append(cycle)
+    bad.proxy.write(cycle)
+    with pytest.raises(UnsuitableHistory, match="it ends after"):
+        cluster.history(bad.name)
+    assert [each.f for each in cluster.history().operations] == ["SET"]
+    cluster.crash(1)
+    for value in (3, 4):  # The first is sent before the copy knows of the crash.
+        good.submit(Cell.write, value).exception()
+    history = cluster.history(good.name)
+    assert [each.outcome for each in history.operations] == [Outcome.OK] * 3 + [Outcome.INFO, Outcome.FAIL]
+    assert check_history(history, "register").valid
+
+
 def test_outcomes_are_recorded_when_the_reply_arrives():
     cluster = SimulatedCluster(1)
     cluster.submit(1, "SET", "key", "text")

@@ -6,9 +6,10 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from typing import Any
+from typing import Any, ClassVar
 
 from comity.client.errors import NotDoneError, UnknownOutcomeError
+from comity.observe.trace_context import CallSpan
 
 
 class CopyStoppedError(Exception):
@@ -26,7 +27,8 @@ class MissingCodeError(CopyStoppedError):
 class Call:
     """A write (`encoded`), a read (`read`), or neither, which waits for a snapshot. Thread-safe."""
 
-    __slots__ = ("_claim", "deadline_s", "encoded", "future", "name", "owner", "read")
+    __slots__ = ("_claim", "deadline_s", "encoded", "future", "name", "owner", "read", "span")
+    timeout_error: ClassVar[type[Exception]] = NotDoneError
 
     def __init__(
         self,
@@ -44,6 +46,7 @@ class Call:
         self.read = read
         self.owner = owner
         """Keeps the copy alive while the call waits. A copy that nothing refers to is closed."""
+        self.span: CallSpan | None = None
         self._claim = threading.Lock()
         """Held while the call may be in the log, and for ever once it was reported as not executed."""
 
@@ -57,13 +60,22 @@ class Call:
 
     def succeed(self, result: object) -> None:
         """Give the caller a result, unless it already has an outcome."""
+        self.end_span("")
         with suppress(InvalidStateError):
             self.future.set_result(result)
 
     def fail(self, error: BaseException) -> None:
         """Give the caller an exception, unless it already has an outcome."""
+        self.end_span(type(error).__name__)  # Its message may hold data.
         with suppress(InvalidStateError):
             self.future.set_exception(error)
+
+    def end_span(self, error: str) -> None:
+        """End the span, if one is open. This precedes the outcome, so that the caller sees it complete."""
+        span, self.span = self.span, None
+        if span is not None:
+            with suppress(Exception):
+                span.end({}, error)
 
     def abandon(self, reason: str, definite: type[Exception] = NotDoneError) -> None:
         """Fail the call: with `definite` if it can still be withdrawn, and otherwise as unknown."""

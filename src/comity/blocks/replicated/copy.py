@@ -3,7 +3,8 @@
 Writes: the waiting calls form a batch, which is appended until the copy sees it in the log. One batch is in
 flight at a time, so concurrent callers share appends, and one sequence number for each copy finds duplicates.
 
-Reads: the copy applies the log up to its current end, and then runs the method.
+Reads: the copy applies the log up to its current end, and then runs the method. A wait begins as a read,
+and runs again whenever the state has changed.
 
 After a snapshot, the log before the previous one is removed, which leaves slower copies one interval in which
 to catch up without a reload.
@@ -23,7 +24,9 @@ from comity.blocks.replicated.format_1 import FirstReplica
 from comity.blocks.replicated.local import InFlight, Local
 from comity.blocks.replicated.log import AnyReplica, Log
 from comity.blocks.replicated.methods import answer_for, run
-from comity.blocks.replicated.stream import DELETED, Pause, Steps, is_transient
+from comity.blocks.replicated.status import CopyStatus
+from comity.blocks.replicated.stream import DELETED, Pause, Rest, Steps, is_transient
+from comity.blocks.replicated.waiters import Wait, Waiters
 from comity.client.errors import DEFINITE_FAILURES
 from comity.formats.calls import CommandError
 from comity.units import MIB
@@ -31,6 +34,10 @@ from comity.units import MIB
 MAX_BATCH_BYTES = MIB
 MIN_POLL_S = 0.02
 MAX_POLL_S = 0.5
+WAITING_POLL_S = 0.05
+"""Takes the place of `MAX_POLL_S` while a caller waits for a change."""
+STALE_S = 2.0
+"""A copy that has not reached the end of the log for this long reports that it is unavailable."""
 RETRY_S = 0.05
 CLOSE_S = 60.0
 """The longest that a closing copy works on its snapshot."""
@@ -50,13 +57,17 @@ class Copy:
     """
 
     def __init__(self, local: Local, initial: Snapshot | State | None) -> None:
+        self.key = local.key
         self.inbox: deque[Call] = deque()
+        self.waiters = Waiters()
         self.stopped: CopyStoppedError | None = None
         self.trouble = ""
         """Why calls have to wait, if that is known."""
         self.clock = local.host.now_s
         self.answered_s = self.clock()
         """When the last round succeeded."""
+        self._current_s: float | None = None
+        """When the copy last had the whole log."""
         self._local = local
         self._log = Log(local, self._requeue)
         self._initial = initial
@@ -129,20 +140,46 @@ class Copy:
         for call in self._waiting_calls():
             self._reject(call)
 
+    def reject_waiters(self) -> None:
+        """Fail the waits of a copy that has stopped, though its last command may hang. For any thread."""
+        for call in [*self.inbox.copy(), *self.waiters]:
+            if isinstance(call, Wait):
+                self._reject(call)
+
     def _reject(self, call: Call) -> None:
         kind = DivergedError if isinstance(self.stopped, DivergedError) else CopyStoppedError
         call.abandon(f"this copy of {self._local.key!r} has stopped: {self.stopped}", kind)
 
     def time_out(self, call: Call) -> None:
         """Fail a call whose deadline has passed."""
-        call.abandon(f"timed out: {self.trouble}" if self.trouble else "timed out")
+        call.abandon(f"timed out: {self.trouble}" if self.trouble else "timed out", call.timeout_error)
+
+    def confirm_current(self, at_s: float) -> None:
+        """Record that the copy had the whole log at this time. For any thread."""
+        self._current_s = max(at_s, self._current_s or at_s)
+
+    def status(self) -> CopyStatus:
+        """Return what the copy knows about itself. For any thread."""
+        current_s, trouble, index = self._current_s, self.trouble, self._log.index
+        age_s = None if current_s is None else self.clock() - current_s
+        if self.stopped is not None:
+            return CopyStatus("stopped", str(self.stopped), index, age_s)
+        if trouble or (age_s is not None and age_s > STALE_S):
+            return CopyStatus(
+                "unavailable", trouble or "the store or a method is slow to answer", index, age_s
+            )
+        return CopyStatus("starting" if age_s is None else "ready", "", index, age_s)
 
     # -- starting and stopping
+
+    @property
+    def _refresh_at_s(self) -> float:
+        return self._described_s + max(MAX_POLL_S, (self._described_s - self._started_s) / 3)
 
     def _refresh_code(self) -> bool:
         """Look at the code again, ever less often, and return whether the module has defined more of it."""
         now_s = self.clock()
-        if now_s - self._described_s < max(MAX_POLL_S, (now_s - self._started_s) / 4):
+        if now_s < self._refresh_at_s:
             return False
         self._described_s = now_s
         return self._local.refresh_code()
@@ -218,7 +255,17 @@ class Copy:
             if was_healthy and not has_news:
                 yield Pause(self._poll_s / 8, is_idle=True)
         elif self.stopped is None:
-            yield Pause(self._poll_s, is_idle=True)
+            pause_s = min(self._poll_s, WAITING_POLL_S) if self.waiters else self._poll_s
+            yield Pause(pause_s, is_idle=True, rest=self._rest())
+
+    def _rest(self) -> Rest | None:
+        """Return how long an idle copy may sleep, or None if it has a timer to attend to."""
+        replica = self._log.replica
+        if self._poll_s < MAX_POLL_S or self.trouble or replica is None or not replica.is_settled:
+            return None
+        if self._local.is_used and replica.position.changed_index > replica.position.checked_index:
+            return None
+        return self._log.stream.rest(self._refresh_at_s - self.clock(), self._log.index)
 
     def _round(self) -> Steps[None]:
         log = self._log
@@ -230,6 +277,7 @@ class Copy:
         replica = yield from self._append_batch()
         if replica is None:
             replica = yield from log.catch_up((yield from log.stream.last_index(log.index)))
+        self.confirm_current(self.clock())
         self._serve(replica)
         replica = yield from self._append_owed_entries(replica)
         self._is_healthy, self.trouble = True, replica.trouble or obstacle
@@ -240,6 +288,8 @@ class Copy:
             call = self.inbox.popleft()
             if call.encoded:
                 self._writes.append(call)
+            elif isinstance(call, Wait):
+                self.waiters.add(call)
             elif call.read is not None:
                 self._reads.append(call)
             else:
@@ -272,7 +322,8 @@ class Copy:
 
     def _waiting_calls(self) -> list[Call]:
         in_flight = self._local.flight.calls if self._local.flight else []
-        return [*in_flight, *self._writes, *self._reads, *self._snapshot_waiters, *self.inbox.copy()]
+        collected = [*self._writes, *self._reads, *self.waiters, *self._snapshot_waiters]
+        return [*in_flight, *collected, *self.inbox.copy()]
 
     def _on_error(self, error: CommandError) -> None:
         if error.prefix in ("CLOSED", "FAILED", "WRONGTYPE"):
@@ -283,9 +334,11 @@ class Copy:
             replica.restart_voting()
         if not is_transient(error):
             # New reads get their own round, since the store may refuse only writes.
-            new_reads = {call for call in self.inbox.copy() if call.read is not None}
+            spared = {call for call in self.inbox.copy() if call.read is not None}
+            if error.prefix in DEFINITE_FAILURES:  # Such as a full disk, which a wait can outlast.
+                spared.update(self.waiters)
             for call in self._waiting_calls():
-                if call not in new_reads:
+                if call not in spared:
                     call.abandon(str(error))
             if replica is not None and replica.is_tentative:
                 self._log.replica = None
@@ -298,6 +351,7 @@ class Copy:
             assert call.read is not None
             answer_for(call, run(partial(call.read, replica.state)))()
         self._reads = []
+        self.waiters.serve(replica.state, replica.applied_index)
         position, schedule = replica.position, replica.schedule
         for call, known in self._snapshot_waiters.items():
             if call.name == UPGRADE and isinstance(replica, FirstReplica):

@@ -79,6 +79,16 @@ class FirstReplica:
         return self._local.is_used and not (has_failures or self.is_suspect)
 
     @property
+    def applied_index(self) -> int:
+        """The last batch that the state includes."""
+        return self.position.changed_index
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no checkpoint is open."""
+        return self._checkpoint is None
+
+    @property
     def is_suspect(self) -> bool:
         """Whether a call since the last snapshot may have failed only here. Storing would make that final."""
         return self._suspect_index > self.position.snapshot_index

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
+import inspect
+import math
 import operator
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, cast
@@ -21,9 +22,12 @@ from comity.blocks.replicated.membership import SILENCE_S
 from comity.blocks.replicated.methods import Methods
 from comity.blocks.replicated.position import Position
 from comity.blocks.replicated.snapshots import encode_state
+from comity.blocks.replicated.status import CopyStatus
 from comity.blocks.replicated.threaded import ClientLink, EmbeddedLink, ThreadDriver
+from comity.blocks.replicated.waiters import NOT_YET, Changes, Wait
 from comity.client import Client
 from comity.client.errors import NotDoneError, UnknownOutcomeError
+from comity.client.tracing import begin_span
 
 if TYPE_CHECKING:
     from comity.blocks.cluster import SimulatedClient
@@ -108,21 +112,51 @@ class ReplicatedObject(Generic[T]):
 
     async def acall(self, method: Callable[Concatenate[T, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a method from asyncio, as in `await copy.acall(Counter.add, 1)`."""
-        if not isinstance(self._driver, ThreadDriver):
-            raise TypeError("a simulated cluster does not run under asyncio; use `submit`")
-        call = self._start_method(self._name_of(method), args, kwargs)
-        loop, done = asyncio.get_running_loop(), asyncio.Event()
-        timer = loop.call_later(self._timeout_s, self._driver.copy.time_out, call)
-        # Not `wrap_future`, which never completes if the method raises `StopIteration`.
-        call.future.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
-        try:
-            await done.wait()
-            result: R = call.future.result()
-            return result
-        finally:
-            timer.cancel()
-            if not call.future.done():
-                call.abandon("the caller was cancelled")
+        return cast("R", await self._result_of(self._start_method(self._name_of(method), args, kwargs)))
+
+    def wait_until(self, condition: Callable[[T], R | None], timeout_s: float | None = None) -> R:
+        """Wait until `condition(object)` returns a true value, and return a copy of that value.
+
+        The condition must be quick and change nothing. It runs on the copy's thread: first on a state with
+        all completed calls, and then after changes, of which it may see several at once. Waiting writes
+        nothing, and outlasts a loss of quorum. Raises the condition's own exception, `TimeoutError`,
+        `CopyStoppedError`, or `NotDoneError` if the store denies access.
+        """
+        return cast("R", self._driver.wait(self._start_condition(condition, timeout_s)))
+
+    async def await_until(self, condition: Callable[[T], R | None], timeout_s: float | None = None) -> R:
+        """The asyncio version of `wait_until`."""
+        return cast("R", await self._result_of(self._start_condition(condition, timeout_s)))
+
+    def when(self, condition: Callable[[T], R | None]) -> Future[R]:
+        """Start a `wait_until`, and return its future. Cancel that to stop waiting."""
+        wait = self._start_condition(condition, None)
+
+        def on_done(future: Future[R]) -> None:
+            if future.cancelled():
+                wait.end_span("CancelledError")
+                future.set_running_or_notify_cancel()  # Wakes `concurrent.futures.wait`.
+
+        wait.future.add_done_callback(on_done)
+        return wait.future
+
+    def watch(self, select: Callable[[T], R], timeout_s: float | None = None) -> Iterator[R]:
+        """Yield a copy of `select(object)`, and another whenever it no longer equals the last one.
+
+        It may skip values, but always reaches the latest. `timeout_s` limits the wait for each. The rules and
+        the errors are those of `wait_until`.
+        """
+        return (self._driver.wait(wait) for wait in self._waits_for_changes(select, timeout_s))
+
+    def awatch(self, select: Callable[[T], R], timeout_s: float | None = None) -> AsyncIterator[R]:
+        """The asyncio version of `watch`, for `async for`."""
+        return (await self._result_of(wait) for wait in self._waits_for_changes(select, timeout_s))
+
+    def status(self) -> CopyStatus:
+        """Return whether this copy can serve calls, and if not, why. It does not wait for the store."""
+        if isinstance(self._driver, ThreadDriver):
+            self._driver.home.check()
+        return self._driver.copy.status()
 
     def snapshot(self) -> None:
         """Wait until the copies have compared their states, and a snapshot includes all completed calls.
@@ -187,21 +221,74 @@ class ReplicatedObject(Generic[T]):
         return self._driver.wait(self._start_method(name, args, kwargs))
 
     def _read_attribute(self, name: str) -> Any:
-        return self._driver.wait(self._start(name, read=operator.attrgetter(name)))
+        return self._driver.wait(self._recorded(self._start(name, read=operator.attrgetter(name)), (), {}))
 
     def _start_method(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         if self._methods.check(name, len(args), tuple(kwargs)):
-            return self._start(name, read=operator.methodcaller(name, *args, **kwargs))
-        return self._start(name, self._methods.encode(name, args, kwargs))
+            call = self._start(name, read=operator.methodcaller(name, *args, **kwargs))
+        else:
+            call = self._start(name, self._methods.encode(name, args, kwargs))
+        return self._recorded(call, args, kwargs)
+
+    def _recorded(self, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+        if not isinstance(self._driver, ThreadDriver):
+            self._driver.history.record(call.name, (*args, kwargs) if kwargs else args, call.future)
+        return call
 
     def _start(self, name: str, encoded: bytes = b"", read: Callable[[Any], Any] | None = None) -> Call:
         copy, future = self._driver.copy, self._driver.new_future()
         future.set_running_or_notify_cancel()
         timeout_s = self._timeout_s if encoded or read else self._timeout_s + SILENCE_S
         call = Call(name, future, copy.clock() + timeout_s, encoded, read, owner=self)
-        copy.submit(call)
-        self._driver.wake()
+        self._hand_over(call)
         return call
+
+    def _hand_over(self, call: Call) -> None:
+        call.span = begin_span(lambda: f"comity {self._methods.cls.__name__}.{call.name}")
+        self._driver.copy.submit(call)
+        self._driver.wake()
+
+    async def _result_of(self, call: Call) -> Any:
+        try:
+            await self._driver.finish(call)
+            return call.future.result()
+        finally:
+            if not call.future.done():
+                call.abandon("the caller was cancelled")
+
+    def _start_condition(self, condition: Callable[[T], object], timeout_s: float | None) -> Wait:
+        self._check_wait("condition", condition, timeout_s)
+        return self._start_wait("wait_until", lambda state: condition(state) or NOT_YET, timeout_s)
+
+    def _waits_for_changes(self, select: Callable[[T], object], timeout_s: float | None) -> Iterator[Wait]:
+        self._check_wait("select", select, timeout_s)
+
+        def waits() -> Iterator[Wait]:
+            changes, version = Changes(select), 0
+            while True:
+                wait = self._start_wait("watch", changes.read, timeout_s, version)
+                yield wait
+                version = wait.version  # A value without `__eq__` differs even if nothing has changed.
+
+        return waits()
+
+    def _start_wait(
+        self, name: str, read: Callable[[Any], Any], timeout_s: float | None, version: int = 0
+    ) -> Wait:
+        deadline_s = math.inf if timeout_s is None else self._driver.now_s() + timeout_s
+        wait = Wait(name, self._driver.new_future(), deadline_s, read=read, owner=self)
+        wait.version = version
+        self._hand_over(wait)
+        return wait
+
+    def _check_wait(self, label: str, function: object, timeout_s: float | None) -> None:
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise TypeError(f"{label} must be a plain function that takes the object, not {function!r}")
+        name = getattr(function, "__name__", "")
+        if getattr(self._methods.cls, name, None) is function and not self._methods.check(name, 0, ()):
+            raise TypeError(f"{label} must not change the object, but {name} is not marked with @read_only")
+        if timeout_s is not None:
+            duration_ns("timeout_s", timeout_s)
 
 
 def _initial_state(methods: Methods) -> bytes:

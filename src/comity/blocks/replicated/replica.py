@@ -141,6 +141,17 @@ class Replica:
         return self._local.is_used or (self._replay.is_author and not self.trouble)
 
     @property
+    def applied_index(self) -> int:
+        """The last batch that the state includes, unless there is `trouble`."""
+        return self.ledger.decided_index
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no batch, checkpoint or question to a member is open."""
+        ledger = self.ledger
+        return not (self._steps or self._checks or any(map(ledger.awaits, ledger.members)))
+
+    @property
     def is_tentative(self) -> bool:
         """Whether the state includes a batch without a verdict."""
         first = next(iter(self._steps.values()), None)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
 
 REPLY_TIMEOUT_S = 10.0
 MAX_WAIT_S = 1e6
+TASK_TURN_S = 0.005
+"""The virtual time that an asyncio task lets pass before the other tasks run."""
 
 
 class _VirtualFuture(Future[Any]):
@@ -49,6 +53,7 @@ class SimulatedDriver(RespConnection):
         self._simulation = client.cluster
         self.caller, self.process = b"%d" % self.cluster.new_connection(None), ""
         self.copy = new_copy(self)
+        self.history = client.cluster._history.of_object(self.copy.key)  # noqa: SLF001
         self._context = Context()
         """As on a thread, methods do not see the caller's context variables, such as that of `decimal`."""
         self._steps = self.copy.run()
@@ -83,10 +88,19 @@ class SimulatedDriver(RespConnection):
         if self._step is None:
             call.abandon("a method or callback of a replicated object cannot wait for it", RuntimeError)
         try:
-            call.future.exception(max(call.deadline_s - self.copy.clock(), 0.001))
+            call.future.exception(min(max(call.deadline_s - self.copy.clock(), 0.001), MAX_WAIT_S))
         except TimeoutError:
             self.copy.time_out(call)
         return call.future.result()
+
+    async def finish(self, call: Call) -> None:
+        """Let time pass and other tasks run until a call has an outcome, at the latest at its deadline."""
+        while not call.future.done():
+            await asyncio.sleep(0)
+            with suppress(TimeoutError):
+                call.future.exception(TASK_TURN_S)
+            if self.now_s() >= call.deadline_s:
+                self.copy.time_out(call)
 
     def stop(self) -> None:
         """Close the copy, and let time pass for its snapshot. If its node is down, it has crashed too."""
@@ -152,7 +166,6 @@ class SimulatedDriver(RespConnection):
                 return
             self.open("127.0.0.1:1")
             self._reader = hiredis.Reader(replyError=error_of)
-        self._simulation._history.leave_out(command, "a replicated object")  # noqa: SLF001
         self.write(encode_command(command))
         self.cluster.world.after(round(REPLY_TIMEOUT_S * SECOND_NS), self._give_up, self._step_count)
 

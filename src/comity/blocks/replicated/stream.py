@@ -23,11 +23,21 @@ DELETED = "its stream was deleted, evicted or restored to an earlier time"
 _CREATE = "if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('XADD', KEYS[1], '*', ARGV[1], ARGV[2]) end"
 
 
+class Rest(NamedTuple):
+    """A copy has nothing to do for `seconds`, as long as `command` returns `reply`."""
+
+    seconds: float
+    command: Command
+    reply: object
+
+
 class Pause(NamedTuple):
     """Yielded instead of a command, to let time pass. A new call ends an idle pause."""
 
     seconds: float
     is_idle: bool = False
+    rest: Rest | None = None
+    """A driver that polls on behalf of the copy may extend the pause to this."""
 
 
 Steps = Generator[Command | Pause, Any, T]
@@ -44,6 +54,7 @@ class Stream:
     def __init__(self, key: str) -> None:
         self.key = key
         self._epoch = 0
+        self._ask_last_id = ("COMITY.AT", "linearizable", "COMITY.LASTID", key)
 
     def open(self, initial: Entry | None) -> Steps[None]:
         """Check that the store is safe for the stream, and create it with `initial` unless it exists."""
@@ -88,6 +99,10 @@ class Stream:
         """Remove the entries before the index `first`."""
         yield ("XTRIM", self.key, "MINID", f"{self._epoch}-{first}")
 
+    def rest(self, seconds: float, last: int) -> Rest:
+        """Return a rest that ends early once `last` is no longer the last index."""
+        return Rest(seconds, self._ask_last_id, [b"%d-%d" % (self._epoch, last)])
+
     def _last_id(self) -> Steps[tuple[int, int]]:
-        (text,) = yield ("COMITY.AT", "linearizable", "COMITY.LASTID", self.key)
+        (text,) = yield self._ask_last_id
         return entries.parse_id(text)

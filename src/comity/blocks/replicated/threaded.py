@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
@@ -17,9 +18,11 @@ import redis
 from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.copy import CLOSE_S, MIN_POLL_S, Copy
 from comity.blocks.replicated.local import Host
+from comity.blocks.replicated.poller import Poller, poller_of
 from comity.blocks.replicated.stream import Pause
 from comity.client.errors import NotDoneError, reply_code
 from comity.formats.calls import Argument, Command, CommandError, IndeterminateError, argument_bytes, error_of
+from comity.system.forks import HomeProcess
 
 if TYPE_CHECKING:
     from comity.client import Client
@@ -40,10 +43,12 @@ class ThreadDriver:
 
     def __init__(self, new_copy: Callable[[Host], Copy], link: EmbeddedLink | ClientLink) -> None:
         self.caller = os.urandom(12)
-        self._namespace, self._pid = _pid_namespace(), os.getpid()
-        self.process = f"{self._namespace}/{self._pid}"
+        self.home = HomeProcess("this copy")
+        self._namespace = _pid_namespace()
+        self.process = f"{self._namespace}/{os.getpid()}"
         self.copy = new_copy(self)
         self._link = link
+        self._poller = link.poller()
         self._wake = threading.Event()
         self._sent_s: float | None = None
         """When the command in progress began."""
@@ -79,8 +84,7 @@ class ThreadDriver:
 
     def new_future(self) -> Future[Any]:
         """Return the future for a call."""
-        if os.getpid() != self._pid:
-            raise RuntimeError("this copy runs in the parent process; create one after the fork")
+        self.home.check()
         return Future()
 
     def wake(self) -> None:
@@ -93,7 +97,7 @@ class ThreadDriver:
         if threading.current_thread() is self._thread:
             call.abandon("a method or callback of a replicated object cannot wait for it", RuntimeError)
         try:
-            call.future.exception(call.deadline_s - self.copy.clock())
+            call.future.exception(min(call.deadline_s - self.copy.clock(), threading.TIMEOUT_MAX))
         except TimeoutError:
             self.copy.time_out(call)
         except BaseException:
@@ -101,11 +105,28 @@ class ThreadDriver:
             raise
         return call.future.result()
 
+    async def finish(self, call: Call) -> None:
+        """Return once a call has an outcome, at the latest at its deadline."""
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
+
+        def notify(_: object) -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(done.set)
+
+        timer = loop.call_later(call.deadline_s - self.now_s(), self.copy.time_out, call)
+        # Not `wrap_future`, which never completes if the method raises `StopIteration`.
+        call.future.add_done_callback(notify)
+        try:
+            await done.wait()
+        finally:
+            timer.cancel()
+
     def stop(self, reason: str = "it was closed") -> None:
         """Close the copy, and wait for its snapshot as long as the store answers."""
-        if os.getpid() != self._pid:
+        if self.home.is_inherited:
             return
         self.copy.close(reason)
+        self.copy.reject_waiters()
         self._wake.set()
         began_s = self.now_s()
         while self._thread.is_alive() and threading.current_thread() is not self._thread:
@@ -142,8 +163,14 @@ class ThreadDriver:
             finally:
                 self._sent_s = None
         self._wake.clear()
-        if not (step.is_idle and self.copy.inbox):
-            self._wake.wait(step.seconds if self.copy.stopped is None else min(step.seconds, MIN_POLL_S))
+        if step.is_idle and self.copy.inbox:
+            return None
+        if self.copy.stopped is not None:
+            self._wake.wait(min(step.seconds, MIN_POLL_S))
+        elif step.rest is not None:
+            self._poller.sleep(self.copy, step.rest, self._wake)
+        else:
+            self._wake.wait(step.seconds)
         return None
 
 
@@ -161,6 +188,23 @@ class EmbeddedLink:
         except ConnectionResetError as error:
             self._session = self._store.session()
             raise CommandError(f"TRYAGAIN {error}") from error
+
+    def execute_many(self, commands: Sequence[Command]) -> list[Any]:
+        """Pipeline commands. Errors are among the replies."""
+        try:
+            return self._session.submit(commands).result()
+        except ConnectionResetError:
+            self.disconnect()
+            raise
+
+    def disconnect(self) -> None:
+        """Replace the session with one that connects at its first command."""
+        self._session.close()
+        self._session = self._store.session()
+
+    def poller(self) -> Poller:
+        """Return the poller that the copies on this store share."""
+        return poller_of(self._store, EmbeddedLink(self._store))
 
     def open(self, stop: Callable[[str], None]) -> None:
         """Have `stop` called before the store closes, which it also does when the program exits."""
@@ -189,6 +233,20 @@ class ClientLink:
             if (code := reply_code(error)) is None:
                 raise IndeterminateError(f"INDETERMINATE {error}") from error
             raise error_of(f"{code} {str(error).removeprefix(f'{code} ')}") from error
+
+    def execute_many(self, commands: Sequence[Command]) -> list[Any]:
+        """Pipeline commands. Errors are among the replies."""
+        pipeline: Any = self._client.pipeline(transaction=False)
+        for name, *arguments in commands:
+            pipeline.execute_command(argument_bytes(name), *arguments, NEVER_DECODE=True)
+        return list(pipeline.execute(raise_on_error=False))
+
+    def disconnect(self) -> None:
+        """Do nothing, because the connections belong to the client's pool."""
+
+    def poller(self) -> Poller:
+        """Return the poller that the copies on this client share."""
+        return poller_of(self._client, self)
 
     def open(self, stop: Callable[[str], None]) -> None:
         """Have `stop` called when the program exits."""

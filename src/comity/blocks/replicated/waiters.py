@@ -1,0 +1,82 @@
+"""The calls that wait for a replicated object to change. They run on the local copy, and write nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, MappingView
+from concurrent.futures import Future
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+from comity.blocks.replicated.calls import Call
+from comity.blocks.replicated.methods import answer_for, run
+from comity.client.errors import NotDoneError
+
+NOT_YET = object()
+"""What the `read` of a `Wait` returns to go on waiting."""
+
+
+class Wait(Call):
+    """A read that is repeated after each change, until it returns something other than `NOT_YET`."""
+
+    version = 0
+    """The `Waiters` version of the last state that it has seen."""
+    timeout_error = TimeoutError
+
+    def abandon(self, reason: str, definite: type[Exception] = NotDoneError) -> None:
+        """Fail with `definite`, since a wait has no effect that could be unknown."""
+        self.fail(definite(f"the wait has ended: {reason}"))
+
+
+class Waiters:
+    """The unfinished waits of one copy. Any thread may list them or finish one."""
+
+    def __init__(self) -> None:
+        self._waits: dict[Future[Any], Wait] = {}
+        self._state: object = None
+        self._index = 0
+        self._version = 0
+        """Counts the states that were served. An index would not do, as an upgrade changes its meaning."""
+
+    def __bool__(self) -> bool:
+        return bool(self._waits)
+
+    def __iter__(self) -> Iterator[Wait]:
+        return iter(self._waits.copy().values())
+
+    def add(self, wait: Wait) -> None:
+        """Keep a wait until it is finished or cancelled."""
+        self._waits[wait.future] = wait
+        wait.future.add_done_callback(self._waits.pop)
+
+    def serve(self, state: object, index: int) -> None:
+        """Show the confirmed state after the batch at `index` to each wait that has not seen it."""
+        if state is not self._state or index != self._index:
+            self._state, self._index, self._version = state, index, self._version + 1
+        for wait in self:
+            if wait.version != self._version:
+                assert wait.read is not None
+                wait.version = self._version
+                result = run(partial(wait.read, state))
+                if result.value is not NOT_YET:
+                    answer_for(wait, result)()
+
+
+class Changes:
+    """What a watcher has seen so far."""
+
+    def __init__(self, select: Callable[[Any], object]) -> None:
+        self._select = select
+        self._last: object = NOT_YET
+
+    def read(self, state: object) -> object:
+        """Return the selected value if it differs from the last one, and otherwise `NOT_YET`."""
+        value = self._select(state)
+        if isinstance(value, Iterator):
+            raise TypeError("select returned an iterator, which cannot be compared; return a list")
+        if isinstance(value, MappingView):
+            value = list(value)  # type: ignore[call-overload]
+        if self._last is not NOT_YET and value == self._last:
+            return NOT_YET
+        self._last = deepcopy(value)
+        return value
