@@ -6,6 +6,14 @@ writes, the proxy first settles the request's ticket (`store.sessions.tickets`),
 commands that were executed, and sends only the others again. So callers see no more than a delay.
 
 Single commands of many connections share a request; see `relay_pool`.
+
+A replica that is cut off from its group may still reach the proxy. It counts as cut off once it has known no
+leader for 500 ms, is inactive, has just had a request time out, or, in a leaderless mode that needs a quorum,
+reaches no majority. It then declines requests if the proxy has a choice, and reports its state once a second
+while it holds any. The proxy recovers those as after a crash, and avoids the replica for a second. In `chain`
+and `primary-backup` the other replicas cannot continue by themselves, so the controller makes that replica
+inactive. If only the proxy's own messages get lost, it leaves the replica when TCP gives up the connection,
+after 5 s.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ set, this costs other writes nothing, and only a change to the result is a confl
 
 From format 12 on, the run also records the stamp of the group's `KeySet`. While that stays the same, so does
 the result, and the listing is not repeated.
+
+Comparing digests in two reads outside the log would miss a key that moves to another shard and back.
 """
 
 from __future__ import annotations

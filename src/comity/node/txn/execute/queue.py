@@ -2,6 +2,11 @@
 
 A request that shares no key with the requests in flight runs at once. Any other waits for them. The requests
 that have accumulated then run as one batch, each seeing the writes of the earlier ones.
+
+After a conflict, a script retries only with scripts that share its keys, so a contended key does not delay
+the rest. It takes the rest of its pipeline along only in the attempt in which the shard's last retry
+succeeded. Otherwise a write that follows each commit, such as a woken worker's pop, would waste the pipeline
+once for each script.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ read has changed by then, none of the writes is applied and the script runs agai
 others are in flight run as a batch, each seeing the writes of the earlier ones, so that many scripts on one
 key still make progress. So do the scripts of one pipeline. A script that takes long runs again in slices
 (`lua.long_scripts`), and one that keeps conflicting holds back its group's other writes (`lua.statuses`).
+
+A conflict wastes a whole batch, so scripts first wait for the node's own blocking commands that are about to
+pop from their keys. Their commit goes ahead of the plain writes that will share its log entry.
 """
 
 from __future__ import annotations
