@@ -57,6 +57,7 @@ nav:
   - Library:
       - library/README.md
       - Replicated objects: library/replicated-objects.md
+      - Coordination: library/coordination.md
       - Clocks: library/clocks.md
       - Quorums: library/quorums.md
       - Partitioners: library/partitioners.md

@@ -17,6 +17,7 @@ _NAMES_BY_MODULE = {
         "ClusterDecisionLog DatabaseParticipant DecisionLogError FileDecisionLog Participant Recovery "
         "Transaction TransactionAbortedError TwoPhaseCoordinator"
     ),
+    "coordination": "AsyncElection AsyncLock Election Leader Lock NotHeldError",
     "crdts": "EventualStore LWWRegister ORMap ORSet PNCounter",
     "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
     "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from comity.blocks.clocks import *
     from comity.blocks.cluster import *
     from comity.blocks.commit import *
+    from comity.blocks.coordination import *
     from comity.blocks.crdts import *
     from comity.blocks.detectors import *
     from comity.blocks.partitioners import *

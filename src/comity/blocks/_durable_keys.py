@@ -21,7 +21,7 @@ class UnsuitableKeyspaceError(ValueError):
     """A keyspace may lose or evict a key, or does not run scripts."""
 
 
-def check_keyspace(key: str) -> _Steps[str | None]:
+def check_keyspace(key: str, *, has_ttl: bool = False) -> _Steps[str | None]:
     """Raise `UnsuitableKeyspaceError` for the keyspace of `key`, or return its default consistency level.
 
     What the user's ACL hides is not checked, and a hidden level is None.
@@ -42,7 +42,7 @@ def check_keyspace(key: str) -> _Steps[str | None]:
                 f"keyspace {name!r} uses {guarantees['replication']}; use one that runs scripts, such as raft"
             )
     policy = yield from _eviction_policy(name)
-    if policy.startswith("allkeys"):
+    if policy.startswith("allkeys") or (has_ttl and policy.startswith("volatile")):
         raise UnsuitableKeyspaceError(
             f"keyspace {name!r} has the policy {policy}; use one that does not evict"
         )

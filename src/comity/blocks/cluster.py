@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Self
 
 import msgspec
@@ -12,6 +13,7 @@ from comity.blocks._arguments import duration_ns, integer, key_bytes, reject_sin
 from comity.blocks._cluster_client import Connection, wait_until
 from comity.blocks._cluster_history import CommandHistory
 from comity.blocks._cluster_inspection import LogEntry, MessageLog, SimulatedMessage, log_of
+from comity.blocks.coordination.simulated import SimulatedRuntime
 from comity.checkers import History
 from comity.formats.calls import Argument, CommandError, IndeterminateError, encode_command
 from comity.formats.keyspace_names import key_prefix, keyspace_of_group
@@ -358,6 +360,11 @@ class SimulatedClient:
         self.cluster, self.node = cluster, node
         self._connect = connect
         self._connection: Connection | None = None
+
+    @cached_property
+    def runtime(self) -> SimulatedRuntime:
+        """What runs this client's locks, elections and groups. Applications do not need it."""
+        return SimulatedRuntime(self.cluster._cluster, self.cluster._history, self.node)  # noqa: SLF001
 
     def execute(self, *command: Argument) -> Any:
         """Send a Redis command, and wait for its reply.

@@ -7,23 +7,27 @@ token it has seen and rejects lower ones. `read` and `write` do this for a value
 
 from __future__ import annotations
 
-import abc
 import asyncio
-import random
-import secrets
-import threading
-import time
+import logging
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, ClassVar, Self, TypeVar
 
-import redis
-import redis.asyncio
-
-from comity.client.retry import REPEAT_AFTER_S
-from comity.pooling.blocking import run_blocking
-from comity.system.elapsed import elapsed_s
+from comity.client.errors import NotDoneError
+from comity.client.runtimes import (
+    STORE_ERRORS,
+    AsyncStore,
+    Flag,
+    Store,
+    error_code,
+    is_transient,
+    require_form,
+    runtime_for,
+)
+from comity.formats.calls import Argument
+from comity.system.forks import HomeProcess
 
 _CLOCK_ERROR_MS = 7 * 86_400_000
 """The allowed error of the cluster's clock, and so the time by which a token counter outlives its value.
@@ -95,25 +99,38 @@ DRIFT = 0.01
 """The tolerated rate difference between the holder's clock and the cluster's, as a fraction."""
 PAUSE_S = 0.02, 0.25
 """The minimum and maximum pause between two attempts to acquire a lease."""
-_Client = TypeVar("_Client", bound=redis.Redis | redis.asyncio.Redis)
+_CLEANUP_CHECKS = 3
+"""How many times a slot is looked for after an acquisition of unknown outcome, which may arrive late."""
+_FENCED_TIMEOUT_S = 30.0
+_T = TypeVar("_T")
+_LOG = logging.getLogger("comity")
 
 
 class NotHeldError(Exception):
     """`release` was called on a lease that has expired, was already released, or was never acquired."""
 
 
-class _BaseLease(abc.ABC, Generic[_Client]):
-    """The logic of a lease, as coroutines. For `Lease` they block and never suspend."""
+class _BaseLease:
+    """The logic of a lease, as coroutines for any runtime."""
+
+    _IS_ASYNC: ClassVar[bool]
+    _OTHER_FORM: ClassVar[str]
 
     def __init__(
-        self, client: _Client, name: str, *, count: int = 1, lease_s: float = 10.0, holder: str = ""
+        self,
+        client: Store | AsyncStore,
+        name: str,
+        *,
+        count: int = 1,
+        lease_s: float = 10.0,
+        holder: str = "",
     ) -> None:
         if count < 1 or lease_s <= 0 or not name:
             raise ValueError("a lease requires a non-empty name, count >= 1 and lease_s > 0")
-        self._check_client(client)
+        self._runtime = runtime_for(client, is_async=self._IS_ASYNC, instead=self._OTHER_FORM)
         prefix, colon, rest = name.rpartition(":")
         tagged = name if "{" in name else f"{prefix}{colon}{{{rest}}}"
-        self.client = client
+        self.client: Any = client
         self.name = name
         self.lease_s = lease_s
         self.number = 0
@@ -121,12 +138,21 @@ class _BaseLease(abc.ABC, Generic[_Client]):
         self._token_counter_key = f"{tagged}.number"
         self._permit_keys = [f"{tagged}.{place}" for place in range(count)]
         """One key for each possible holder."""
-        self._label = holder.replace(" ", "_")
-        self._owner = ""
-        """The ID that marks this acquisition in a holder's key, or "" if the lease is not acquired."""
+        self._label = holder.replace(" ", "_").rstrip()
+        self._slot_value = ""
+        """The ID, label and token of this acquisition, or "" if the lease is not acquired.
+
+        Renewals compare the token too, because a delayed request can acquire again with the same ID.
+        """
         self._valid_until_s = 0.0
         self._is_acquiring = False
-        self._stop_renewal: Callable[[], object] = lambda: None
+        self._home = HomeProcess("this lease")
+        """The process that acquired it. A forked child leaves a `with` block without releasing it."""
+        self._ended = self._runtime.flag()
+        """Set when the latest acquisition is no longer renewed."""
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}, {'held' if self.held else 'not held'}>"
 
     @property
     def held(self) -> bool:
@@ -134,29 +160,12 @@ class _BaseLease(abc.ABC, Generic[_Client]):
 
         It can expire right after this check, so protect writes with the fencing token `number`.
         """
-        return bool(self.number) and elapsed_s() < self._valid_until_s
-
-    # -- what threads and asyncio do differently
-
-    @abc.abstractmethod
-    def _check_client(self, client: object) -> None:
-        """Raise `TypeError` if the client belongs to the other form of lease."""
-
-    @abc.abstractmethod
-    async def _reply(self, returned: Any) -> Any:
-        """Return the reply to a command, given what the client's method has returned."""
-
-    @abc.abstractmethod
-    async def _sleep(self, seconds: float) -> None: ...
-
-    @abc.abstractmethod
-    def _start_renewal(self, owner: str) -> Callable[[], object]:
-        """Run `_renew` in the background, and return a function that interrupts its sleep."""
+        return bool(self.number) and self._runtime.now_s() < self._valid_until_s
 
     # -- operations
 
-    async def _acquire(self, timeout_s: float | None) -> bool:
-        if self._owner:
+    async def _acquire(self, timeout_s: float | None, stop: Flag | None = None) -> bool:
+        if self._slot_value:
             raise RuntimeError(f"lease {self.name!r} is already acquired by this object; release it first")
         if self._is_acquiring:
             raise RuntimeError(
@@ -164,45 +173,142 @@ class _BaseLease(abc.ABC, Generic[_Client]):
             )
         self._is_acquiring = True
         try:
-            return await self._poll(timeout_s)
+            return await self._poll(
+                math.inf if timeout_s is None else timeout_s, stop or self._runtime.flag()
+            )
         finally:
             self._is_acquiring = False
 
-    async def _poll(self, timeout_s: float | None) -> bool:
-        began_s = elapsed_s()
-        owner = f"{secrets.token_hex(8)} {self._label}".rstrip()
-        while True:
-            sent_s = elapsed_s()
-            number, left_ms = await self._run(
-                ACQUIRE, [self._token_counter_key, *self._permit_keys], owner, self._lease_ms
+    async def _poll(self, timeout_s: float, stop: Flag) -> bool:
+        """Request the lease until it is granted. All requests have one ID, so they take at most one slot."""
+        runtime = self._runtime
+        owner = runtime.new_id() + (self._label and f" {self._label}")
+        began_s = answered_s = runtime.now_s()
+        warned_s = -math.inf
+        has_answered = is_in_doubt = was_slow = was_refused = False
+        try:
+            while not stop.is_set():
+                sent_s, rest_s = runtime.now_s(), runtime.uniform(*PAUSE_S)
+                was_in_doubt, number, left_ms = is_in_doubt, 0, self._lease_ms
+                try:
+                    await self._check_keyspace()
+                    if not (was_refused and await self._is_taken_by_others(owner)):
+                        is_in_doubt = True
+                        number, left_ms = await self._take(owner)
+                except STORE_ERRORS as error:
+                    if not is_transient(error):
+                        is_in_doubt = was_in_doubt
+                        raise
+                    if warned_s < answered_s:
+                        warned_s = runtime.now_s()
+                        _LOG.warning("lease %r waits for the store: %s", self.name, error)
+                    has_answered = has_answered or error_code(error) is not None
+                    is_late = runtime.now_s() + rest_s > began_s + timeout_s
+                    if self._reports_as_unreachable(error, has_answered, is_late):
+                        if runtime.now_s() > answered_s + self.lease_s:
+                            raise
+                        await runtime.sleep(PAUSE_S[0])
+                        continue
+                else:
+                    has_answered, answered_s = True, runtime.now_s()
+                    if number and not was_slow and answered_s - sent_s > self.lease_s / 2:
+                        was_slow = True  # Little or nothing is left of the lease. Another request renews it.
+                        continue
+                    if number:
+                        self._hold(owner, number, sent_s)
+                        return True
+                    is_in_doubt, was_slow, was_refused = was_in_doubt, False, True
+                    rest_s = min(rest_s, max(left_ms / 1000, PAUSE_S[0]))
+                if runtime.now_s() + rest_s > began_s + timeout_s:
+                    break
+                await stop.wait(rest_s)
+        except (*STORE_ERRORS, asyncio.CancelledError, KeyboardInterrupt):
+            if is_in_doubt:
+                self._free_later(owner)
+            raise
+        if is_in_doubt:
+            self._free_later(owner)
+        return False
+
+    async def _is_taken_by_others(self, owner: str) -> bool:
+        """Look at the slots with a plain read, because even a script that writes nothing is a log entry."""
+        try:
+            return all(
+                each and not _text(each).startswith(owner)
+                for each in await self._execute("MGET", *self._permit_keys)
             )
-            if number:
-                break
-            rest_s = random.uniform(*PAUSE_S)
-            rest_s = min(rest_s, max(left_ms / 1000, PAUSE_S[0]))
-            if timeout_s is not None and elapsed_s() + rest_s > began_s + timeout_s:
-                return False
-            await self._sleep(rest_s)
-        self._owner, self.number = owner, number
+        except STORE_ERRORS as error:
+            if is_transient(error):
+                raise
+            return False  # The user may be allowed only the script.
+
+    async def _check_keyspace(self) -> None:
+        """Raise `ValueError` if the keyspace is unsuitable. A plain lease accepts any."""
+
+    def _reports_as_unreachable(self, error: Exception, has_answered: bool, is_late: bool) -> bool:
+        """Return whether `acquire` raises a transient error once it has lasted for a lease period.
+
+        It raises a connection error after its timeout, or if the address may be wrong. A client with failover
+        reports that case as `NotDoneError`; its other errors may come from just one of the nodes.
+        """
+        knows_cluster = getattr(self.client, "has_failover", False) and not isinstance(error, NotDoneError)
+        return error_code(error) is None and (is_late or not (has_answered or knows_cluster))
+
+    def _hold(self, owner: str, number: int, sent_s: float) -> None:
+        self._slot_value, self.number = f"{owner} {number}", number
+        self._home, self._ended = HomeProcess("this lease"), self._runtime.flag()
         self._extend_validity_from(sent_s)
-        self._stop_renewal = self._start_renewal(owner)
-        return True
+        self._runtime.spawn(self._renew(self._slot_value, sent_s, self._ended))
+
+    def _stop_holding(self) -> str:
+        self._ended.set()
+        value, self._slot_value, self.number = self._slot_value, "", 0
+        return value
 
     async def _release(self) -> None:
-        owner, self._owner, self.number = self._owner, "", 0
-        self._stop_renewal()
+        value = self._stop_holding()
         # A retried release finds its slot already free, although the lease had not expired.
-        if not owner or not (
-            await self._run(KEEP, self._permit_keys, owner, 0) or elapsed_s() < self._valid_until_s
-        ):
+        if not value or not (await self._free(value) or self._runtime.now_s() < self._valid_until_s):
             raise NotHeldError(
                 f"lease {self.name!r} is not held: it expired, was released, or was never acquired"
             )
 
+    async def _give_up(self) -> None:
+        """Release the lease if it is still held, in the background if the first attempt fails."""
+        value = self._stop_holding()
+        try:
+            if value:
+                await self._keep(value, 0)
+        except STORE_ERRORS:
+            self._free_later(value)
+
+    async def _free(self, owner: str) -> bool:
+        return await self._retry(lambda: self._keep(owner, 0))
+
+    def _free_later(self, owner: str) -> None:
+        """Free the slot that `owner` may have taken. If that fails, the slot expires."""
+
+        async def free() -> None:
+            with suppress(*STORE_ERRORS):
+                for _ in range(_CLEANUP_CHECKS):
+                    if await self._free(owner):
+                        return
+                    await self._runtime.sleep(PAUSE_S[1])
+
+        with suppress(RuntimeError):  # The interpreter is exiting.
+            self._runtime.spawn(free())
+
+    async def _read_slots(self) -> Any:
+        return await self._execute("MGET", *self._permit_keys)
+
+    async def _slots(self) -> list[tuple[str, int]]:
+        """Return the label and the token of each holder."""
+        found = filter(None, await self._read_slots())
+        slots = [_text(each).split(" ") for each in found]
+        return [(" ".join(words[1:-1]), int(words[-1])) for words in slots]
+
     async def _holders(self) -> list[str]:
-        found = [value for value in await self._reply(self.client.mget(self._permit_keys)) if value]
-        parts = [value.decode() if isinstance(value, bytes) else str(value) for value in found]
-        return [" ".join(word.split(" ")[1:-1]) for word in parts]
+        return [label for label, _ in await self._slots()]
 
     # -- renewal
 
@@ -213,61 +319,83 @@ class _BaseLease(abc.ABC, Generic[_Client]):
     def _extend_validity_from(self, sent_s: float) -> None:
         self._valid_until_s = sent_s + self.lease_s * (1 - DRIFT)
 
-    async def _renew(self, owner: str, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Renew the acquisition `owner` until it is released or lost."""
-        interval_s = pause_s = self.lease_s / RENEWALS
-        while True:
-            await sleep(pause_s)
-            if self._owner != owner:
-                return
-            sent_s = elapsed_s()
+    async def _renew(self, value: str, sent_s: float, ended: Flag) -> None:
+        """Renew an acquisition until it is released or lost."""
+        interval_s = self.lease_s / RENEWALS
+        due_s = sent_s + interval_s
+        while not await ended.wait(due_s - self._runtime.now_s()):
+            sent_s = self._runtime.now_s()
             try:
-                kept = await self._run(KEEP, self._permit_keys, owner, self._lease_ms)
-            except redis.RedisError:
-                # Until the lease expires, another attempt can still save it.
-                pause_s = min(interval_s, PAUSE_S[1]) if self.held else interval_s
-                continue
-            if self._owner != owner:
+                kept = await self._keep(value, self._lease_ms)
+            except STORE_ERRORS as error:
+                if error_code(error) not in ("CLOSED", "FAILED"):  # These are final for an embedded store.
+                    # Until the lease expires, another attempt can still save it.
+                    due_s = self._runtime.now_s() + (
+                        min(interval_s / _ATTEMPTS, PAUSE_S[1]) if self.held else interval_s
+                    )
+                    continue
+                kept = False
+            if ended.is_set():
                 return
-            if not kept:
+            if kept:
+                self._extend_validity_from(sent_s)
+                due_s = sent_s + interval_s
+            else:
                 self._valid_until_s = 0.0
-                return
-            self._extend_validity_from(sent_s)
-            pause_s = sent_s + interval_s - elapsed_s()  # A slow renewal has used up part of its period.
+                ended.set()
 
-    async def _run(self, script: str, keys: list[str], *args: Any) -> Any:
-        """Run an idempotent script, retrying connection errors for up to one lease period."""
-        until_s = elapsed_s() + self.lease_s
-        words = ("EVAL", script, len(keys), *keys, *args)
-        options = {REPEAT_AFTER_S: max(_MIN_ATTEMPT_S, self.lease_s / _ATTEMPTS)}
+    # -- commands
+
+    async def _take(self, owner: str) -> tuple[int, int]:
+        """Return the token, or 0 and the milliseconds until a slot expires."""
+        keys = [self._token_counter_key, *self._permit_keys]
+        number, left_ms = await self._eval(ACQUIRE, keys, owner, self._lease_ms)
+        return number, left_ms
+
+    async def _keep(self, owner: str, duration_ms: int) -> bool:
+        """Extend the slot whose value begins with `owner`, or free it for 0. Return whether there is one."""
+        return bool(await self._eval(KEEP, self._permit_keys, owner, duration_ms))
+
+    async def _execute(self, *command: Argument) -> Any:
+        return await self._runtime.execute(*command, patience_s=max(_MIN_ATTEMPT_S, self.lease_s / _ATTEMPTS))
+
+    async def _eval(self, script: str, keys: list[str], *args: Argument) -> Any:
+        return await self._execute("EVAL", script, len(keys), *keys, *args)
+
+    async def _retry(self, attempt: Callable[[], Awaitable[_T]]) -> _T:
+        """Execute an idempotent command, retrying transient errors for up to one lease period."""
+        until_s = self._runtime.now_s() + self.lease_s
         while True:
             try:
-                return await self._reply(self.client.execute_command(*words, **options))
-            except (redis.ConnectionError, redis.TimeoutError):
-                if elapsed_s() > until_s:
+                return await attempt()
+            except STORE_ERRORS as error:
+                if not is_transient(error) or self._runtime.now_s() > until_s:
                     raise
-                await self._sleep(PAUSE_S[0])
+            await self._runtime.sleep(self._runtime.uniform(*PAUSE_S))
 
 
-class Lease(_BaseLease[redis.Redis]):
+class Lease(_BaseLease):
     """A lease that a background thread renews until it is released. Usable as a context manager.
 
-    `client` is a synchronous client, and `name` is the prefix of the lease's keys. `count` is the maximum
-    number of holders: 1 gives a lock or a leader election, and more gives a semaphore. The lease expires
-    `lease_s` seconds after its last renewal. `holder` is a label for `holders` to report.
+    `client` is a synchronous client, an embedded store or a simulated client. `name` is the prefix of the
+    lease's keys. `count` is the maximum number of holders: 1 gives a lock, and more gives a semaphore. The
+    lease expires `lease_s` seconds after its last renewal. `holder` is a label for `holders` to report.
     """
+
+    _IS_ASYNC = False
+    _OTHER_FORM = "AsyncLease"
 
     def acquire(self, timeout_s: float | None = None) -> bool:
         """Wait for the lease. Return True, or False after `timeout_s` seconds (None: wait forever)."""
-        return run_blocking(self._acquire(timeout_s))
+        return self._runtime.run(self._acquire(timeout_s))
 
     def release(self) -> None:
         """Release the lease. Raises `NotHeldError` if it had expired or was not acquired."""
-        run_blocking(self._release())
+        self._runtime.run(self._release())
 
     def holders(self) -> list[str]:
         """Return the `holder` labels of the current holders."""
-        return run_blocking(self._holders())
+        return self._runtime.run(self._holders())
 
     def __enter__(self) -> Self:
         self.acquire()
@@ -276,45 +404,31 @@ class Lease(_BaseLease[redis.Redis]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with _preserving(error):
-            self.release()
-
-    def _check_client(self, client: object) -> None:
-        _require_synchronous(client, "AsyncLease")
-
-    async def _reply(self, returned: Any) -> Any:
-        return returned
-
-    async def _sleep(self, seconds: float) -> None:
-        time.sleep(seconds)
-
-    def _start_renewal(self, owner: str) -> Callable[[], object]:
-        released = threading.Event()
-
-        async def sleep(seconds: float) -> None:
-            released.wait(seconds)
-
-        threading.Thread(target=lambda: run_blocking(self._renew(owner, sleep)), daemon=True).start()
-        return released.set
+        if not self._home.is_inherited:
+            with _preserving(error):
+                self.release()
 
 
-class AsyncLease(_BaseLease[redis.asyncio.Redis]):
-    """A `Lease` for an asyncio client, renewed by a task. Usable as an asynchronous context manager.
+class AsyncLease(_BaseLease):
+    """A `Lease` for asyncio, renewed by a task. Usable as an asynchronous context manager.
 
-    If `acquire` or `release` is cancelled during a request, the lease may stay taken until it expires.
+    If `release` is cancelled during a request, the lease may stay taken until it expires.
     """
+
+    _IS_ASYNC = True
+    _OTHER_FORM = "Lease"
 
     async def acquire(self, timeout_s: float | None = None) -> bool:
         """Wait for the lease. Return True, or False after `timeout_s` seconds (None: wait forever)."""
-        return await self._acquire(timeout_s)
+        return await self._runtime.arun(self._acquire(timeout_s))
 
     async def release(self) -> None:
         """Release the lease. Raises `NotHeldError` if it had expired or was not acquired."""
-        await self._release()
+        await self._runtime.arun(self._release())
 
     async def holders(self) -> list[str]:
         """Return the `holder` labels of the current holders."""
-        return await self._holders()
+        return await self._runtime.arun(self._holders())
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -323,46 +437,53 @@ class AsyncLease(_BaseLease[redis.asyncio.Redis]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with _preserving(error):
-            await self.release()
-
-    def _check_client(self, client: object) -> None:
-        _require_asyncio(client, "Lease")
-
-    async def _reply(self, returned: Any) -> Any:
-        return await returned
-
-    async def _sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
-    def _start_renewal(self, owner: str) -> Callable[[], object]:
-        return asyncio.create_task(self._renew(owner, asyncio.sleep)).cancel
+        if not self._home.is_inherited:
+            with _preserving(error):
+                await self.release()
 
 
-def read(client: redis.Redis, key: str, number: int) -> Any:
+def read(client: Store, key: str, number: int) -> Any:
     """Return the value that `write` stored, or None. Later writes with a token below `number` fail."""
-    return client.eval(READ, 1, key, number)
+    return _eval(client, READ, 1, key, number)
 
 
-def write(client: redis.Redis, key: str, value: str | bytes, number: int) -> bool:
+def write(client: Store, key: str, value: str | bytes, number: int) -> bool:
     """Store a value under the fencing token `number`, in the field `value` of the hash `key`.
 
     Return False, and write nothing, if `number` is 0 or a higher token has been used on the key.
     """
-    _require_synchronous(client, "async_write")
-    return number > 0 and bool(client.eval(WRITE, 1, key, number, value))
+    require_form(client, is_async=False, instead="async_write")
+    return number > 0 and bool(_eval(client, WRITE, 1, key, number, value))
 
 
-async def async_read(client: redis.asyncio.Redis, key: str, number: int) -> Any:
+async def async_read(client: AsyncStore, key: str, number: int) -> Any:
     """`read` for an asyncio client."""
-    _require_asyncio(client, "read")
-    return await client.eval(READ, 1, key, number)
+    require_form(client, is_async=True, instead="read")
+    return await _async_eval(client, READ, 1, key, number)
 
 
-async def async_write(client: redis.asyncio.Redis, key: str, value: str | bytes, number: int) -> bool:
+async def async_write(client: AsyncStore, key: str, value: str | bytes, number: int) -> bool:
     """`write` for an asyncio client."""
-    _require_asyncio(client, "write")
-    return number > 0 and bool(await client.eval(WRITE, 1, key, number, value))
+    require_form(client, is_async=True, instead="write")
+    return number > 0 and bool(await _async_eval(client, WRITE, 1, key, number, value))
+
+
+def _eval(client: Any, *words: Argument) -> Any:
+    if hasattr(client, "eval"):  # The runtime would let it repeat a write.
+        return client.eval(*words)
+    runtime = runtime_for(client, is_async=False, instead="")
+    return runtime.run(runtime.execute("EVAL", *words, patience_s=_FENCED_TIMEOUT_S))
+
+
+async def _async_eval(client: Any, *words: Argument) -> Any:
+    if hasattr(client, "eval"):
+        return await client.eval(*words)
+    runtime = runtime_for(client, is_async=True, instead="")
+    return await runtime.arun(runtime.execute("EVAL", *words, patience_s=_FENCED_TIMEOUT_S))
+
+
+def _text(reply: object) -> str:
+    return reply.decode(errors="replace") if isinstance(reply, bytes) else str(reply)
 
 
 def _preserving(error: BaseException | None) -> AbstractContextManager[None]:
@@ -370,14 +491,4 @@ def _preserving(error: BaseException | None) -> AbstractContextManager[None]:
 
     The lease expires by itself.
     """
-    return nullcontext() if error is None else suppress(NotHeldError, redis.RedisError)
-
-
-def _require_synchronous(client: object, instead: str) -> None:
-    if isinstance(client, redis.asyncio.Redis):
-        raise TypeError(f"the client is an asyncio client; use `{instead}`")
-
-
-def _require_asyncio(client: object, instead: str) -> None:
-    if isinstance(client, redis.Redis):
-        raise TypeError(f"the client is synchronous; use `{instead}`")
+    return nullcontext() if error is None else suppress(NotHeldError, *STORE_ERRORS)

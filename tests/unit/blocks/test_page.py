@@ -6,7 +6,7 @@ import pytest
 from tools.run_examples import examples, run_example
 
 LIBRARY = Path(__file__).parents[3] / "docs/library"
-SLOW_PAGES = {"replicated-objects", "simulated-cluster", "two-phase-commit"}
+SLOW_PAGES = {"coordination", "replicated-objects", "simulated-cluster", "two-phase-commit"}
 EXAMPLES = [
     pytest.param(
         page, example, id=f"{page.stem}-{number}", marks=[pytest.mark.slow] * (page.stem in SLOW_PAGES)

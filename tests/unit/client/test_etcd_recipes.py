@@ -10,7 +10,7 @@ from tests.support.memory_cluster import Cluster
 from tests.support.memory_redis import connect
 from tests.support.settled_cluster import settled_cluster
 
-from comity.client import leases
+from comity.client import leases, runtimes
 from comity.client.leases import Lease, NotHeldError, write
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ def recipes():
 @pytest.fixture
 def cluster(monkeypatch):
     cluster = settled_cluster(Cluster(1))
-    monkeypatch.setattr(leases, "elapsed_s", lambda: cluster.now_ns / 1e9)
+    monkeypatch.setattr(runtimes, "elapsed_s", lambda: cluster.now_ns / 1e9)
     monkeypatch.setattr(leases, "RENEWALS", 0.01)  # The cluster has no lock, so no other thread may use it.
     return cluster
 

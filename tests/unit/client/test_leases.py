@@ -9,7 +9,7 @@ import redis
 from tests.support.lease_cluster import HOUR_MS, LeaseCluster
 from tests.support.waiting import async_until
 
-from comity.client import leases
+from comity.client import leases, runtimes
 from comity.client.leases import AsyncLease, Lease, NotHeldError
 
 
@@ -82,7 +82,7 @@ def test_semaphore_admits_count_holders_with_growing_tokens(form):
 
 def test_renewal_continues_after_an_error_and_notices_a_lost_lease(form, monkeypatch):
     lease_class, client = form
-    monkeypatch.setattr(leases, "elapsed_s", lambda: 1.0)  # Only a renewal can notice the loss.
+    monkeypatch.setattr(runtimes, "elapsed_s", lambda: 1.0)  # Only a renewal can notice the loss.
 
     async def run():
         lease = lease_class(client, "job", lease_s=0.15)
@@ -118,7 +118,7 @@ def test_release_ends_the_renewal_at_once(form):
 def test_failed_release_does_not_swallow_a_cancellation(client):
     async def hold():
         async with AsyncLease(client, "job", lease_s=600):
-            client.errors.append(redis.ResponseError("CLUSTERDOWN"))
+            client.errors.append(redis.ResponseError("MISCONF"))
             await asyncio.Event().wait()
 
     async def run():

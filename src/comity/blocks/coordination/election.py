@@ -1,0 +1,292 @@
+"""Leader election: the leader is the holder of a lock.
+
+While a candidate leads, its campaign only watches the clock. Renewals and `on_elected` run beside it, so
+neither can delay the news of a loss.
+"""
+
+# ruff: noqa: SLF001 - an election drives the coroutines of its lock
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections.abc import Callable
+from typing import ClassVar, Generic, NamedTuple, Self, TypeVar
+
+from comity.blocks._arguments import number, text_bytes
+from comity.blocks.coordination.checks import LOG, check_callback, notify
+from comity.blocks.coordination.locks import AsyncLock, Lock, _BaseLock
+from comity.client.errors import DEFINITE_FAILURES
+from comity.client.leases import RENEWALS
+from comity.client.runtimes import (
+    STORE_ERRORS,
+    AsyncStore,
+    Flag,
+    Store,
+    error_code,
+    is_transient,
+    runtime_for,
+)
+from comity.system.forks import after_fork
+
+_NOTICE = 0.1
+"""A leader that cannot renew steps down this fraction of the lease period before its lease ends."""
+_CLOCK_CHECK_S = 0.25
+"""How often a leader reads its clock. Timers stop while the machine is suspended, but that clock does not."""
+_Store = TypeVar("_Store")
+
+
+class Leader(NamedTuple):
+    """The name of the candidate that leads, and its fencing token."""
+
+    candidate: str
+    token: int
+
+
+class _BaseElection(Generic[_Store]):
+    _IS_ASYNC: ClassVar[bool]
+
+    def __init__(
+        self,
+        store: _Store,
+        name: str,
+        candidate: str = "",
+        *,
+        lease_s: float = 10.0,
+        on_elected: Callable[[int], object] | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> None:
+        other_form = "Election" if self._IS_ASYNC else "AsyncElection"
+        self._runtime = runtime_for(store, is_async=self._IS_ASYNC, instead=other_form)
+        text_bytes("candidate", candidate)
+        check_callback("on_elected", on_elected)
+        check_callback("on_lost", on_lost)
+        self._lock = self._new_lock(store, name, lease_s)
+        self._candidate, self._on_elected, self._on_lost = candidate, on_elected, on_lost
+        self._reset()
+        after_fork(self, _BaseElection._reset)
+
+    def _new_lock(self, store: _Store, name: str, lease_s: float) -> _BaseLock:
+        lock_class: Callable[..., _BaseLock] = AsyncLock if self._IS_ASYNC else Lock
+        return lock_class(store, name, lease_s=lease_s)
+
+    def _reset(self) -> None:
+        self._lock._label = self._candidate or self._runtime.process_name()
+        self._token = 0
+        self._is_started = False
+        self._error: Exception | None = None
+        """What has ended the campaign."""
+        self._threads_in_callbacks: list[int] = []
+        self._closing, self._closed = self._runtime.flag(), self._runtime.flag()
+        self._changed = self._runtime.flag()
+        """Only the campaign replaces it."""
+
+    @property
+    def candidate(self) -> str:
+        """The name of this candidate."""
+        return self._lock._label
+
+    @property
+    def token(self) -> int:
+        """The fencing token while this candidate leads, and otherwise 0."""
+        token = self._token
+        return token if self._remaining_s() > 0 and not self._closing.is_set() else 0
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this candidate leads. That can end at any moment, so protect writes with `token`."""
+        return bool(self.token)
+
+    def __repr__(self) -> str:
+        state = "leads" if self.is_leader else "does not lead"
+        return f"<{type(self).__name__} {self._lock.name!r}: {self.candidate!r} {state}>"
+
+    # -- operations
+
+    async def _start(self) -> None:
+        try:
+            await self._lock._check_keyspace()
+        except STORE_ERRORS as error:
+            if not is_transient(error):  # Otherwise the campaign checks it.
+                raise
+        if self._is_started or self._closing.is_set():
+            raise RuntimeError("this election has already been started or closed; create another")
+        self._is_started = True
+        self._runtime.spawn(self._campaign(self._runtime.on_close(lambda: self._runtime.run(self._close()))))
+
+    async def _close(self) -> None:
+        self._closing.set()
+        self._changed.set()
+        if self._token:
+            self._lock._ended.set()
+        if self._is_started and threading.get_ident() not in self._threads_in_callbacks:
+            await self._closed.wait(self._lock.lease_s)
+
+    async def _leader(self) -> Leader | None:
+        return next((Leader(*each) for each in await self._lock._slots()), None)
+
+    async def _wait_until_lost(self, timeout_s: float | None) -> bool:
+        token = self.token
+        return not token or await self._wait_for_change(token, timeout_s) != token
+
+    async def _wait_for_change(self, old_token: int, timeout_s: float | None) -> int:
+        limit_s = math.inf if timeout_s is None else number("timeout_s", timeout_s)
+        deadline_s = self._runtime.now_s() + limit_s
+        if not self._is_started:
+            raise RuntimeError("this election has not been started in this process; use `with` or `start`")
+        while True:
+            changed, is_over, token = self._changed, self._closing.is_set(), self.token
+            left_s = deadline_s - self._runtime.now_s()
+            if self._error is not None:
+                raise self._error
+            if token != old_token or is_over or left_s <= 0:
+                return token
+            await changed.wait(min(left_s, self._lock.lease_s))
+
+    # -- the campaign
+
+    async def _campaign(self, unregister: Callable[[], None]) -> None:
+        try:
+            while not self._closing.is_set():
+                if await self._win():
+                    await self._lead()
+        except asyncio.CancelledError:
+            self._finish(unregister)
+            raise
+        except Exception as error:  # noqa: BLE001 - the waiting methods raise it
+            if not self._closing.is_set():
+                self._error = error
+                LOG.error("%r has left the election %r: %s", self.candidate, self._lock.name, error)
+        self._finish(unregister)
+
+    def _finish(self, unregister: Callable[[], None]) -> None:
+        self._closing.set()
+        self._lock._ended.set()
+        was_leader = bool(self._token)
+        self._publish(0)
+        if was_leader:
+            self._call(self._on_lost)
+        unregister()
+        self._closed.set()
+
+    async def _win(self) -> bool:
+        try:
+            return await self._lock._acquire(None, self._closing)
+        except STORE_ERRORS as error:
+            if error_code(error) not in DEFINITE_FAILURES:  # Those pass, as when a disk is full.
+                raise
+            LOG.warning("the election %r waits for the store: %s", self._lock.name, error)
+        await self._closing.wait(self._lock.lease_s / RENEWALS)
+        return False
+
+    async def _lead(self) -> None:
+        lock = self._lock
+        if self._closing.is_set() or self._remaining_s() <= 0:
+            await lock._give_up()
+            return
+        announced = self._runtime.flag()
+        self._token = lock.token
+        self._runtime.spawn(self._announce(lock.token, announced))
+        self._publish(lock.token)
+        while self.is_leader and not lock._ended.is_set():
+            await lock._ended.wait(min(self._remaining_s(), _CLOCK_CHECK_S))
+        lock._ended.set()
+        await announced.wait(max(self._remaining_s(), lock.lease_s * _NOTICE / 2))
+        self._publish(0)
+        self._call(self._on_lost)
+        await lock._give_up()
+        await announced.wait(None)
+
+    async def _announce(self, token: int, announced: Flag) -> None:
+        self._call(self._on_elected, token)
+        announced.set()
+
+    def _remaining_s(self) -> float:
+        return self._lock._valid_until_s - self._lock.lease_s * _NOTICE - self._runtime.now_s()
+
+    def _publish(self, token: int) -> None:
+        self._token = token
+        changed, self._changed = self._changed, self._runtime.flag()
+        changed.set()
+
+    def _call(self, callback: Callable[..., object] | None, *arguments: object) -> None:
+        threads = self._threads_in_callbacks
+        threads.append(threading.get_ident())
+        notify(callback, *arguments)
+        threads.remove(threading.get_ident())
+
+
+class Election(_BaseElection[Store]):
+    """One candidate in the election `name`. A `with` block starts and closes it.
+
+    `candidate` is the name that `leader` reports, by default the host name and process ID. A leader that
+    crashes is replaced after `lease_s` seconds. `on_elected(token)` and `on_lost()` are called in turn, in
+    the background, and their errors are logged. `on_lost` is called before the lease expires, even if a
+    renewal or `on_elected` has not returned.
+    """
+
+    _IS_ASYNC = False
+
+    def start(self) -> None:
+        """Campaign in the background until `close`. Raises `ValueError` for an unsafe keyspace."""
+        self._runtime.run(self._start())
+
+    def close(self) -> None:
+        """Leave the election, and hand over the lead. Waits for at most `lease_s`. Safe to call twice."""
+        self._runtime.run(self._close())
+
+    def leader(self) -> Leader | None:
+        """Ask the store who leads. This needs a quorum, but no `start`."""
+        return self._runtime.run(self._leader())
+
+    def wait_until_elected(self, timeout_s: float | None = None) -> int:
+        """Return the fencing token once this candidate leads, or 0 after `timeout_s` or `close`.
+
+        Raises the error that has ended the campaign, such as a missing permission.
+        """
+        return self._runtime.run(self._wait_for_change(0, timeout_s))
+
+    def wait_until_lost(self, timeout_s: float | None = None) -> bool:
+        """Return True once this candidate does not lead, or False after `timeout_s`."""
+        return self._runtime.run(self._wait_until_lost(timeout_s))
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncElection(_BaseElection[AsyncStore]):
+    """An `Election` for asyncio. Its callbacks are plain functions, which run on the event loop."""
+
+    _IS_ASYNC = True
+
+    async def start(self) -> None:
+        """See `Election.start`."""
+        await self._runtime.arun(self._start())
+
+    async def close(self) -> None:
+        """See `Election.close`."""
+        await self._runtime.arun(self._close())
+
+    async def leader(self) -> Leader | None:
+        """See `Election.leader`."""
+        return await self._runtime.arun(self._leader())
+
+    async def wait_until_elected(self, timeout_s: float | None = None) -> int:
+        """See `Election.wait_until_elected`."""
+        return await self._runtime.arun(self._wait_for_change(0, timeout_s))
+
+    async def wait_until_lost(self, timeout_s: float | None = None) -> bool:
+        """See `Election.wait_until_lost`."""
+        return await self._runtime.arun(self._wait_until_lost(timeout_s))
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -1,0 +1,209 @@
+"""Runs coroutines in the virtual time of a `SimulatedCluster`. They work whenever that time passes."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Callable, Coroutine, Generator
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import hiredis
+
+from comity.blocks._cluster_history import CommandHistory
+from comity.client.runtimes import PATIENCE_S, Flag, Runtime
+from comity.formats.calls import (
+    Argument,
+    CommandError,
+    IndeterminateError,
+    argument_bytes,
+    encode_command,
+    error_of,
+)
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.workloads.connection import RespConnection
+from comity.units import MILLISECOND_NS, SECOND_NS
+
+T = TypeVar("T")
+
+
+class _VirtualFlag:
+    def __init__(self) -> None:
+        self._is_set = False
+        self.waiters: list[Callable[[], None]] = []
+
+    def set(self) -> None:
+        self._is_set = True
+        for wake in self.waiters:
+            wake()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    async def wait(self, timeout_s: float | None) -> bool:
+        if not self._is_set:
+            await _Wait(self, math.inf if timeout_s is None else max(timeout_s, 0))
+        return self._is_set
+
+
+@dataclass
+class _Wait:
+    """What a suspended task waits for."""
+
+    flag: _VirtualFlag
+    timeout_s: float
+
+    def __await__(self) -> Generator[_Wait, None, None]:
+        yield self
+
+
+class _Task:
+    """A coroutine that the simulator's events resume. In the background, its error ends the simulation."""
+
+    def __init__(self, runtime: SimulatedRuntime, work: Coroutine[Any, Any, Any], is_awaited: bool) -> None:
+        self._runtime, self._work, self._is_awaited = runtime, work, is_awaited
+        self._wait: _Wait | None = None
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self.is_done = False
+        self._wake()
+
+    def __del__(self) -> None:
+        self._work.close()  # A simulation may end before the task has started.
+
+    def result(self) -> Any:
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def step(self, thrown: BaseException | None = None) -> None:
+        if self.is_done:
+            return
+        if self._wait is not None:
+            self._wait.flag.waiters.remove(self._wake)
+            self._wait = None
+        try:
+            self._wait = wait = self._work.send(None) if thrown is None else self._work.throw(thrown)
+        except StopIteration as end:
+            self.is_done, self._result = True, end.value
+        except BaseException as error:
+            self.is_done, self._error = True, error
+            if not self._is_awaited:
+                raise
+        else:
+            wait.flag.waiters.append(self._wake)
+            if wait.timeout_s < math.inf:
+                self._runtime.world.after(math.ceil(wait.timeout_s * SECOND_NS), self._resume, wait)
+
+    def _wake(self) -> None:
+        self._runtime.world.after(0, self._resume, self._wait)
+
+    def _resume(self, wait: _Wait | None) -> None:
+        runtime = self._runtime
+        if wait is not self._wait or runtime.has_crashed:
+            return
+        if runtime.world.now_ns < runtime.paused_until_ns:
+            runtime.world.at(runtime.paused_until_ns, self._resume, wait)
+        else:
+            self.step()
+
+
+class _Request(RespConnection):
+    """One command on its own connection."""
+
+    def __init__(self, cluster: Cluster, node: int, request: bytes) -> None:
+        super().__init__(cluster, node)
+        if not self.node_is_listening:
+            raise CommandError(f"CLUSTERDOWN node {node} is down")
+        self.ended = _VirtualFlag()
+        self.reply: Any = IndeterminateError(f"INDETERMINATE node {node} did not reply")
+        self.open("127.0.0.1:1")
+        self._reader = hiredis.Reader(replyError=error_of)
+        self.write(request)
+
+    def received(self, connection: int, data: bytes) -> None:
+        for reply in self.parse_replies(data):
+            self.reply = reply
+            self.ended.set()
+
+    def disconnected(self) -> None:
+        self.connection = 0
+        self.ended.set()
+
+
+class SimulatedRuntime(Runtime):
+    """The process of one simulated client. Not thread-safe."""
+
+    def __init__(self, cluster: Cluster, history: CommandHistory, node: int) -> None:
+        self._cluster, self._history, self._node = cluster, history, node
+        self._name = f"client-{cluster.new_connection(None)}"
+        self._random = random.Random(f"{cluster.case.seed} {self._name}")
+        self.world = cluster.world
+        self.paused_until_ns = 0
+        self.has_crashed = False
+
+    def pause(self, seconds: float) -> None:
+        """Freeze all tasks while the clock goes on."""
+        self.paused_until_ns = self.world.now_ns + round(seconds * SECOND_NS)
+
+    def crash(self) -> None:
+        """Never run a task again."""
+        self.has_crashed = True
+
+    def now_s(self) -> float:
+        return self.world.now_ns / SECOND_NS
+
+    def new_id(self) -> str:
+        return self._random.randbytes(8).hex()
+
+    def process_name(self) -> str:
+        return self._name
+
+    def uniform(self, low: float, high: float) -> float:
+        return self._random.uniform(low, high)
+
+    def flag(self) -> Flag:
+        return _VirtualFlag()
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        _Task(self, work, is_awaited=False)
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        task = _Task(self, work, is_awaited=True)
+        while not task.is_done:
+            self._advance()
+        result: T = task.result()
+        return result
+
+    async def arun(self, work: Coroutine[Any, Any, T]) -> T:
+        task = _Task(self, work, is_awaited=True)
+        while not task.is_done:
+            try:
+                await asyncio.sleep(0)
+            except asyncio.CancelledError as error:
+                task.step(error)
+                raise
+            self._advance()
+        result: T = task.result()
+        return result
+
+    async def execute(self, *command: Argument, patience_s: float = PATIENCE_S) -> Any:
+        request = _Request(self._cluster, self._node, encode_command(command))
+        if command[0] in ("EVAL", b"EVAL"):
+            self._history.invoke(list(map(argument_bytes, command)), "")
+        # No `finally`: the garbage collector would run it for a crashed task, at a time that no seed decides.
+        try:
+            await request.ended.wait(patience_s)
+        except asyncio.CancelledError:
+            request.close()
+            raise
+        request.close()
+        if isinstance(request.reply, CommandError):
+            raise request.reply
+        return request.reply
+
+    def _advance(self) -> None:
+        if self.has_crashed:
+            raise RuntimeError("this simulated client has crashed")
+        self.world.run_until(self.world.now_ns + MILLISECOND_NS)

@@ -1,0 +1,209 @@
+"""Locks and elections through faults, in virtual time."""
+
+import asyncio
+
+import pytest
+
+from comity.blocks import (
+    AsyncElection,
+    AsyncLock,
+    CommandError,
+    Election,
+    IndeterminateError,
+    Lock,
+    SimulatedCluster,
+)
+from comity.client.leases import Lease
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def cluster():
+    return SimulatedCluster(1)
+
+
+def candidate(client, name, events):
+    election = Election(
+        client,
+        "job",
+        name,
+        lease_s=2,
+        on_elected=lambda _: events.append(f"+{name}"),
+        on_lost=lambda: events.append(f"-{name}"),
+    )
+    election.start()
+    return election
+
+
+def intercept(client, marker, fault):
+    """Await `fault()` once, between the execution of a script that contains `marker` and its reply."""
+    execute, seen = client.runtime.execute, []
+
+    async def faulty(*command, **options):
+        reply = await execute(*command, **options)
+        if command[0] == "EVAL" and marker in command[1] and not seen:
+            seen.append(command)
+            await fault()
+        return reply
+
+    client.runtime.execute = faulty
+    return seen
+
+
+async def lose_reply():
+    raise IndeterminateError("INDETERMINATE")
+
+
+def test_partitioned_leader_is_told_first_and_campaigns_again():
+    cluster, events = SimulatedCluster(3), []
+    a = candidate(cluster.client(1), "a", events)
+    first = a.wait_until_elected(5)
+    b = candidate(cluster.client(2), "b", events)
+    cluster.partition(1)
+    second = b.wait_until_elected(15)
+    cluster.heal()
+    assert a.leader() == ("b", second)
+    b.close()
+    assert a.wait_until_elected(5) > second > first > 0
+    assert events == ["+a", "-a", "+b", "-b", "+a"]
+
+
+def test_leader_is_told_first_while_its_renewal_hangs(cluster):
+    client, events = cluster.client(1), []
+    intercept(client, "DEL", lambda: client.runtime.sleep(60))
+    assert candidate(client, "a", events).wait_until_elected(1)
+    cluster.run(1.9)
+    assert events == ["+a", "-a", "+a"]
+
+
+@pytest.mark.parametrize("kind", [Lease, Lock])
+def test_waiting_outlasts_a_loss_of_quorum(kind):
+    cluster = SimulatedCluster(2)
+    client = cluster.client(1)
+    lock = kind(client, "job", lease_s=1)
+    cluster.partition(1)
+    began_s = cluster.now_s
+    assert not lock.acquire(timeout_s=1)
+    assert cluster.now_s < began_s + 1.5
+    client.runtime.world.after(8 * 10**9, cluster.heal)
+    assert lock.acquire()
+    assert lock.held
+
+
+@pytest.mark.parametrize(("timeout_s", "holders"), [(0, []), (5, ["a"])])
+def test_unknown_outcome_neither_strands_nor_doubles_a_slot(cluster, timeout_s, holders):
+    client = cluster.client(1)
+    intercept(client, "PXAT", lose_reply)
+    lock = Lock(client, "job", count=2, lease_s=600, holder="a")
+    assert lock.acquire(timeout_s) == bool(holders)
+    cluster.run(0.1)
+    assert lock.holders() == holders
+
+
+def test_delayed_request_does_not_revive_an_old_token(cluster):
+    client = cluster.client(1)
+    seen = intercept(client, "PXAT", lose_reply)
+    lock = Lock(client, "job", lease_s=1)
+    lock.acquire()
+    client.runtime.pause(1.2)
+    cluster.run(1.1)
+    assert cluster.execute(1, *seen[0])[0] > lock.token
+    cluster.run(0.3)
+    assert not lock.held
+
+
+def test_grant_that_arrives_after_its_expiry_is_requested_again(cluster):
+    client = cluster.client(1)
+    intercept(client, "PXAT", lambda: client.runtime.sleep(2))
+    with Lock(client, "job", lease_s=1) as lock:
+        assert lock.held
+
+
+def test_cancelled_acquisition_frees_its_slot(cluster):
+    client = cluster.client(1)
+    seen = intercept(client, "PXAT", lambda: client.runtime.sleep(60))
+
+    async def run():
+        lock = AsyncLock(client, "job", lease_s=600)
+        task = asyncio.create_task(lock.acquire())
+        while not (seen or task.done()):
+            await asyncio.sleep(0)
+        assert task.cancel()
+        await asyncio.wait([task])
+        assert await lock.acquire(1)
+
+    asyncio.run(run())
+
+
+def test_waiters_write_nothing_to_the_log(cluster):
+    with Lock(cluster.client(1), "job", lease_s=600):
+        waiter = candidate(cluster.client(1), "a", [])
+        cluster.run(0.1)
+        log = cluster.log(1)
+        assert not waiter.wait_until_elected(3)
+        assert cluster.log(1) == log
+
+
+def test_restarted_candidate_waits_for_its_old_lease(cluster):
+    client = cluster.client(1)
+    token = candidate(client, "a", []).wait_until_elected(1)
+    client.runtime.crash()
+    restarted = candidate(cluster.client(1), "a", [])
+    assert not restarted.wait_until_elected(1.5)
+    assert restarted.wait_until_elected(1) > token
+
+
+def test_flushall_ends_the_lead_and_the_next_token_is_higher(cluster):
+    election = candidate(cluster.client(1), "a", [])
+    token = election.wait_until_elected(1)
+    cluster.execute(1, "FLUSHALL")
+    assert election.wait_until_lost(1)
+    assert election.wait_until_elected(1) > token
+
+
+def test_campaign_outlasts_a_full_store_but_reports_a_wrong_key(cluster):
+    async def reject():
+        raise CommandError("OOM")
+
+    client = cluster.client(1)
+    intercept(client, "PXAT", reject)
+    election = candidate(client, "a", [])
+    assert election.wait_until_elected(5)
+    election.close()
+    cluster.execute(1, "RPUSH", "{job}.0", "x")
+    with pytest.raises(CommandError, match="WRONGTYPE"):
+        candidate(client, "a", []).wait_until_elected(5)
+
+
+def test_sharded_keyspace_works_and_unsafe_ones_are_rejected():
+    cluster = SimulatedCluster(3)
+    client = cluster.client(1)
+    client.execute("KEYSPACE", "CREATE", "wide", "REPLICATION", "raft", "SHARDS", 3)
+    cluster.create_keyspace("loose", "quorum")
+    cluster.create_keyspace("stale", consistency="eventual")
+    with Lock(client, "wide:job", count=4, holder="a") as lock:
+        assert lock.holders() == ["a"]
+    client.execute("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    for name in ("loose:job", "stale:job", "job"):
+        for call in (Lock(client, name).acquire, Election(client, name).start):
+            with pytest.raises(ValueError, match="keyspace"):
+                call()
+
+
+def test_misuse_is_rejected_at_once(cluster):
+    client = cluster.client(1)
+    closed = Election(client, "job")
+    closed.close()
+    for error, call in [
+        (TypeError, lambda: Lock(cluster, "job")),
+        (TypeError, lambda: Election(client, "job", 7)),
+        (TypeError, lambda: AsyncElection(client, "job", on_lost=lose_reply)),
+        (ValueError, lambda: Lock(client, "job", lease_s=float("nan"))),
+        (ValueError, lambda: Lock(client, "job").acquire(-1)),
+        (RuntimeError, Election(client, "job").wait_until_elected),
+        (RuntimeError, candidate(client, "a", []).start),
+        (RuntimeError, closed.start),
+    ]:
+        with pytest.raises(error):
+            call()
