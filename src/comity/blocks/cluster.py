@@ -4,12 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import cached_property
 from typing import Any, Self
 
 import msgspec
 
-from comity.blocks._arguments import duration_ns, integer, key_bytes, reject_single_string, text_bytes
+from comity.blocks._arguments import (
+    AnyKey,
+    duration_ns,
+    in_seconds,
+    integer,
+    key_bytes,
+    reject_single_string,
+    text_bytes,
+)
 from comity.blocks._cluster_client import Connection, wait_until
 from comity.blocks._cluster_history import CommandHistory
 from comity.blocks._cluster_inspection import LogEntry, MessageLog, SimulatedMessage, log_of
@@ -246,13 +255,14 @@ class SimulatedCluster:
         """The virtual seconds since the start."""
         return self._cluster.world.now_ns / SECOND_NS
 
-    def run(self, seconds: float) -> None:
+    def run(self, seconds: float | timedelta) -> None:
         """Let virtual time pass."""
         world = self._cluster.world
-        world.run_until(world.now_ns + duration_ns("seconds", seconds))
+        world.run_until(world.now_ns + duration_ns("seconds", in_seconds(seconds)))
 
-    def run_until(self, condition: Callable[[], object], timeout_s: float = 30) -> None:
+    def run_until(self, condition: Callable[[], object], timeout_s: float | timedelta = 30) -> None:
         """Let virtual time pass until `condition()` is true, or raise `TimeoutError`."""
+        timeout_s = in_seconds(timeout_s)
         if not wait_until(self._cluster, condition, duration_ns("timeout_s", timeout_s)):
             raise TimeoutError(f"the condition is still false after {timeout_s} virtual seconds")
 
@@ -299,7 +309,7 @@ class SimulatedCluster:
             self._check_keyspace(keyspace)
         return self._messages.messages(keyspace, since_s)
 
-    def history(self, *keys: str | bytes) -> History:
+    def history(self, *keys: AnyKey) -> History:
         """Return all clients' commands on the given keys, by default on all, for `check_history`.
 
         Raises `comity.checkers.UnsuitableHistory` if a command that the checker cannot model has used one of
