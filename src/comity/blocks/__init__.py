@@ -17,7 +17,7 @@ _NAMES_BY_MODULE = {
         "ClusterDecisionLog DatabaseParticipant DecisionLogError FileDecisionLog Participant Recovery "
         "Transaction TransactionAbortedError TwoPhaseCoordinator"
     ),
-    "coordination": "AsyncElection AsyncLock Election Leader Lock NotHeldError",
+    "coordination": "AsyncElection AsyncGroup AsyncLock Election Group GroupChange Leader Lock NotHeldError",
     "crdts": "EventualStore LWWRegister ORMap ORSet PNCounter",
     "detectors": "FailureDetector HeartbeatDetector PhiAccrualDetector Status SwimDetector",
     "partitioners": "ConsistentHashPartitioner HashPartitioner KeyMove RangeMove RangePartitioner Rebalance",

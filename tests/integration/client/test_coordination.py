@@ -1,4 +1,4 @@
-"""The same locks and elections run on every kind of store, on threads and asyncio."""
+"""The same locks, elections and groups run on every kind of store, on threads and asyncio."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,16 @@ import redis
 from tests.support.waiting import until
 
 import comity
-from comity.blocks import AsyncElection, AsyncLock, CommandError, Election, Lock, SimulatedCluster
+from comity.blocks import (
+    AsyncElection,
+    AsyncGroup,
+    AsyncLock,
+    CommandError,
+    Election,
+    Group,
+    Lock,
+    SimulatedCluster,
+)
 from comity.client.leases import Lease, async_read, async_write, read, write
 
 pytestmark = pytest.mark.slow
@@ -122,3 +131,40 @@ def test_lease_reports_an_address_that_has_never_answered(tmp_path):
     client = redis.Redis(unix_socket_path=str(tmp_path / "none"), retry=None)
     with client, pytest.raises(redis.ConnectionError):
         Lease(client, "job", lease_s=0.01).acquire()
+
+
+def test_threads_join_update_and_leave_a_group(open_store):
+    changes = []
+    with open_store() as store, Group(store, "team", lease_s=0.2) as observer:
+        with Group(store, "team", "é", [1], lease_s=600, on_change=changes.append) as member:
+            assert (member.members, member.owns("k")) == ({"é": [1]}, True)
+            member.update([2])
+            assert observer.wait_until(lambda members: members == {"é": [2]}, 30)
+        assert observer.wait_until(lambda members: not members, 30)
+    assert (changes[0].joined, changes[-1].is_member) == (("é",), False)
+
+
+def test_tasks_join_update_and_leave_a_group(open_store):
+    async def run(opened):
+        async with opened as store, AsyncGroup(store, "team", lease_s=0.2) as observer:
+            async with AsyncGroup(store, "team", "é", [1], lease_s=600) as member:
+                assert (member.members, member.owns("k")) == ({"é": [1]}, True)
+                member.update([2])
+                assert await observer.wait_until(lambda members: members == {"é": [2]}, 30)
+            assert await observer.wait_until(lambda members: not members, 30)
+            assert await asyncio.gather(observer.wait_until(len), observer.close()) == [False, None]
+
+    asyncio.run(run(open_store(is_async=True)))
+
+
+def test_member_leaves_when_its_store_closes(tmp_path):
+    with comity.open(tmp_path) as store:
+        (member := Group(store, "team", "a", lease_s=600)).start()
+    with comity.open(tmp_path) as store, Group(store, "team") as observer:
+        assert (observer.members, member.is_member) == ({}, False)
+
+
+def test_member_is_told_when_its_event_loop_ends(embedded):
+    changes = []
+    asyncio.run(AsyncGroup(embedded, "team", "a", lease_s=600, on_change=changes.append).start())
+    assert [change.is_member for change in changes] == [True, False]
