@@ -57,6 +57,7 @@ nav:
   - Library:
       - library/README.md
       - Replicated objects: library/replicated-objects.md
+      - Replicated containers and values: library/replicated-values.md
       - Coordination: library/coordination.md
       - Clocks: library/clocks.md
       - Quorums: library/quorums.md

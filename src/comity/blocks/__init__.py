@@ -25,7 +25,7 @@ _NAMES_BY_MODULE = {
     "pools": "AsyncConnectionPool ConnectionPool PoolClosedError PoolTimeoutError",
     "quorums": "QuorumSystem Quorums",
     "replicated": "CopyStoppedError DivergedError NotDoneError ReplicatedObject UnknownOutcomeError "
-    "read_only",
+    "Encoding read_only",
     "tokens": "AuthService Claims ExpiredTokenError ForgedTokenError InvalidTokenError RevokedTokenError "
     "TokenSigner",
     "tracing": "Span Trace",

@@ -20,6 +20,7 @@ import msgspec
 
 from comity.blocks import _json_values
 from comity.blocks._arguments import clock_function, integer
+from comity.blocks._logged_call import LOGGED_CALL
 from comity.blocks._node_ids import NodeId, plain_id
 from comity.blocks._subclasses import Subclassable
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
@@ -57,6 +58,8 @@ class Replica(Subclassable):
     def _start(self, cells: Mapping[bytes, cell.Entries], seed: int | None) -> None:
         incarnation = secrets.randbits(64) if seed is None else _hash(f"{seed} {self._now_ns()}")
         self._writer = _writer_id(self._node, incarnation)
+        self._is_replicated = False
+        """Whether the copies of a replicated object share `_writer`."""
         self._lock = threading.RLock()
         self._cells: dict[bytes, cell.Entries] = {}
         self._live: dict[bytes, bytes] = {}
@@ -73,6 +76,30 @@ class Replica(Subclassable):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"_clock": None, **state})
         self._start(self._cells, seed=None)
+
+    def _to_parts(self) -> tuple[Any, ...]:
+        """Return what a replicated object stores. It never writes as the replica that it was given."""
+        if self._clock is not None:
+            raise TypeError("it has a clock function; use its state()")
+        writer = (self._writer, *sorted(self._written)) if self._is_replicated else ()
+        return self._node, self.state(), writer
+
+    @classmethod
+    def _from_parts(cls, parts: tuple[Any, ...]) -> Self:
+        node, state, writer = parts
+        self = cls(node)
+        self.merge(state)
+        if writer:
+            self._writer, self._written, self._is_replicated = writer[0], set(writer[1:]), True
+        return self
+
+    def _choose_writer(self) -> None:
+        """Become a new incarnation on entering or leaving a replicated object, the same one in every copy."""
+        seeds = LOGGED_CALL.get() if self._clock is None else None
+        if self._is_replicated != (seeds is not None):
+            incarnation = secrets.randbits(64) if seeds is None else _hash(repr(next(seeds)))
+            self._writer, self._written = _writer_id(self._node, incarnation), set()
+            self._is_replicated = seeds is not None
 
     @property
     def node(self) -> str | int:
@@ -163,10 +190,12 @@ class Replica(Subclassable):
             entries = self._cells.get(name, {})
             # No tombstone is ever dropped, so the cell itself tells the last dot of this writer.
             last_dot = entries[self._writer].last // 2 if self._writer in entries else 0
-            changes[name] = Change(entries, self._writer, last_dot + 1, self._now_ns(), now_ms=0)
+            stamp = 0 if self._is_replicated else self._now_ns()
+            changes[name] = Change(entries, self._writer, last_dot + 1, stamp, now_ms=0)
             return changes[name]
 
         with self._lock:
+            self._choose_writer()
             yield begin
             changed = {name: change.entries for name, change in changes.items() if change.delta()}
             for name, entries in changed.items():

@@ -9,11 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn, Self, TypeAlias
 
 from comity import clocks
 from comity.blocks._arguments import clock_function, duration_ns, in_seconds, integer
 from comity.blocks._lock import CopyableLock
+from comity.blocks._logged_call import LOGGED_CALL
 from comity.blocks._node_ids import NodeId, checked_id, node_key
 from comity.clocks import Causality, ClockDriftExceeded, HybridTime, LamportTime
 from comity.clocks.fields import canonical_id
@@ -21,6 +22,8 @@ from comity.units import SECOND_NS
 
 __all__ = ["Causality", "ClockDriftExceeded", "HybridClock", "LamportClock", "VectorClock", "VectorTime"]
 
+_SYSTEM_CLOCK = time.time
+"""The default of `clock`, also if a test replaces `time.time` later."""
 _MAX_TIME = (1 << 64) - 1
 _STAMP_DIGITS = len(str(_MAX_TIME))
 _Counts: TypeAlias = Mapping[Any, int] | list[int] | clocks.VectorClock
@@ -71,6 +74,16 @@ class _ScalarClock:
     def _next(self, received: int | None) -> int:
         raise NotImplementedError
 
+    def _to_parts(self) -> tuple[Any, ...]:
+        """Return what a replicated object stores."""
+        return self._node_id, self._time
+
+    @classmethod
+    def _from_parts(cls, parts: tuple[Any, ...]) -> Self:
+        self = cls(parts[0])
+        self._time = parts[1]
+        return self
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} node_id={self._node_id!r} time={self._time}>"
 
@@ -102,7 +115,7 @@ class HybridClock(_ScalarClock):
         node_id: NodeId | None = None,
         *,
         max_drift_s: float | timedelta = 1.0,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = _SYSTEM_CLOCK,
     ) -> None:
         super().__init__(node_id)
         self._max_drift_ns = duration_ns("max_drift_s", in_seconds(max_drift_s))
@@ -111,9 +124,24 @@ class HybridClock(_ScalarClock):
 
     def _next(self, received: int | None) -> int:
         own, now_ns = HybridTime.unpack(self._time), self._now_ns()
+        if (
+            self._clock is _SYSTEM_CLOCK and LOGGED_CALL.get() is not None
+        ):  # The copies share no physical time.
+            now_ns = HybridTime.unpack(max(self._time, received or 0)).wall_ns
         if received is None:
             return own.tick(now_ns).pack()
         return own.receive(now_ns, HybridTime.unpack(received), self._max_drift_ns).pack()
+
+    def _to_parts(self) -> tuple[Any, ...]:
+        if self._clock is not _SYSTEM_CLOCK:
+            raise TypeError("it has a clock function; use its time")
+        return *super()._to_parts(), self._max_drift_ns
+
+    @classmethod
+    def _from_parts(cls, parts: tuple[Any, ...]) -> Self:
+        self = super()._from_parts(parts)
+        self._max_drift_ns = parts[2]
+        return self
 
     def _now_ns(self) -> int:
         now_s = self._clock()
@@ -266,6 +294,16 @@ class VectorClock:
         with self._lock:
             self._value = self._value.receive(self._key, received)
             return self.time
+
+    def _to_parts(self) -> tuple[Any, ...]:
+        """Return what a replicated object stores."""
+        return self._node_id, self._num_nodes, self._value.entries
+
+    @classmethod
+    def _from_parts(cls, parts: tuple[Any, ...]) -> Self:
+        self = cls(*parts[:2])
+        self._value = clocks.VectorClock(parts[2])
+        return self
 
     def _check_nodes(self, nodes: Iterable[int | str]) -> None:
         if self._num_nodes is None:

@@ -132,7 +132,8 @@ class _Collection(Replica):
         with self._changes() as change:
             if not self._live:
                 raise KeyError(f"the {self._TAG} is empty")
-            name = next(reversed(self._live))
+            # A snapshot of a replicated object does not keep the order of the cells.
+            name = max(self._live) if self._is_replicated else next(reversed(self._live))
             change(name).remove()
             return decode(name), self._live[name]
 
@@ -316,6 +317,11 @@ class EventualStore(ORMap[K, V]):
     def read(self, key: K) -> V | None:
         """Return a key's value at this replica, or None."""
         return self.get(key)
+
+    def _to_parts(self) -> tuple[Any, ...]:
+        if self._replicate is not None:
+            raise TypeError("it has a replicate function; use its state()")
+        return super()._to_parts()
 
     def _publish(self, changed: Mapping[bytes, Entries]) -> None:
         if self._replicate is not None and inspect.iscoroutine(

@@ -7,6 +7,7 @@ two. `format_1` serves objects that have not been upgraded.
 """
 
 from comity.blocks.replicated.calls import CopyStoppedError, DivergedError
+from comity.blocks.replicated.encodings import Encoding
 from comity.blocks.replicated.handle import ReplicatedObject
 from comity.blocks.replicated.methods import read_only
 from comity.client.errors import NotDoneError, UnknownOutcomeError
@@ -14,6 +15,7 @@ from comity.client.errors import NotDoneError, UnknownOutcomeError
 __all__ = [
     "CopyStoppedError",
     "DivergedError",
+    "Encoding",
     "NotDoneError",
     "ReplicatedObject",
     "UnknownOutcomeError",

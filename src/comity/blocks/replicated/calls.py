@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any, ClassVar
 
 from comity.client.errors import NotDoneError, UnknownOutcomeError
@@ -27,7 +28,7 @@ class MissingCodeError(CopyStoppedError):
 class Call:
     """A write (`encoded`), a read (`read`), or neither, which waits for a snapshot. Thread-safe."""
 
-    __slots__ = ("_claim", "deadline_s", "encoded", "future", "name", "owner", "read", "span")
+    __slots__ = ("_claim", "copy", "deadline_s", "encoded", "future", "name", "owner", "read", "span")
     timeout_error: ClassVar[type[Exception]] = NotDoneError
 
     def __init__(
@@ -46,6 +47,8 @@ class Call:
         self.read = read
         self.owner = owner
         """Keeps the copy alive while the call waits. A copy that nothing refers to is closed."""
+        self.copy: Callable[[Any], Any] = deepcopy
+        """Copies the result."""
         self.span: CallSpan | None = None
         self._claim = threading.Lock()
         """Held while the call may be in the log, and for ever once it was reported as not executed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import enum
+import random
 import sys
 import threading
 import zoneinfo
@@ -17,6 +18,11 @@ from typing import Any
 from uuid import UUID
 
 from msgspec import Struct
+
+from comity.blocks.replicated import common_types
+from comity.blocks.replicated.encodings import Encoding, NamedEncoding
+
+Types = Iterable[type | Encoding[Any]] | Mapping[str, type | Encoding[Any]]
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
@@ -39,6 +45,9 @@ ATOMS: dict[type, tuple[Callable[[Any], tuple[Any, ...]], Callable[..., Any]]] =
 """Immutable types -> how to take a value apart, and how to put it together."""
 MAPPINGS: dict[str, Any] = {each.__name__: each for each in (dict, OrderedDict, Counter, defaultdict)}
 FACTORIES = (int, float, str, bytes, bool, list, tuple, dict, set, deque, Counter, OrderedDict, Decimal)
+MUTABLE = frozenset({list, set, deque, bytearray, random.Random, *MAPPINGS.values()})
+BUILT_IN = frozenset({tuple, frozenset, *MUTABLE, *ATOMS})
+"""The types besides scalars that have tags of their own."""
 
 
 class Registry:
@@ -47,24 +56,55 @@ class Registry:
     Any thread may use it: the tables are replaced whole, and a name never changes its meaning.
     """
 
-    def __init__(self, root: type, types: Iterable[type] | Mapping[str, type]) -> None:
+    def __init__(self, root: type, types: Types) -> None:
         self.root = root
         self.classes: dict[str, type] = {"": root}  # It has no stored name, so it can be renamed.
         self.names: dict[type, str] = {root: ""}
+        self.encodings: dict[str, NamedEncoding] = {}
+        """The user's encodings. Their stored names are in angle brackets, unlike those of classes."""
+        self._by_class: dict[type, NamedEncoding | None] = {}
         self._lock = threading.Lock()
         if isinstance(types, Mapping):
             named = list(types.items())
         else:
-            named = [(getattr(each, "__qualname__", ""), each) for each in types]
-        for name, each in named:
+            named = [(getattr(_class_of(each), "__qualname__", ""), each) for each in types]
+        for name, given in named:
+            each = _class_of(given)
             if not isinstance(each, type):
-                raise TypeError(f"types must contain classes, not {each!r}")
+                raise TypeError(f"types must contain classes or encodings, not {each!r}")
             if not isinstance(name, str) or not name:
                 raise TypeError(f"the keys of types must be the stored names of classes, not {name!r}")
             if self.classes.setdefault(name, each) is not each:
                 raise ValueError(f"types has two classes that are named {name}")
             self.names.setdefault(each, name)
+            if isinstance(given, Encoding):
+                self._register(NamedEncoding(f"<{name}>", given))
         self.refresh()
+
+    def _register(self, named: NamedEncoding) -> None:
+        kind = named.encoding.cls
+        if kind in SCALARS or kind in BUILT_IN or kind is self.root:
+            raise TypeError(f"{kind.__qualname__} takes no Encoding: it is built in, or is the object itself")
+        if self.encodings.setdefault(named.name, named) != named:
+            raise ValueError(f"types has two encodings of {kind.__qualname__}")
+        self._by_class.setdefault(kind, named)
+
+    def encoding(self, kind: type) -> NamedEncoding | None:
+        """Return the user's encoding of a class, or else the common one."""
+        if kind not in self._by_class:
+            self._by_class[kind] = common_types.by_class(kind)
+        return self._by_class[kind]
+
+    def stored_encoding(self, kind: type) -> NamedEncoding | None:
+        """Like `encoding`, but None for a known class that release 0.4 stores by its attributes."""
+        found = self.encoding(kind)
+        if found is None or kind not in self.names or found.name.startswith(("<", "blocks:")):
+            return found
+        return None if is_record(kind) or _has_only_attributes(kind) else found
+
+    def is_foreign_zone(self, kind: type) -> bool:
+        """Return whether a class is a time zone that is stored as its `fixed_zone`."""
+        return issubclass(kind, datetime.tzinfo) and kind not in ATOMS and self.encoding(kind) is None
 
     def refresh(self) -> None:
         """Add the classes that have been defined since the last search."""
@@ -87,7 +127,7 @@ class Registry:
             if kind not in self.names:
                 raise TypeError(
                     f"a value of type {kind.__qualname__} cannot be replicated; if it is a class of yours, "
-                    "pass it in `types`"
+                    "pass it in `types`, and otherwise an Encoding for it"
                 )
         return self.names[kind]
 
@@ -100,7 +140,15 @@ class Registry:
         if isinstance(factory, type):
             with suppress(TypeError):
                 return self.name(factory)
+        if (
+            factory is frozenset
+        ):  # Not among `FACTORIES`, because release 0.4 stores it by its name in `types`.
+            return "<frozenset>"
         raise TypeError(f"the factory of a defaultdict must be a class such as list, not {factory!r}")
+
+
+def _class_of(given: type | Encoding[Any]) -> type:
+    return given.cls if isinstance(given, Encoding) else given
 
 
 def _classes_near(root: type) -> list[type]:
@@ -140,6 +188,12 @@ def is_record(kind: type) -> bool:
     return dataclasses.is_dataclass(kind) or issubclass(kind, enum.Enum | Struct) or is_named_tuple(kind)
 
 
+def is_model(kind: type) -> bool:
+    """Return whether a class is a model of pydantic 2."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return base in kind.__mro__ and hasattr(kind, "model_fields")
+
+
 def is_named_tuple(kind: type) -> bool:
     """Return whether a class comes from `NamedTuple` or `namedtuple`."""
     return issubclass(kind, tuple) and hasattr(kind, "_fields")
@@ -151,15 +205,21 @@ def is_frozen(kind: Any) -> bool:
     return bool(options and options.frozen and options.eq)
 
 
+def _has_only_attributes(kind: type) -> bool:
+    try:
+        object.__new__(kind)
+    except TypeError:
+        return False
+    return True
+
+
 def attributes_of(value: object) -> dict[str, Any]:
     """Return what an instance holds. Raises `TypeError` if that is more than attributes."""
     kind = type(value)
     if isinstance(value, Struct):
         return {name: getattr(value, name) for name in value.__struct_fields__}
-    try:
-        object.__new__(kind)
-    except TypeError:
-        raise TypeError(f"{kind.__qualname__} extends a built-in type; keep that in an attribute") from None
+    if not _has_only_attributes(kind):
+        raise TypeError(f"{kind.__qualname__} extends a built-in type; keep that in an attribute")
     state: Any = object.__getstate__(value)  # None, the `__dict__`, or that and the slots.
     attributes, slots = state if isinstance(state, tuple) else (state, None)
     return {**(slots or {}), **(attributes or {})}

@@ -69,6 +69,10 @@ class _Cloner:
         return (self._rules.get(type(value)) or self._rule(type(value)))(self, value)
 
     def _rule(self, kind: Any) -> _Rule:
+        if self._registry.stored_encoding(kind):
+            return self._rules.setdefault(kind, _Cloner.encoded)
+        if self._registry.is_foreign_zone(kind):
+            return self._rules.setdefault(kind, _Cloner.by_name)
         self._registry.name(kind)
         tag = tag_of(kind)
         rule: _Rule
@@ -92,6 +96,14 @@ class _Cloner:
 
     def by_name(self, value: object) -> object:
         return self.doubtful.setdefault(id(value), value)
+
+    def encoded(self, value: object) -> object:
+        named = self._registry.encoding(type(value))
+        if named and named.encoding.frozen:
+            stored = named.encode(value)
+            if _are_shared(map(type, stored if type(stored) is tuple else (stored,))):
+                return self.by_name(value)
+        raise TypeError("only its encoding can copy a value")
 
     def moment(self, value: datetime.datetime | datetime.time) -> object:
         if type(value.tzinfo) not in _SHARED:

@@ -27,6 +27,7 @@ from comity.blocks.replicated.classes import (
     SCALARS,
     attributes_of,
     is_frozen,
+    is_model,
     is_named_tuple,
     is_record,
 )
@@ -58,7 +59,7 @@ UNKNOWN = _Unknown()
 
 
 def declared_defaults(kind: type) -> dict[str, Any]:
-    """Return the fields of a dataclass, Struct or named tuple, each with its default or `UNKNOWN`."""
+    """Return the fields of a dataclass, Struct, model or named tuple, each with its default or `UNKNOWN`."""
     defaults = {}
     for name, default, factory in _declarations(kind):
         defaults[name] = default
@@ -110,6 +111,10 @@ def _declarations(kind: Any) -> Iterator[tuple[str, Any, Any]]:
                 yield name, UNKNOWN, getattr(default, "factory", None)
             else:
                 yield name, default, None
+    elif is_model(kind):
+        for name, field in kind.model_fields.items():
+            has_value = not field.is_required() and field.default_factory is None
+            yield name, field.default if has_value else UNKNOWN, field.default_factory
     else:
         for each in dataclasses.fields(kind):
             factory = None if each.default_factory is dataclasses.MISSING else each.default_factory

@@ -20,7 +20,8 @@ from weakref import WeakKeyDictionary
 
 from msgspec import msgpack
 
-from comity.blocks.replicated.classes import ATOMS, MAPPINGS, attributes_of
+from comity.blocks.replicated.classes import ATOMS, BUILT_IN, attributes_of
+from comity.blocks.replicated.common_types import fixed_zone
 from comity.blocks.replicated.packing import MAX_DEPTH, TOO_DEEP, UNORDERED, chunks, tag_of
 from comity.blocks.replicated.values import Codec, Fields
 
@@ -35,9 +36,6 @@ _MAX_ROUNDS = 100
 _TEXT_SLICE = 1 << 18
 _SMALL = 16
 """Without a limit, a part with fewer values is hashed again when it recurs, to save memory."""
-_CONTAINERS = frozenset(
-    {set, frozenset, bytearray, list, tuple, deque, random.Random, *MAPPINGS.values(), *ATOMS}
-)
 _IMMUTABLE = frozenset({tuple, frozenset, *ATOMS})
 
 
@@ -149,6 +147,8 @@ class _Walk:
         self._open: set[int] = set()
         self._done: dict[int, tuple[Any, int, object]] = {}
         """ID -> the token, the size, and the value itself, which keeps its ID in use."""
+        self._temporaries: list[object] = []
+        """What encodings have returned, which keeps the IDs in `graph` in use."""
         self._has_links = False
         self._mutable_count = 0
         self.size = 0
@@ -193,7 +193,7 @@ class _Walk:
             self._open.add(key)
             if len(self._open) > MAX_DEPTH + self._small:
                 raise TypeError(TOO_DEEP)
-            label = (self._container if kind in _CONTAINERS else self._instance)(value, kind, edges)
+            label = (self._container if kind in BUILT_IN else self._instance)(value, kind, edges)
             self._open.remove(key)
         if edges:
             self.graph[key] = _Vertex(label, edges, kind not in (set, frozenset))
@@ -253,6 +253,14 @@ class _Walk:
         return tokens
 
     def _instance(self, value: Any, kind: type, edges: list[int]) -> bytes:
+        if kind not in self._rules:
+            if named := self._codec.registry.encoding(kind):
+                self._mutable_count += not named.encoding.frozen
+                self._temporaries.append(stored := named.encode(value))
+                return _hash(("encoded", named.name, self._note_links(self.tokens((stored,)), edges)))
+            if self._codec.registry.is_foreign_zone(kind):
+                zone = fixed_zone(value)
+                return self._container(zone, type(zone), edges)
         tag, name, defaults = self._rules.get(kind) or self._rule(kind)
         if tag == "enum":
             return _hash((tag, name, value.value if isinstance(value, enum.Flag) else value.name))

@@ -5,11 +5,12 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
-from comity.blocks.replicated.classes import Registry, attributes_of, is_record
+from comity.blocks.replicated.classes import Registry, attributes_of, is_model, is_record
 from comity.blocks.replicated.constructors import UNKNOWN, assigned_names, declared_defaults, initial_values
 from comity.blocks.replicated.packing import pack
 from comity.units import KIB
@@ -58,7 +59,7 @@ class Schema:
     def _inspect(self, kind: type) -> Layout:
         if issubclass(kind, enum.Enum):
             return Layout(dict.fromkeys(kind.__members__), {})
-        values = declared_defaults(kind) if is_record(kind) else initial_values(kind)
+        values = declared_defaults(kind) if is_record(kind) or is_model(kind) else initial_values(kind)
         defaults = {name: self._encode(value)[0] for name, value in values.items()}
         if kind is self.registry.root:
             if self._root_defaults is None:
@@ -75,12 +76,12 @@ class Schema:
                 defaults.setdefault(name, None)
         return Layout(defaults, initial)
 
-    def _encode(self, value: object) -> tuple[bytes | None, list[int]]:
+    def _encode(self, value: object) -> tuple[bytes | None, Collection[int]]:
         """Return a default's bytes if it can be stored, and the IDs of its mutable parts."""
         if value is not UNKNOWN:
             with suppress(Exception):
                 data, mutable = pack(self.registry, value, MAX_DEFAULT_BYTES)
-                return data if len(data) <= MAX_DEFAULT_BYTES else None, list(mutable)
+                return data if len(data) <= MAX_DEFAULT_BYTES else None, mutable
         return None, []
 
     def _encode_attributes(self, instance: object) -> dict[str, bytes | None]:
@@ -89,7 +90,7 @@ class Schema:
         owners: Counter[int] = Counter()
         for _, mutable in encoded.values():
             if id(instance) not in mutable:
-                owners.update(mutable)
+                owners.update(iter(mutable))
         return {
             name: None if id(instance) in mutable or any(owners[each] > 1 for each in mutable) else default
             for name, (default, mutable) in encoded.items()

@@ -11,14 +11,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
-from operator import methodcaller
 from typing import Any
 
 from comity.blocks.replicated.calls import Call, DivergedError
 from comity.blocks.replicated.checkpoints import Schedule
 from comity.blocks.replicated.entries import Batch, Entry, Snapshot, Vote
 from comity.blocks.replicated.local import Encoded, Local
-from comity.blocks.replicated.methods import DEFECTS, answer_for, run
+from comity.blocks.replicated.methods import DEFECTS, answer_for
 from comity.blocks.replicated.position import Position
 from comity.blocks.replicated.snapshots import freeze
 
@@ -120,9 +119,10 @@ class FirstReplica:
 
     def _execute(self, batch: Batch) -> None:
         flight = self._local.flight_of(batch)
-        for encoded, call in zip_longest(batch.calls, flight.calls if flight else ()):
+        for number, (encoded, call) in enumerate(zip_longest(batch.calls, flight.calls if flight else ())):
             name, args, kwargs = self._local.methods.decode(encoded)
-            result = run(partial(methodcaller(name, *args, **kwargs), self.state))
+            identity = (batch.caller, batch.sequence, number)
+            result = self._local.methods.apply(self.state, (name, args, kwargs), identity)
             if call is not None:
                 answer_for(call, result)()
             elif type(result.error).__name__ in DEFECTS:

@@ -7,13 +7,15 @@ import math
 import operator
 import sys
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from functools import cached_property, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, cast, get_origin
 
 from comity.blocks._arguments import duration_ns, text_bytes
 from comity.blocks.replicated.calls import Call, CopyStoppedError
+from comity.blocks.replicated.classes import Types
+from comity.blocks.replicated.containers import methods_of
 from comity.blocks.replicated.copy import UPGRADE, Copy
 from comity.blocks.replicated.entries import Snapshot, State, encode
 from comity.blocks.replicated.ledger import Ledger
@@ -44,10 +46,11 @@ class ReplicatedObject(Generic[T]):
 
     `store` is an embedded store (`comity.open`), a `comity.Client`, or `SimulatedCluster.client(node)`.
     Copies with the same `name` are one object. The name is its key in the store, and defaults to
-    "replicated:" and the name of the class. If the object does not exist, it starts as `cls()`, unless
-    `create` is False. `types` lists further classes that occur in arguments or in the state; those in the
-    module of `cls` are known. As a mapping, it gives a renamed class its stored name. The constructor does
-    not wait for the store.
+    "replicated:" and the name of the class. If the object does not exist, it starts as a copy of `initial` or
+    as `cls()`, unless `create` is False. `cls` may be a container, such as `dict[str, int]`. `types` lists
+    further classes that occur in arguments or in the state, or an `Encoding` for each; those in the module of
+    `cls` are known. As a mapping, it gives a renamed class its stored name. The constructor does not wait for
+    the store.
 
     `format=1` creates a new object in the format that comity 0.4 can share. `accept_history` takes the number
     in the message of a `DivergedError`, and accepts that the calls up to there now have other effects.
@@ -66,13 +69,15 @@ class ReplicatedObject(Generic[T]):
         *,
         timeout_s: float = 30.0,
         create: bool = True,
-        types: Iterable[type] | Mapping[str, type] = (),
+        initial: T | None = None,
+        types: Types = (),
         format: int = 2,  # noqa: A002
         accept_history: int = 0,
     ) -> None:
+        cls = get_origin(cls) or cls
         if not isinstance(cls, type):
             raise TypeError(f"cls must be a class, not {cls!r}")
-        self._methods = methods = Methods(cls, types)
+        self._methods = methods = methods_of(cls, types)
         self.name = methods.default_key if name is None else name
         if not text_bytes("name", self.name):
             raise ValueError("name must not be empty")
@@ -84,14 +89,16 @@ class ReplicatedObject(Generic[T]):
             raise ValueError(f"format must be 1 or 2, not {format!r}")
         if type(accept_history) is not int or accept_history < 0:
             raise ValueError(f"accept_history must be the number that the error gave, not {accept_history!r}")
-        state = _initial_state(methods) if create else None
-        code, initial = methods.describe(), None
+        if initial is not None and not create:
+            raise ValueError("initial has no effect with create=False")
+        state = _initial_state(methods, initial) if create else None
+        code, first = methods.describe(), None
         if state is not None:
-            initial = (
+            first = (
                 Snapshot(0, state, {}) if format == 1 else State(0, state, code, encode(Ledger(Position())))
             )
         self._driver = _start(
-            lambda host: Copy(Local(self.name, methods, host, code, accept_history), initial), store
+            lambda host: Copy(Local(self.name, methods, host, code, accept_history), first), store
         )
         if isinstance(self._driver, ThreadDriver):
             weakref.finalize(self, self._driver.copy.close)
@@ -225,7 +232,7 @@ class ReplicatedObject(Generic[T]):
 
     def _start_method(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         if self._methods.check(name, len(args), tuple(kwargs)):
-            call = self._start(name, read=operator.methodcaller(name, *args, **kwargs))
+            call = self._start(name, read=self._methods.reader(name, args, kwargs))
         else:
             call = self._start(name, self._methods.encode(name, args, kwargs))
         return self._recorded(call, args, kwargs)
@@ -244,6 +251,7 @@ class ReplicatedObject(Generic[T]):
         return call
 
     def _hand_over(self, call: Call) -> None:
+        call.copy = self._methods.codec.copy
         call.span = begin_span(lambda: f"comity {self._methods.cls.__name__}.{call.name}")
         self._driver.copy.submit(call)
         self._driver.wake()
@@ -264,7 +272,7 @@ class ReplicatedObject(Generic[T]):
         self._check_wait("select", select, timeout_s)
 
         def waits() -> Iterator[Wait]:
-            changes, version = Changes(select), 0
+            changes, version = Changes(select, self._methods.codec.copy), 0
             while True:
                 wait = self._start_wait("watch", changes.read, timeout_s, version)
                 yield wait
@@ -291,9 +299,12 @@ class ReplicatedObject(Generic[T]):
             duration_ns("timeout_s", timeout_s)
 
 
-def _initial_state(methods: Methods) -> bytes:
-    instance = methods.cls()
-    methods.codec.note_initial(instance)
+def _initial_state(methods: Methods, instance: object) -> bytes:
+    if instance is None:
+        instance = methods.cls()
+        methods.codec.note_initial(instance)
+    else:
+        methods.check_initial(instance)
     return encode_state(methods.codec, instance)
 
 
@@ -344,4 +355,4 @@ def _proxy_of(
     namespace = {name: forward(name) for name in methods.names()}
     namespace |= {"__getattr__": read, "__setattr__": reject, "__delattr__": reject}
     namespace |= {"__repr__": lambda _: f"<proxy of {handle!r}>", "__reduce__": lambda _: handle.__reduce__()}
-    return type(f"{methods.cls.__name__}Proxy", (), namespace)()
+    return methods.proxy_class(namespace)()

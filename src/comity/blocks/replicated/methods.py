@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
+import itertools
+import operator
 from collections.abc import (
     Callable,
-    Iterable,
     Iterator,
-    Mapping,
     MappingView,
     MutableMapping,
     MutableSequence,
@@ -18,7 +17,9 @@ from collections.abc import (
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
+from comity.blocks._logged_call import LOGGED_CALL
 from comity.blocks.replicated.calls import Call, MissingCodeError
+from comity.blocks.replicated.classes import Types
 from comity.blocks.replicated.code import Code, describe
 from comity.blocks.replicated.values import SCALARS, Codec, Fields
 from comity.units import MIB
@@ -54,7 +55,7 @@ def read_only(method: Method) -> Method:
 class Methods:
     """Checks, encodes and executes the calls of one class."""
 
-    def __init__(self, cls: type, types: Iterable[type] | Mapping[str, type]) -> None:
+    def __init__(self, cls: type, types: Types) -> None:
         _reject_hidden_state(cls)
         self.cls = cls
         self.default_key = f"replicated:{cls.__name__}"
@@ -82,7 +83,7 @@ class Methods:
         if not self.is_method(name):
             raise TypeError(f"{label} is not a method")
         method = getattr(self.cls, name)
-        is_read = name in READING_OPERATORS or hasattr(method, _READ_ONLY)
+        is_read = self._is_read(name)
         if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
             raise TypeError(f"{label} is async; write a plain method, and await it with `acall`")
         if inspect.isgeneratorfunction(method) and not is_read:
@@ -93,6 +94,36 @@ class Methods:
         except TypeError as error:
             raise TypeError(f"{label}: {error}") from None
         return is_read
+
+    def _is_read(self, name: str) -> bool:
+        return name in READING_OPERATORS or hasattr(getattr(self.cls, name), _READ_ONLY)
+
+    def _check_logged(self, name: str, count: int, keywords: tuple[str, ...]) -> None:
+        self.check(name, count, keywords)
+
+    def check_initial(self, instance: object) -> None:
+        """Raise `TypeError` for an instance that cannot be the object."""
+        if type(instance) is not self.cls:
+            raise TypeError(f"initial must be a {self.cls.__qualname__}, not {type(instance).__qualname__}")
+
+    def proxy_class(self, namespace: dict[str, Any]) -> type:
+        """Return the class of a proxy with these methods."""
+        return type(f"{self.cls.__name__}Proxy", (), namespace)
+
+    def reader(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Any], Any]:
+        """Return the function that makes a read-only call on a state."""
+        return operator.methodcaller(name, *args, **kwargs)
+
+    def apply(self, state: Any, call: tuple[str, list[Any], dict[str, Any]], identity: object) -> Result:
+        """Run a decoded call. Its `identity` is the same in every copy, and no other call has it."""
+        token = LOGGED_CALL.set(enumerate(itertools.repeat(identity)))
+        try:
+            return run(functools.partial(self._execute, state, *call))
+        finally:
+            LOGGED_CALL.reset(token)
+
+    def _execute(self, state: Any, name: str, args: list[Any], kwargs: dict[str, Any]) -> object:
+        return getattr(state, name)(*args, **kwargs)
 
     def encode(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode a call. Raises `TypeError` or `ValueError` for one that another copy could not decode."""
@@ -108,7 +139,7 @@ class Methods:
         try:
             name, keywords, *args = self.codec.decode(encoded, written)
             count = len(args) - len(keywords)
-            self.check(name, count, keywords)
+            self._check_logged(name, count, keywords)
         except (TypeError, ValueError) as error:
             raise MissingCodeError(f"this process's code cannot apply a logged call: {error}") from error
         return name, args[:count], dict(zip(keywords, args[count:], strict=True))
@@ -172,7 +203,7 @@ def answer_for(call: Call, result: Result) -> Callable[[], None]:
     if error is None:
         return functools.partial(call.succeed, value)
     with suppress(Exception):
-        error.args, error.__dict__ = copy.deepcopy((error.args, error.__dict__))
+        error.args, error.__dict__ = call.copy((error.args, error.__dict__))
     return functools.partial(call.fail, error)
 
 
@@ -182,6 +213,6 @@ def _detached(result: Any, call: Call) -> Any:
             raise TypeError(f"{call.name} was executed, but returned an iterator; return a list")
         return iter(_detached(list(result), call))
     try:
-        return copy.deepcopy(list(result) if isinstance(result, MappingView) else result)  # type: ignore[call-overload]
+        return call.copy(list(result) if isinstance(result, MappingView) else result)  # type: ignore[call-overload]
     except Exception as error:
         raise TypeError(f"{call.name} was executed, but its result cannot be copied: {error}") from error

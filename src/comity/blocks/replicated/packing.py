@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import enum
 import heapq
 import random
@@ -15,23 +16,24 @@ from msgspec import Raw, msgpack
 
 from comity.blocks.replicated.classes import (
     ATOMS,
-    MAPPINGS,
+    MUTABLE,
     SCALARS,
     Registry,
     attributes_of,
     is_frozen,
     is_named_tuple,
 )
+from comity.blocks.replicated.common_types import fixed_zone
+from comity.blocks.replicated.encodings import NamedEncoding
 
 MAX_DEPTH = 100
 """Deeper values are rejected, because one process could encode them and another run out of stack."""
 TOO_DEEP = f"a value is nested more than {MAX_DEPTH} levels deep"
-UNORDERED = "a set contains mutable objects, which have no fixed order; use a dict or a list"
+UNORDERED = "a set contains mutable objects, which have no fixed order; use a dict, a list or frozen types"
 CHUNK = 1024
 """The most values in one call of C code, during which no other thread runs."""
 
 _SHORT_ARRAY = 15
-_MUTABLE = frozenset({list, set, deque, bytearray, random.Random, *MAPPINGS.values()})
 _encode = msgpack.Encoder().encode
 
 
@@ -64,6 +66,14 @@ def _array_header(length: int) -> bytes:
     return b"\xdc" + length.to_bytes(2) if length < 1 << 16 else b"\xdd" + length.to_bytes(4)
 
 
+class _Numbers(dict[int, int]):
+    """The ID of a mutable value -> its number."""
+
+    def __init__(self) -> None:
+        self.temporaries: list[object] = []
+        """What encodings have returned, which keeps those IDs in use."""
+
+
 class _Packer:
     """Turns one value into arrays and scalars. A mutable value that occurs again becomes a reference.
 
@@ -76,7 +86,7 @@ class _Packer:
         self._items_left = limit
         self._headers: dict[type, tuple[str, str]] = {}
         self._depth = 0
-        self.numbers: dict[int, int] = {}
+        self.numbers = _Numbers()
 
     def pack(self, value: Any) -> Any:
         kind = type(value)
@@ -89,7 +99,7 @@ class _Packer:
         self._depth += 1
         if self._depth > MAX_DEPTH:
             raise TypeError(TOO_DEEP)
-        if kind in _MUTABLE:
+        if kind in MUTABLE:
             self.numbers[id(value)] = len(self.numbers)
             packed = self._container(value, kind)
         elif kind is tuple:
@@ -97,6 +107,8 @@ class _Packer:
         elif kind is frozenset:
             packed = ["frozenset", self._sorted(value)]
         elif kind in ATOMS:
+            if kind is datetime.datetime and self._registry.is_foreign_zone(type(value.tzinfo)):
+                fixed_zone(value.tzinfo, value)
             packed = [kind.__name__, self._each(ATOMS[kind][0](value))]
         else:
             packed = self._instance(value, kind)
@@ -147,8 +159,18 @@ class _Packer:
         factory = [self._registry.factory_name(value.default_factory)] if kind is defaultdict else []
         return [kind.__name__, self._each(value.keys()), self._each(value.values()), *factory]
 
+    def _encoded(self, value: object, named: NamedEncoding) -> list[Any]:
+        if not named.encoding.frozen:
+            self.numbers[id(value)] = len(self.numbers)
+        self.numbers.temporaries.append(stored := named.encode(value))
+        return ["value" if named.encoding.frozen else "encoded", [self.pack(stored)], named.name]
+
     def _instance(self, value: Any, kind: type) -> list[Any]:
         if kind not in self._headers:
+            if named := self._registry.stored_encoding(kind):
+                return self._encoded(value, named)
+            if self._registry.is_foreign_zone(kind):
+                return list(self.pack(fixed_zone(value)))
             self._headers[kind] = tag_of(kind), self._registry.name(kind)
         tag, name = self._headers[kind]
         if tag == "enum":

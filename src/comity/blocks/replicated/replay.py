@@ -22,7 +22,7 @@ from comity.blocks.replicated.digests import digest
 from comity.blocks.replicated.entries import Calls, Outcome
 from comity.blocks.replicated.ledger import Ledger, Verdict
 from comity.blocks.replicated.local import Local
-from comity.blocks.replicated.methods import DEFECTS, Result, answer_for, run
+from comity.blocks.replicated.methods import DEFECTS, Result, answer_for
 from comity.blocks.replicated.values import SCALARS, Fields
 from comity.client.errors import UnknownOutcomeError
 
@@ -136,7 +136,8 @@ class Replay:
             or step.index <= local.defects.get((name, recorded), 0)
         ):
             return None
-        result = run(lambda: getattr(self.state, name)(*args, **kwargs))
+        identity = (step.batch.caller, step.batch.sequence, number)
+        result = local.methods.apply(self.state, (name, args, kwargs), identity)
         if step.verdict is None and not local.is_used and isinstance(result.error, NameError):
             raise DivergedError(f"{name} raises {result.error!r} in this process")  # It may be importing.
         return result

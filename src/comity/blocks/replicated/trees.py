@@ -10,7 +10,7 @@ from msgspec import msgpack
 
 from comity.blocks.replicated.classes import MAPPINGS
 
-_NUMBERED = frozenset({"list", "set", "deque", "bytearray", "Random", "object", *MAPPINGS})
+_NUMBERED = frozenset({"list", "set", "deque", "bytearray", "Random", "object", "encoded", *MAPPINGS})
 
 
 class Tree:

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from comity.blocks.replicated import common_types
 from comity.blocks.replicated.classes import ATOMS, FACTORIES, MAPPINGS, is_named_tuple
 from comity.blocks.replicated.fields import Fields, Schema
 from comity.blocks.replicated.trees import Tree, numbered
@@ -36,7 +37,7 @@ class _Unpacker:
         self._written = written
         self._mutable: list[Any] = []
         self._failures: dict[int, Exception] = {}
-        """The number of a dropped value -> why it could not be restored."""
+        """The number of a dropped or unfinished value -> why it could not be restored."""
         self._is_unchanged: dict[str, bool] = {}
 
     def unpack(self, packed: Any) -> Any:
@@ -86,9 +87,26 @@ class _Unpacker:
             case ["Random", state]:
                 value = self._number(random.Random(0))
                 value.setstate(self.unpack(state))
+            case ["value", [stored], name]:
+                value = self._decoded(name, stored)
+            case ["encoded", [stored], name]:
+                number = len(self._mutable)
+                self._number(None)
+                self._failures[number] = ValueError(f"a value with the encoding {name} contains itself")
+                value = self._mutable[number] = self._decoded(name, stored)
+                del self._failures[number]
             case _:
                 raise ValueError(f"unknown tag {packed[:1]}")
         return value
+
+    def _decoded(self, name: str, stored: Any) -> object:
+        named = self._schema.registry.encodings.get(name) or common_types.by_name(name)
+        if named is None:
+            advice = "pass it in `types`" if name.startswith("<") else "install or upgrade its package"
+            raise UnknownClassError(
+                f"the Encoding of {name.strip('<>')} is unknown in this process; {advice}"
+            )
+        return named.decode(self.unpack(stored))
 
     def _each(self, items: list[Any]) -> list[Any]:
         return list(map(self.unpack, items)) if list in map(type, items) else items
@@ -112,7 +130,7 @@ class _Unpacker:
         return kind
 
     def _factory(self, name: str | None) -> Any:
-        built_in = {f"<{each.__name__}>": each for each in FACTORIES}
+        built_in = {f"<{each.__name__}>": each for each in (*FACTORIES, frozenset)}
         return None if name is None else built_in.get(name) or self._class(name)
 
     def _named_tuple(self, name: str, items: list[Any]) -> Any:

@@ -1,16 +1,18 @@
 """Encodes arguments and state without pickle, so that decoding restores them exactly.
 
 The encoding is MessagePack. A scalar is itself, and any other value is an array that begins with a tag. Equal
-states have equal bytes in every process. Decoding imports nothing and creates only the classes of `Codec`.
+states have equal bytes in every process. Decoding creates only the classes of `Codec` and `common_types`.
 """
 
 from __future__ import annotations
 
+import copy
 import enum
-from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from ipaddress import IPv6Address
 from typing import Any
 
-from comity.blocks.replicated.classes import SCALARS, Registry
+from comity.blocks.replicated.classes import SCALARS, Registry, Types
 from comity.blocks.replicated.fields import Fields, Schema
 from comity.blocks.replicated.packing import MAX_DEPTH, pack
 from comity.blocks.replicated.trees import Tree, split
@@ -25,7 +27,7 @@ class Codec:
     If `types` is a mapping, its keys are the names under which the classes are stored. Thread-safe.
     """
 
-    def __init__(self, root: type, types: Iterable[type] | Mapping[str, type] = ()) -> None:
+    def __init__(self, root: type, types: Types = ()) -> None:
         self.registry = Registry(root, types)
         self.schema = Schema(self.registry)
 
@@ -44,9 +46,10 @@ class Codec:
         self.schema.note_initial(instance)
 
     def fields(self) -> Fields:
-        """Describe every class that is defined by now."""
+        """Describe every class that is defined by now, and name the user's encodings."""
         self.registry.refresh()
-        return {name: dict(self.schema.layout(kind).defaults) for kind, name in self.names.items()}
+        fields = {name: dict(self.schema.layout(kind).defaults) for kind, name in self.names.items()}
+        return fields | {name: {} for name in self.registry.encodings}
 
     def encode(self, value: object) -> bytes:
         """Encode a value. Raises `TypeError` if it could not be restored exactly."""
@@ -63,6 +66,20 @@ class Codec:
         except Exception as error:
             kind = UnknownClassError if isinstance(error, UnknownClassError) else ValueError
             raise kind(f"cannot decode a value: {error}") from error
+
+    def copy(self, value: Any) -> Any:
+        """Return a deep copy, also of a value that only its encoding can copy. It may raise any exception."""
+        copies: dict[int, Any] = {}
+        try:
+            result = copy.deepcopy(value, copies)
+        except Exception:
+            with suppress(TypeError, ValueError):
+                return self.decode(self.encode(value))
+            raise
+        if IPv6Address in map(type, copies.values()):  # Early releases of Python 3.11 drop its scope.
+            with suppress(TypeError, ValueError):
+                return self.decode(self.encode(value))
+        return result
 
     def lacks(self, encoded: bytes, theirs: Fields) -> str:
         """Return what a copy with `theirs` lacks for a result of `encode`, or "" if it lacks nothing."""
@@ -81,6 +98,8 @@ class Codec:
                     name,
                 ] if name in self.classes and name not in theirs:
                     return f"the class {name or self.classes[name].__qualname__}"
+                case ["value" | "encoded", _, name] if name in self.registry.encodings and name not in theirs:
+                    return f"the Encoding of {name.strip('<>')}"
                 case ["enum", name, stored]:
                     for member in _members(self.classes[name], stored):
                         if member not in theirs[name]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, MappingView
 from concurrent.futures import Future
-from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -65,8 +64,9 @@ class Waiters:
 class Changes:
     """What a watcher has seen so far."""
 
-    def __init__(self, select: Callable[[Any], object]) -> None:
+    def __init__(self, select: Callable[[Any], object], copy: Callable[[Any], object]) -> None:
         self._select = select
+        self._copy = copy
         self._last: object = NOT_YET
 
     def read(self, state: object) -> object:
@@ -78,5 +78,5 @@ class Changes:
             value = list(value)  # type: ignore[call-overload]
         if self._last is not NOT_YET and value == self._last:
             return NOT_YET
-        self._last = deepcopy(value)
+        self._last = self._copy(value)
         return value

@@ -1,0 +1,9 @@
+"""Tells clocks and CRDTs that they run in a replicated method, where every copy must get the same result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+LOGGED_CALL: ContextVar[Iterator[object] | None] = ContextVar("logged_call", default=None)
+"""During a call from the log, it yields seeds that are the same in every copy, and that no other call has."""
