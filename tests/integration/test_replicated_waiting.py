@@ -10,7 +10,7 @@ from tests.support.real_nodes import running_node
 from tests.support.waiting import until
 
 import comity
-from comity.blocks import CopyStoppedError, ReplicatedObject
+from comity.blocks import CommandError, CopyStoppedError, ReplicatedObject
 from comity.blocks.replicated.copy import Copy
 
 pytestmark = pytest.mark.no_processes
@@ -111,6 +111,21 @@ def test_waiter_is_woken_while_the_shared_poll_hangs(embedded, monkeypatch):
     ReplicatedObject(Queue, embedded).proxy.put(1)
     assert future.result(30) == [1]
     released.set()
+
+
+def test_waiters_are_woken_if_only_stale_replies_reach_the_poller(embedded, monkeypatch):
+    queues = [ReplicatedObject(Queue, embedded) for _ in range(2)]
+    futures = [each.when(has_jobs) for each in queues]
+    for each in queues:
+        until_asleep(each)
+    stale = embedded.execute("COMITY.LASTID", queues[0].name)
+
+    def cut_off(commands):
+        return [CommandError("CLUSTERDOWN") if "linearizable" in each else stale for each in commands]
+
+    monkeypatch.setattr(queues[0]._driver._poller._link, "execute_many", cut_off)
+    ReplicatedObject(Queue, embedded).proxy.put(1)
+    assert [each.result(30) for each in futures] == [[1], [1]]
 
 
 def test_sleeping_copy_ends_if_it_is_deleted_or_dropped(embedded):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from comity.blocks.replicated.copy import MAX_POLL_S, WAITING_POLL_S, Copy
-from comity.blocks.replicated.stream import Rest
+from comity.blocks.replicated.stream import LINEARIZABLE, Rest
 from comity.formats.calls import Command
 
 MAX_POLLS_PER_S = 400
@@ -45,6 +45,7 @@ class Poller:
         self._link = link
         self._sleepers: dict[Copy, _Sleeper] = {}
         self._changed = threading.Condition()
+        self._full_polls = 0
         self._is_running = False
         self._request: threading.Thread | None = None
 
@@ -75,8 +76,10 @@ class Poller:
                     continue
                 if now_s >= all_polled_s + MAX_POLL_S:
                     due, all_polled_s = list(self._sleepers.values()), now_s
+                    self._full_polls += 1
             polled_s = now_s
-            self._start_poll(due)
+            if due:
+                self._start_poll(due)
 
     @property
     def _is_busy(self) -> bool:
@@ -91,9 +94,18 @@ class Poller:
                 each.wake.set()
 
     def _poll(self, sleepers: list[_Sleeper]) -> None:
+        """Ask at the connection's own level, because commands under COMITY.AT cost ten times as much.
+
+        At a weak level, a node that is cut off would go on answering. So the logs take turns at being read
+        linearizably, and no reply counts if that read fails.
+        """
         sent_s, replies = time.monotonic(), [None] * len(sleepers)
+        commands, turn = [each.rest.command for each in sleepers], self._full_polls % len(sleepers)
+        commands[turn] = (*LINEARIZABLE, *commands[turn])
         with suppress(Exception):  # Each copy meets the error itself.
-            replies = self._link.execute_many([each.rest.command for each in sleepers])
+            received = self._link.execute_many(commands)
+            if not isinstance(received[turn], Exception):
+                replies = received
         for (copy, rest, wake), reply in zip(sleepers, replies, strict=True):
             if reply == rest.reply and copy.stopped is None:
                 copy.confirm_current(sent_s)

@@ -19,6 +19,7 @@ from comity.formats.calls import Command, CommandError, IndeterminateError
 T = TypeVar("T")
 
 PAGE_ENTRIES = 256
+LINEARIZABLE = ("COMITY.AT", "linearizable")
 DELETED = "its stream was deleted, evicted or restored to an earlier time"
 _CREATE = "if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('XADD', KEYS[1], '*', ARGV[1], ARGV[2]) end"
 
@@ -54,7 +55,7 @@ class Stream:
     def __init__(self, key: str) -> None:
         self.key = key
         self._epoch = 0
-        self._ask_last_id = ("COMITY.AT", "linearizable", "COMITY.LASTID", key)
+        self._ask_last_id = ("COMITY.LASTID", key)
 
     def open(self, initial: Entry | None) -> Steps[None]:
         """Check that the store is safe for the stream, and create it with `initial` unless it exists."""
@@ -83,7 +84,7 @@ class Stream:
 
     def read(self, first: int) -> Steps[list[tuple[int, Entry]]]:
         """Return some of the entries from the index `first` on, with their indexes."""
-        command = ("COMITY.AT", "linearizable", "XRANGE", self.key, f"{self._epoch}-{first}", self._epoch)
+        command = (*LINEARIZABLE, "XRANGE", self.key, f"{self._epoch}-{first}", self._epoch)
         try:
             reply = yield (*command, "COUNT", PAGE_ENTRIES)
         except CommandError as error:
@@ -104,5 +105,5 @@ class Stream:
         return Rest(seconds, self._ask_last_id, [b"%d-%d" % (self._epoch, last)])
 
     def _last_id(self) -> Steps[tuple[int, int]]:
-        (text,) = yield self._ask_last_id
+        (text,) = yield (*LINEARIZABLE, *self._ask_last_id)
         return entries.parse_id(text)
