@@ -24,8 +24,8 @@ _NAMES_BY_MODULE = {
     "paxos": "PaxosAcceptor PaxosLearner PaxosProposer",
     "pools": "AsyncConnectionPool ConnectionPool PoolClosedError PoolTimeoutError",
     "quorums": "QuorumSystem Quorums",
-    "replicated": "CopyStoppedError DivergedError NotDoneError ReplicatedObject UnknownOutcomeError "
-    "Encoding read_only",
+    "replicated": "CopyStatus CopyStoppedError DivergedError NotDoneError ReplicatedObject "
+    "UnknownOutcomeError Encoding read_only",
     "tokens": "AuthService Claims ExpiredTokenError ForgedTokenError InvalidTokenError RevokedTokenError "
     "TokenSigner",
     "tracing": "Span Trace",

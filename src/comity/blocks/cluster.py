@@ -312,6 +312,10 @@ class SimulatedCluster:
     def history(self, *keys: AnyKey) -> History:
         """Return all clients' commands on the given keys, by default on all, for `check_history`.
 
+        The name of a replicated object gives its calls, and so does the default if no command has used a key.
+        A call's value is its only argument, or else a tuple with any keywords last. These and the results
+        must be JSON values. A method's exception becomes the result `{"error": "KeyError"}`.
+
         Raises `comity.checkers.UnsuitableHistory` if a command that the checker cannot model has used one of
         the keys, or after 100,000 commands or 64 MiB.
         """

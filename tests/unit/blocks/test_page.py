@@ -6,7 +6,13 @@ import pytest
 from tools.run_examples import examples, run_example
 
 LIBRARY = Path(__file__).parents[3] / "docs/library"
-SLOW_PAGES = {"coordination", "replicated-objects", "simulated-cluster", "two-phase-commit"}
+SLOW_PAGES = {
+    "coordination",
+    "replicated-objects",
+    "simulated-cluster",
+    "two-phase-commit",
+    "waiting-for-changes",
+}
 EXAMPLES = [
     pytest.param(
         page, example, id=f"{page.stem}-{number}", marks=[pytest.mark.slow] * (page.stem in SLOW_PAGES)

@@ -10,9 +10,11 @@ from comity.blocks.replicated.calls import CopyStoppedError, DivergedError
 from comity.blocks.replicated.encodings import Encoding
 from comity.blocks.replicated.handle import ReplicatedObject
 from comity.blocks.replicated.methods import read_only
+from comity.blocks.replicated.status import CopyStatus
 from comity.client.errors import NotDoneError, UnknownOutcomeError
 
 __all__ = [
+    "CopyStatus",
     "CopyStoppedError",
     "DivergedError",
     "Encoding",
