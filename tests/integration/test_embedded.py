@@ -247,3 +247,18 @@ def test_store_needs_the_stemmer_only_while_it_has_a_stemmed_index(tmp_path, mon
             comity.open(str(tmp_path))
     with comity.open(str(tmp_path)) as store:
         assert store.execute("FT._LIST") == [b"i"]
+
+
+def test_commands_add_spans_to_the_active_trace(tmp_path):
+    from comity.blocks import Trace
+
+    trace = Trace()
+    with comity.open(tmp_path, engine="memory") as store:
+        store.get("untraced")
+        with trace.span("request") as request:
+            store.set("key", "text")
+            store.execute_many([("GET", "key"), ("LPOP", "key")], atomic=True, errors=True)
+        spans = trace.spans[1:]
+        assert all(span.parent_id == request.span_id and span.end_time for span in spans)
+    found = [(span.operation, span.error) for span in spans]
+    assert found == [("comity SET", None), ("comity transaction", "WRONGTYPE")]

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,12 +19,14 @@ import msgspec
 
 from comity.blocks import _json_values
 from comity.blocks._arguments import clock_function, integer
+from comity.blocks._lock import CopyableLock
 from comity.blocks._logged_call import LOGGED_CALL
 from comity.blocks._node_ids import NodeId, plain_id
 from comity.blocks._subclasses import Subclassable
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt import cell
 from comity.store.crdt.cell_change import Change
+from comity.system.forks import after_fork
 from comity.units import SECOND_NS
 
 _JSON_FORMAT = "/2"
@@ -60,7 +61,7 @@ class Replica(Subclassable):
         self._writer = _writer_id(self._node, incarnation)
         self._is_replicated = False
         """Whether the copies of a replicated object share `_writer`."""
-        self._lock = threading.RLock()
+        self._lock = CopyableLock()
         self._cells: dict[bytes, cell.Entries] = {}
         self._live: dict[bytes, bytes] = {}
         """The content of each cell that has one."""
@@ -68,6 +69,12 @@ class Replica(Subclassable):
         """The cells that this very object has written to."""
         for name, entries in cells.items():
             self._store(name, entries)
+        if isinstance(self._node, str):
+            after_fork(self, Replica._forget_parent)
+
+    def _forget_parent(self) -> None:
+        if not self._is_replicated:
+            self._writer, self._written = _writer_id(self._node, secrets.randbits(64)), set()
 
     def __getstate__(self) -> dict[str, Any]:
         with self._lock:
@@ -194,6 +201,8 @@ class Replica(Subclassable):
             changes[name] = Change(entries, self._writer, last_dot + 1, stamp, now_ms=0)
             return changes[name]
 
+        if isinstance(self._node, int):
+            self._lock.warn_if_inherited(self._node)
         with self._lock:
             self._choose_writer()
             yield begin

@@ -15,6 +15,7 @@ from comity.blocks._node_ids import warn_of_single_address
 from comity.blocks._subclasses import Subclassable
 from comity.parsing.python_arguments import warn_caller, warn_of_weights
 from comity.placement.balancers import BALANCERS, Balancer, RoundRobin
+from comity.system.forks import after_fork
 
 __all__ = ["LoadBalancer", "RoundRobinLB", "Server"]
 
@@ -145,7 +146,10 @@ class LoadBalancer(Subclassable, Generic[T]):
         if name is not None and algorithm != "consistent-hashing":
             warn_caller(f"{algorithm} ignores name: only consistent-hashing uses it")
         self._algorithm, self._name, self._lock = algorithm, name or _default_name, CopyableLock()
-        draw = random.Random(seed).random
+        generator = random.Random(seed)
+        if seed is None:
+            after_fork(generator, random.Random.seed)  # Otherwise all workers would make the same choices.
+        draw = generator.random
         self._balancer: Balancer = BALANCERS[algorithm](draw)
         if algorithm == "round-robin" and servers is not None:
             self._balancer = RoundRobin(draw, first=0)

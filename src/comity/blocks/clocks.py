@@ -64,6 +64,7 @@ class _ScalarClock:
         """
         if self._node_id is None:
             raise ValueError(f"a stamp needs a node ID: create the clock as {type(self).__name__}(node_id)")
+        self._lock.warn_if_inherited(self._node_id)
         return f"{self.increment():0{_STAMP_DIGITS}}@{self._node_id}"
 
     def _advance(self, received: int | None) -> int:
@@ -280,6 +281,7 @@ class VectorClock:
 
     def increment(self) -> VectorTime:
         """Count a local event, such as sending a message, and return its time."""
+        self._lock.warn_if_inherited(self._node_id)
         with self._lock:
             self._value = self._value.tick(self._key)
             return self.time
@@ -291,6 +293,7 @@ class VectorClock:
         """
         received = _vector(received_clock)
         self._check_nodes(received.nodes())
+        self._lock.warn_if_inherited(self._node_id)
         with self._lock:
             self._value = self._value.receive(self._key, received)
             return self.time

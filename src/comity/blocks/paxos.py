@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Annotated, Any
@@ -16,6 +15,7 @@ from typing import Annotated, Any
 import msgspec
 
 from comity.blocks import _json_values
+from comity.blocks._lock import CopyableLock
 from comity.blocks._node_ids import NodeId, checked_id, node_key, node_keys
 from comity.parsing.python_arguments import warn_of_weights
 from comity.protocols.paxos import Acceptance, Acceptor, Proposer, value_to_propose
@@ -75,7 +75,7 @@ class _Role:
     """The lock of a role. A copy gets its own."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = CopyableLock()
 
     def __getstate__(self) -> dict[str, Any]:
         with self._lock:
@@ -83,7 +83,7 @@ class _Role:
             return {name: dict(value) if type(value) is dict else value for name, value in attributes.items()}
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
-        vars(self).update(attributes, _lock=threading.RLock())
+        vars(self).update(attributes, _lock=CopyableLock())
 
 
 class PaxosProposer(_Role):
@@ -119,6 +119,7 @@ class PaxosProposer(_Role):
 
     def prepare(self) -> _Json:
         """Start a new ballot, and return the `prepare` message for all acceptors. Call it again to retry."""
+        self._lock.warn_if_inherited(self._id)
         with self._lock:
             self._round += 1
             self._ballot, self._promises, self._proposal = NONE, {}, None
@@ -209,6 +210,7 @@ class PaxosAcceptor(_Role):
         request = _parsed(message, _Prepare | _Accept, "a prepare or accept message")
         ballot, is_prepare = _ballot_of(request.ballot), isinstance(request, _Prepare)
         about = {"ballot": _sent(ballot), "acceptor": self._id}
+        self._lock.warn_if_inherited(self._id)
         with self._lock:
             if is_prepare:
                 held = Acceptor().prepare(self._held, ballot)

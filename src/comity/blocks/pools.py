@@ -5,9 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-import os
 import time
-import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -19,6 +17,7 @@ from comity.pooling.blocking import run_blocking
 from comity.pooling.fair_pool import FairPool
 from comity.pooling.transactions import is_in_transaction
 from comity.pooling.waiters import TaskWaiter, ThreadWaiter, Waiter
+from comity.system.forks import after_fork
 
 __all__ = ["AsyncConnectionPool", "ConnectionPool", "PoolClosedError", "PoolTimeoutError"]
 
@@ -141,7 +140,7 @@ class _Pool(Generic[T]):
         self._slots = _Slots(integer("max_connections", max_connections), self._waiter_class, clock)
         self._inherited: list[_Slots] = []
         """The slots of parent processes. They are kept so that no destructor ends a parent's session."""
-        _POOLS.add(self)
+        after_fork(self, _Pool._forget_parent)
 
     @property
     def max_connections(self) -> int:
@@ -404,15 +403,3 @@ class AsyncConnectionPool(_Pool[T]):
 
     async def __aexit__(self, *error: object) -> None:
         await self.close()
-
-
-_POOLS: weakref.WeakSet[_Pool[Any]] = weakref.WeakSet()
-
-
-def _after_fork() -> None:
-    for pool in list(_POOLS):
-        pool._forget_parent()  # noqa: SLF001
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)

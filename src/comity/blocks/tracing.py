@@ -27,6 +27,7 @@ from comity.observe.trace_context import (
     split_traceparent,
 )
 from comity.parsing.python_arguments import warn_caller
+from comity.system.forks import after_fork
 
 __all__ = ["Span", "Trace"]
 
@@ -109,7 +110,7 @@ class Trace:
         self._remote_parent_id: str | None = None
         self._spans: dict[str, Span] = {}
         self._dropped = self._dropped_from_clusters = 0
-        self._lock, self._fetch_lock = threading.RLock(), threading.Lock()
+        self._new_locks()
         self._sources: set[SpanSource] = set()
         self._calls: set[str] = set()
         """The IDs of the spans whose context was sent to a cluster."""
@@ -257,7 +258,12 @@ class Trace:
         return vars(self) | unlinked | {"_spans": spans, "_lock": None, "_fetch_lock": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, _lock=threading.RLock(), _fetch_lock=threading.Lock())
+        vars(self).update(state)
+        self._new_locks()
+
+    def _new_locks(self) -> None:
+        self._lock, self._fetch_lock = threading.RLock(), threading.Lock()
+        after_fork(self, Trace._new_locks)
 
     def _new_id(self) -> str:
         # The system's generator is the default, because a fork would copy the state of any other.
@@ -312,9 +318,9 @@ class Trace:
                         dropped.add(span.span_id)
         return dropped
 
-    def _begin_call(self, name: str, parent: Span, source: SpanSource) -> _Call:
+    def _begin_call(self, name: str, parent: Span, source: SpanSource | None) -> _Call:
         span = self._begin(name, parent.span_id, self._clock(), {})
-        if not (self._flags & SAMPLED and span.span_id in self._spans):
+        if source is None or not (self._flags & SAMPLED and span.span_id in self._spans):
             return _Call(self, span, "")
         with self._lock:
             self._sources.add(source)
@@ -335,7 +341,7 @@ class _Scope:
     span: Span
     outer: _Scope | None
 
-    def begin_call(self, name: str, source: SpanSource) -> _Call:
+    def begin_call(self, name: str, source: SpanSource | None) -> _Call:
         return self.trace._begin_call(name, self.span, source)  # noqa: SLF001
 
 

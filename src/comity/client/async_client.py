@@ -23,6 +23,7 @@ from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin, with_pipelines_of
 from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
+from comity.system.forks import after_fork
 
 
 class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
@@ -49,6 +50,11 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         self._has_executor = isinstance(self.connection_pool, AsyncConnectionPool)
         self._connection_lock = asyncio.Lock()
         """Serializes commands on the dedicated connection of a client with `single_connection_client`."""
+        if self._has_executor and self.single_connection_client:
+            after_fork(self, AsyncClient._forget_parent)
+
+    def _forget_parent(self) -> None:
+        self.connection, self._connection_lock = None, asyncio.Lock()
 
     @classmethod
     def from_url(cls, url: str, **given: Any) -> Self:  # type: ignore[override]

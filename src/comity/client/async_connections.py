@@ -16,6 +16,7 @@ from comity.client.options import Options
 from comity.client.sessions import Session
 from comity.pooling.waiters import TaskWaiter
 from comity.system.dialing import connect_to_any, resolve
+from comity.system.forks import after_fork, never_destroy
 
 
 class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
@@ -111,8 +112,17 @@ class AsyncConnectionPool(redis.asyncio.ConnectionPool):
 
     def __init__(self, like: redis.asyncio.ConnectionPool, options: Options) -> None:
         super().__init__(like.connection_class, like.max_connections, **like.connection_kwargs)
+        self._cluster_options = options
+        self._start(Session())
+        after_fork(self, AsyncConnectionPool._forget_parent)
+
+    def _forget_parent(self) -> None:
+        never_destroy(self.caller)  # Closing a connection would remove it from the parent's event loop too.
+        self._start(Session(self.caller.session.tokens))
+
+    def _start(self, session: Session) -> None:
         self.caller = CommandExecutor(
-            self, options, FAILOVER_CLASSES[self.connection_class], TaskWaiter, Session()
+            self, self._cluster_options, FAILOVER_CLASSES[self.connection_class], TaskWaiter, session
         )
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 

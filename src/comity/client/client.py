@@ -24,6 +24,7 @@ from comity.client.pipeline import PipelineMixin, with_pipelines_of
 from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
 from comity.pooling.blocking import run_blocking
+from comity.system.forks import after_fork, has_green_threads
 
 
 class Client(ExecutorMixin, redis.Redis):
@@ -65,10 +66,17 @@ class Client(ExecutorMixin, redis.Redis):
         else:
             options.require_defaults()
         self._has_executor = isinstance(self.connection_pool, ConnectionPool)
-        self._connection_lock = threading.RLock()
-        """Serializes commands on the dedicated connection of a client with `single_connection_client`."""
+        self._connection_locks: dict[bool, threading.RLock] = {}
+        """Serializes commands on the dedicated connection of a client with `single_connection_client`.
+
+        The key is whether threads are gevent's, which a lock from before the patching does not exclude.
+        """
         if single_connection_client:
             self.connection = adapter.get_connection(self.connection_pool)
+            after_fork(self, Client._forget_parent)
+
+    def _forget_parent(self) -> None:
+        self._connection_locks.clear()
 
     @classmethod
     def from_url(cls, url: str, **given: Any) -> Self:
@@ -155,7 +163,7 @@ class Client(ExecutorMixin, redis.Redis):
         """
         if self.connection is None:
             return self._run_command(args, options)
-        with self._connection_lock:
+        with self._connection_locks.setdefault(has_green_threads(), threading.RLock()):
             return self._run_command(args, options)
 
     def _run_command(self, args: tuple[Any, ...], options: dict[str, Any]) -> Any:

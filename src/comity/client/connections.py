@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -18,6 +17,7 @@ from comity.client.options import Options
 from comity.client.sessions import Session
 from comity.pooling.blocking import run_blocking
 from comity.pooling.waiters import ThreadWaiter
+from comity.system.forks import after_fork
 
 SEND_PIECE_BYTES = 256 << 10
 """The timeout for sending applies to each piece of this size."""
@@ -115,7 +115,7 @@ class ConnectionPool(redis.ConnectionPool):
     def __init__(self, like: redis.ConnectionPool, options: Options) -> None:
         self._cluster_options = options
         super().__init__(like.connection_class, like.max_connections, **like.connection_kwargs)
-        _POOLS.add(self)
+        after_fork(self, ConnectionPool._forget_parent)
 
     def reset(self) -> None:
         """Replace the executor and its connections, keeping only the session tokens."""
@@ -137,17 +137,9 @@ class ConnectionPool(redis.ConnectionPool):
     def disconnect(self, inuse_connections: bool = True) -> None:
         self.caller.close(inuse_connections)
 
-
-_POOLS: weakref.WeakSet[ConnectionPool] = weakref.WeakSet()
-
-
-def _after_fork() -> None:
-    """Reset every pool in a forked child, which must not reuse the parent's sockets or request IDs."""
-    for pool in list(_POOLS):
-        for connection in pool.caller.pool.in_use:
+    def _forget_parent(self) -> None:
+        """A forked child must not reuse the parent's sockets or request IDs."""
+        for connection in self.caller.pool.in_use:
             connection.drop()
             connection.request_ids.reset()
-        pool.reset()
-
-
-os.register_at_fork(after_in_child=_after_fork)
+        self.reset()

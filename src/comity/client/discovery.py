@@ -63,11 +63,11 @@ class TopologyRefresher:
     def start(self) -> None:
         """Start the thread unless it is running."""
         with self._lock:
-            if self._closed.is_set():
-                self._closed = threading.Event()
-                threading.Thread(
-                    target=_refresh_loop, args=(weakref.ref(self), self._closed), daemon=True
-                ).start()
+            if not self._closed.is_set():
+                return
+            closed = self._closed = threading.Event()
+        # Under gevent this switches greenlets, and a lock from before the patching would then block them all.
+        threading.Thread(target=_refresh_loop, args=(weakref.ref(self), closed), daemon=True).start()
 
     def close(self) -> None:
         """Stop the thread. The client's next call starts a new one."""

@@ -27,6 +27,7 @@ from comity.protocols.byzantine.signatures import public_key_of
 from comity.store.command import Command
 from comity.store.command_table import TABLE, arity_fits, keys_of, unknown_command, wrong_arity
 from comity.store.commands.transactions import encode_exec
+from comity.system.forks import HomeProcess, has_green_threads, keep_from_children
 
 READ_BYTES = 64 << 10
 MAX_PIPELINED_COMMANDS = 64
@@ -190,14 +191,25 @@ async def serve(quorum: Quorum, *listeners: socket.socket) -> None:
         await quorum.run()
 
 
+def _has_running_loop() -> bool:
+    with contextlib.suppress(RuntimeError):
+        return asyncio.get_running_loop().is_running()
+    return False
+
+
 class Verifier:
     """Runs the proxy on a background thread, on `listener` or else on a private Unix socket at `path`."""
 
     def __init__(self, quorum: Quorum, listener: socket.socket | None = None) -> None:
+        if has_green_threads() and _has_running_loop():
+            raise RuntimeError(
+                'under gevent, a process can have one event loop: share one client with trust="quorum"'
+            )
         self.path = "" if listener else os.path.join(tempfile.mkdtemp(prefix="comity-"), "quorum")
-        self._owner_pid = os.getpid()
+        self._home = HomeProcess("the proxy")
         self._loop = asyncio.new_event_loop()
         listener = listener or socket.create_server(self.path, family=socket.AF_UNIX)
+        keep_from_children(listener.fileno())
         self._serving = self._loop.create_task(serve(quorum, listener))
         threading.Thread(target=self._run, name="comity-quorum", daemon=True).start()
 
@@ -207,7 +219,7 @@ class Verifier:
 
     def close(self) -> None:
         """Stop the proxy. This does nothing in a forked child, which shares the parent's proxy."""
-        if os.getpid() == self._owner_pid and not self._loop.is_closed():
+        if not self._home.is_inherited and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._serving.cancel)
             if self.path:
                 shutil.rmtree(os.path.dirname(self.path), ignore_errors=True)

@@ -67,8 +67,8 @@ class CallSpan(Protocol):
 class CallerSpan(Protocol):
     """A span of the application, in which it calls the client."""
 
-    def begin_call(self, name: str, source: SpanSource) -> CallSpan:
-        """Open a child span for a call to the cluster `source`."""
+    def begin_call(self, name: str, source: SpanSource | None) -> CallSpan:
+        """Open a child span for a call to the cluster `source`, or to a store without spans of its own."""
 
 
 ACTIVE_SPAN: ContextVar[CallerSpan | None] = ContextVar("comity_active_span", default=None)

@@ -38,6 +38,7 @@ from comity.system.files import (
     replace_file,
     sync_directory,
 )
+from comity.system.forks import keep_from_children
 
 if TYPE_CHECKING:  # Clients import this module to find the local cluster, and must not wait for the node.
     from comity.node import NodeLimits
@@ -281,6 +282,8 @@ class DataDirectory:
                 hand_over(Path(self.path), Path(self.path))
             with contextlib.suppress(OSError):
                 os.ftruncate(self._lock_fd, 0)  # Clear the pid, which may soon be reused.
+            with contextlib.suppress(OSError):
+                fcntl.flock(self._lock_fd, fcntl.LOCK_UN)  # A child may not have given up its copy yet.
             os.close(self._lock_fd)
             self._lock_fd = -1
 
@@ -348,6 +351,7 @@ class DataDirectory:
                 "stop that process, or choose another directory with --data",
             ) from error
         self._lock_fd = fd
+        keep_from_children(fd)
         try:
             os.ftruncate(fd, 0)
             os.pwrite(fd, b"%d\n" % os.getpid(), 0)

@@ -42,13 +42,16 @@ from comity.observe.messages import message_of, shown_fields
 from comity.replica import AddMember, Member, Operation, PromoteMember, RemoveMember
 from comity.server.clients import Loopback
 from comity.server.config import load
+from comity.server.embedded_arguments import open_arguments
 from comity.server.embedded_peers import Membership, Peers, peer_settings, reject_single_node_directory
 from comity.server.embedded_socket import PrivateSocket, client_options
+from comity.server.embedded_spans import traced
 from comity.server.embedded_txn import ConflictError, Transaction
-from comity.server.errors import SettingsError, StartError
+from comity.server.errors import DataDirectoryError, SettingsError, StartError
 from comity.server.listener import split_address
 from comity.server.node import Node
 from comity.server.pki_dir import ADMIN
+from comity.system.forks import HomeProcess, after_fork, has_green_threads, never_destroy
 
 if TYPE_CHECKING:
     from redis import Redis
@@ -62,6 +65,7 @@ Result = TypeVar("Result")
 READY_TIMEOUT_S = 30.0
 EARLY_COMMAND_WAIT_S = 5.0
 """How long a command waits for a node with peers to become ready for the first time."""
+_SHARING_ADVICE = "run `comity serve` on the directory, and use a comity.Client in each process"
 _SESSION_COMMANDS = frozenset({b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"UNWATCH"})
 _CONNECTION_COMMANDS = frozenset({b"HELLO", b"RESET", b"QUIT"})
 
@@ -78,6 +82,7 @@ class Session:
     """
 
     def __init__(self, store: Embedded) -> None:
+        store.home.check()
         self._store = store
         self._reader = hiredis.Reader(replyError=error_of)
         self._pending_batches: deque[tuple[int, list[Any], Future[list[Any]]]] = deque()
@@ -99,20 +104,24 @@ class Session:
 
     def submit(self, commands: Iterable[Command]) -> Future[list[Any]]:
         """Pipeline commands and return a future of their replies. Errors are returned, not raised."""
+        self._store.home.check()
+        commands = list(commands)
         encoded = [encode_command(command) for command in commands]
         future: Future[list[Any]] = Future()
         future.set_running_or_notify_cancel()  # A submitted command cannot be cancelled.
         if not encoded:
             future.set_result([])
             return future
+        result = traced(commands, future)
         self._store.outstanding.add(future)
         future.add_done_callback(self._store.outstanding.discard)
         self._store.call(self._send, b"".join(encoded), len(encoded), future)
-        return future
+        return result
 
     def close(self) -> None:
         """Close the session and discard any open transaction."""
-        self._store.call(self.leave)
+        if not self._store.home.is_inherited:
+            self._store.call(self.leave)
 
     def __enter__(self) -> Session:
         return self
@@ -189,6 +198,13 @@ class Embedded:
     """
 
     def __init__(self, path: str, settings: Mapping[str, Any], peers: Peers | None = None) -> None:
+        if has_green_threads():
+            raise StartError(
+                "an embedded store needs real threads, which gevent has replaced", _SHARING_ADVICE
+            )
+        self.home = HomeProcess("this embedded store", f"to share it after a fork, {_SHARING_ADVICE}")
+        """The process that runs the node. Applications do not need it."""
+        after_fork(self, never_destroy)  # RocksDB would write to the parent's files.
         if peers is not None:
             settings = peer_settings(peers, settings)
         loaded = load(None, {"data": path, "admin": "", **settings}, {})
@@ -220,8 +236,11 @@ class Embedded:
         self._thread.start()
         try:
             self._ready.result()
-        except BaseException:
+        except BaseException as error:
             self.close()
+            if isinstance(error, DataDirectoryError) and isinstance(error.__cause__, BlockingIOError):
+                remedy = f"close it there; to share it, as among forked workers, {_SHARING_ADVICE}"
+                raise DataDirectoryError(error.what, remedy) from None
             raise
         atexit.register(self.close)
 
@@ -492,6 +511,7 @@ class Embedded:
                 raise IndeterminateError("INDETERMINATE the store was closed during the change") from None
 
     def _membership_when_ready(self, deadline_s: float) -> Membership:
+        self.home.check()
         if not self._has_peers:
             raise ValueError("this store was opened without peers")
         while self._membership is None and self.over is None and time.monotonic() < deadline_s:
@@ -508,7 +528,12 @@ class Embedded:
         return self.over is not None
 
     def close(self) -> None:
-        """Flush the state to disk, stop the node and unlock the directory. Safe to call twice."""
+        """Flush the state to disk, stop the node and unlock the directory. Safe to call twice.
+
+        In a forked child it does nothing.
+        """
+        if self.home.is_inherited:
+            return
         if threading.current_thread() is not self._thread:
             for stop in self.dependents.copy():
                 stop("the store is closed")
@@ -531,6 +556,7 @@ class Embedded:
 
     def call(self, function: Any, *arguments: Any) -> None:
         """Schedule `function(*arguments)` on the node's event loop. Applications do not need it."""
+        self.home.check()
         assert self._loop is not None
         try:
             self._loop.call_soon_threadsafe(function, *arguments)
@@ -676,4 +702,4 @@ def open(path: str | PathLike[str], *, peers: Peers | None = None, **settings: A
     dict by node ID, and `node` is this process's ID. Addresses that other machines can reach require
     `secrets` or `insecure`, as for `comity serve`. It does not wait for the other processes; commands do.
     """
-    return Embedded(str(path), settings, peers)
+    return Embedded(*open_arguments(path, settings, has_peers=peers is not None), peers)

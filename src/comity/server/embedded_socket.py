@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from comity.server.listener import BACKLOG
+from comity.system.forks import HomeProcess, keep_from_children
 
 MAX_PARENT_PATH_BYTES = 70
 """The longest temporary directory that leaves room for the rest of the socket's path."""
@@ -29,17 +30,18 @@ class PrivateSocket:
     def __init__(self, serve: Callable[[socket.socket], None]) -> None:
         self._closed = False
         self._serve = serve
-        self._owner_pid = os.getpid()
+        self._home = HomeProcess("the store", "call redis() before the fork")
         self._lock = threading.Lock()
         self._listener: socket.socket | None = None
         self._path = ""
 
     def open(self) -> str:
         """Create the socket unless it exists, and return its path; "" once it is closed. Raises `OSError`."""
+        if self._path or self._closed:
+            return self._path
+        self._home.check()
         with self._lock:
             if self._listener is None and not self._closed:
-                if os.getpid() != self._owner_pid:
-                    raise RuntimeError("the store runs in the parent process; call redis() before the fork")
                 self._listener = _bind_in_private_directory()
                 self._path = self._listener.getsockname()
                 self._serve(self._listener)
@@ -60,6 +62,7 @@ def _bind_in_private_directory() -> socket.socket:
     if len(os.fsencode(parent)) > MAX_PARENT_PATH_BYTES:
         parent = "/tmp"  # noqa: S108  # mkdtemp creates a new directory with mode 0700 in it.
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    keep_from_children(listener.fileno())
     directory = ""
     try:
         directory = tempfile.mkdtemp(prefix="comity-", dir=parent)

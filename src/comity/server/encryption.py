@@ -191,6 +191,7 @@ class DataKeys:
             fcntl.flock(lock, operation)
             yield
         finally:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # A forked child may have a copy of the descriptor.
             os.close(lock)
 
     def restore_if_damaged(self) -> bool:

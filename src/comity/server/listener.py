@@ -21,6 +21,7 @@ from comity.parsing.addresses import host_error
 from comity.parsing.urls import reject_bare_number
 from comity.server.errors import AddressError, StartError
 from comity.system.calls import raise_open_file_limit
+from comity.system.forks import keep_from_children
 
 BACKLOG = 1024
 ACCEPT_BATCH = 64
@@ -134,6 +135,7 @@ def listen_on(address: str) -> list[socket.socket]:
         listener = None
         try:
             listener = socket.socket(family, kind, protocol)
+            keep_from_children(listener.fileno())
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -217,6 +219,7 @@ class Listener:
                 self._log_event("connections are not accepted for now", port=self.port, error=reason)
                 self._pause_accepting(ERROR_PAUSE_S)
                 return
+            keep_from_children(accepted.fileno())
             accepted.setblocking(False)
             if self._tls is not None and len(self.opening_connections) >= MAX_HANDSHAKES:
                 next(iter(self.opening_connections)).cancel()
@@ -255,6 +258,8 @@ class Listener:
         while self.sockets:
             listener = self.sockets.pop()
             self.loop.remove_reader(listener)
+            with contextlib.suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)  # A child may not have given up its copy yet.
             listener.close()
 
 

@@ -443,8 +443,10 @@ class Node:
             return None
 
     def _tables_at(self, path: str) -> RocksEngine:
+        from comity.server.forked_rocksdb import prepare_rocksdb
         from comity.store.engines.rocksdb import MEMORY_TABLE_FLUSH_BYTES, RocksEngine
 
+        prepare_rocksdb()
         budget = self.settings.budget
         total_bytes = budget.total_bytes
         return RocksEngine(

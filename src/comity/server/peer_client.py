@@ -42,6 +42,7 @@ from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
 from comity.system.calls import set_ack_timeout, tune_connection
 from comity.system.dialing import KnownHost, connect_to_any
+from comity.system.forks import keep_from_children
 
 MAX_WRITE_BUFFER_BYTES = 64 << 20
 """Frames are dropped when a connection's write buffer exceeds this."""
@@ -67,6 +68,7 @@ def tune_peer_socket(transport: asyncio.Transport) -> None:
     if connection is not None:
         tune_connection(connection, ACK_TIMEOUT_S)
         set_ack_timeout(connection, ACK_TIMEOUT_S)
+        keep_from_children(connection.fileno())
 
 
 class HandshakeRejected(Exception):

@@ -293,6 +293,16 @@ def heap_bytes() -> tuple[int, int]:
     return heap.uordblks + heap.hblkhd, heap.arena + heap.hblkhd
 
 
+def skip_earlier_exit_handlers() -> None:
+    """Make this process exit without the C exit handlers that it has so far, if glibc is in use.
+
+    Python's handlers still run, and C's streams are flushed.
+    """
+    if (on_exit := getattr(_libc, "on_exit", None)) is not None:
+        on_exit(_libc["_exit"], None)  # The latest handler runs first, and is given the exit status.
+        _libc["__cxa_atexit"](_libc.fflush, None, None)
+
+
 def trim_heap() -> None:
     """Return free heap memory to the operating system, if the allocator can."""
     if (trim := getattr(_libc, "malloc_trim", None)) is not None:

@@ -9,7 +9,9 @@ Each object with a thread, a lock, a descriptor or a unique ID follows one of tw
 
 from __future__ import annotations
 
+import ctypes
 import os
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -20,8 +22,6 @@ T = TypeVar("T")
 _resets: dict[tuple[int, Callable[[Any], object]], weakref.ref[Any]] = {}
 _kept: dict[int, tuple[int, int]] = {}
 """The device and inode of each descriptor, which tell whether its number has been reused."""
-_process = object()
-"""Stands for this process. Unlike a process ID, it is never reused by a descendant."""
 
 
 class HomeProcess:
@@ -29,16 +29,16 @@ class HomeProcess:
 
     def __init__(self, what: str, advice: str = "create one after the fork") -> None:
         self.message = f"{what} runs in the parent process; {advice}"
-        self._process = _process
+        self._pid = os.getpid()
 
     @property
     def is_inherited(self) -> bool:
         """Whether the caller is a forked child of that process."""
-        return self._process is not _process
+        return self._pid != os.getpid()
 
     def check(self) -> None:
         """Raise `RuntimeError` in a forked child."""
-        if self._process is not _process:
+        if self.is_inherited:
             raise RuntimeError(self.message)
 
 
@@ -50,9 +50,21 @@ def after_fork(owner: T, reset: Callable[[T], object]) -> None:
 
 def keep_from_children(descriptor: int) -> None:
     """Have each forked child give up a descriptor, so that its lock or socket ends with this process."""
-    status = os.fstat(descriptor)
-    if status.st_ino:  # Some systems do not number their sockets.
-        _kept[descriptor] = status.st_dev, status.st_ino
+    with suppress(OSError):  # A connection may have been closed already.
+        status = os.fstat(descriptor)
+        if status.st_ino:  # Some systems do not number their sockets.
+            _kept[descriptor] = status.st_dev, status.st_ino
+
+
+def never_destroy(inherited: object) -> None:
+    """Keep an object even through the interpreter's exit, because its destructor would harm the parent."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(inherited))
+
+
+def has_green_threads() -> bool:
+    """Return whether gevent has replaced threads, as it does after the fork in a web server's worker."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def _give_up_descriptors() -> None:
@@ -67,8 +79,6 @@ def _give_up_descriptors() -> None:
 
 
 def _enter_child() -> None:
-    global _process  # noqa: PLW0603
-    _process = object()
     with ExitStack() as steps:  # One that fails does not stop the others. The last runs first.
         for (_, reset), reference in reversed(_resets.copy().items()):
             if (owner := reference()) is not None:

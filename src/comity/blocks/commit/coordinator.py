@@ -16,6 +16,7 @@ from comity.blocks._arguments import text_bytes
 from comity.blocks.commit.database import DatabaseParticipant
 from comity.blocks.commit.decisions import DecisionLog
 from comity.formats.calls import IndeterminateError
+from comity.system.forks import HomeProcess
 
 _logger = logging.getLogger("comity.blocks.commit")
 
@@ -110,6 +111,7 @@ class TwoPhaseCoordinator:
                 raise ValueError(f"unknown participant {name!r}; use one of {list(self._participants)}")
         members = {name: self._participants[name] for name in names or self._participants}
         transaction = Transaction(self._id_prefix + secrets.token_hex(16))
+        home = HomeProcess("this transaction", "begin one after the fork")
         begun: dict[str, Participant] = {}
         try:
             for name, participant in members.items():
@@ -120,17 +122,19 @@ class TwoPhaseCoordinator:
                     del begun[name]
                     raise
             yield transaction
+            home.check()
             self._decide(transaction, members, self._collect_votes(transaction, members))
             _tell_all(members, "commit", transaction)
             if not transaction.errors:
                 self._forget(transaction.id)
         except BaseException:
-            if transaction.outcome in ("active", "aborted"):
+            if transaction.outcome in ("active", "aborted") and not home.is_inherited:
                 transaction.outcome = "aborted"
                 _tell_all(begun, "abort", transaction)
             raise
         finally:
-            _tell_all(begun, "end", transaction)
+            if not home.is_inherited:
+                _tell_all(begun, "end", transaction)
 
     def _collect_votes(self, transaction: Transaction, members: Mapping[str, Participant]) -> int:
         """Prepare every participant, and return the epoch from before the first."""

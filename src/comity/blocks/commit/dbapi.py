@@ -5,12 +5,14 @@ from __future__ import annotations
 import inspect
 import secrets
 import threading
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
 from comity.blocks.commit import postgresql
 from comity.pooling.transactions import IDLE, IN_TRANSACTION, driver_connection, libpq_status
+from comity.system.forks import HomeProcess, after_fork, never_destroy
 
 _FORMAT_ID = 0x636F6D69
 """The XA format ID of comity's transactions: "comi" in ASCII."""
@@ -52,6 +54,9 @@ class DriverParticipant:
         if inspect.iscoroutinefunction(connection.tpc_begin):
             raise TypeError(f"{kind} is asynchronous; use a synchronous connection")
         self._mutex = threading.Lock()
+        self._home = HomeProcess(
+            "this connection", "to use a participant after a fork, give it a function that connects"
+        )
         self._current: str | None = None
         """The transaction that the connection is attached to."""
         self.database = (
@@ -166,6 +171,8 @@ class DriverParticipant:
         ]
 
     def _require_idle(self) -> None:
+        if self._home.is_inherited:  # That is safe if no other process goes on using the connection.
+            warnings.warn(self._home.message, RuntimeWarning, stacklevel=2)
         if self._is_closed:
             raise ConnectionError(
                 "the connection is closed; make a participant with a function that connects"
@@ -182,9 +189,23 @@ class ReconnectingParticipant:
         self._mutex = threading.Lock()
         self._driver = self._open(None)
         self.database = self._driver.database
+        self._is_inherited = False
+        after_fork(self, ReconnectingParticipant._forget_parent)
+
+    def _forget_parent(self) -> None:
+        never_destroy(self._driver)  # A driver's destructor may end the parent's session.
+        self._mutex, self._is_inherited = threading.Lock(), True
+
+    def _leave_parent(self) -> None:
+        """Open a forked child's own connection, on its first use."""
+        if self._is_inherited:
+            with self._mutex:
+                if self._is_inherited:
+                    self._driver, self._is_inherited = self._open(self.database), False
 
     @property
     def connection(self) -> Any:
+        self._leave_parent()
         return self._driver.connection
 
     def begin(self, transaction_id: str) -> None:
@@ -206,6 +227,7 @@ class ReconnectingParticipant:
         return self._retry_if_lost(DriverParticipant.in_doubt)
 
     def _retry_if_lost(self, step: Callable[..., T], *arguments: str) -> T:
+        self._leave_parent()
         with self._mutex:
             try:
                 return step(self._driver, *arguments)

@@ -23,6 +23,7 @@ from typing import Any, NoReturn, Self
 from comity.blocks.commit.decisions import FORMAT, DecisionLog, DecisionLogError, new_log_id
 from comity.system.calls import file_calls
 from comity.system.files import make_durable, replace_file
+from comity.system.forks import HomeProcess, after_fork, keep_from_children
 
 _MAX_APPENDED_BYTES = 64 << 10
 """The file is replaced by a snapshot when it has grown by this much."""
@@ -40,7 +41,8 @@ class FileDecisionLog(DecisionLog):
         if self._path.exists() and not self._path.is_file():
             raise ValueError(f"path must name a regular file, and {self._path} is not one")
         self._mutex = threading.Lock()
-        self._process = os.getpid()
+        self._home = HomeProcess("the log")
+        after_fork(self, FileDecisionLog._forget_parent)
         self._current_epoch = 0
         self._forgotten: list[str] = []
         """The commits that the next line removes."""
@@ -48,6 +50,7 @@ class FileDecisionLog(DecisionLog):
         self._needs_snapshot = True
         """Whether the file may differ from memory, because a write failed or was interrupted."""
         self._lock_file = open(f"{self._path}.lock", "ab")  # noqa: SIM115 - `close` closes it
+        keep_from_children(self._lock_file.fileno())
         try:
             try:
                 fcntl.flock(self._lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -59,6 +62,9 @@ class FileDecisionLog(DecisionLog):
         except BaseException:
             self._lock_file.close()
             raise
+
+    def _forget_parent(self) -> None:
+        self._mutex = threading.Lock()
 
     def __repr__(self) -> str:
         return f"FileDecisionLog({str(self._path)!r})"
@@ -72,6 +78,8 @@ class FileDecisionLog(DecisionLog):
             if self._forgotten and self._is_owner():
                 with suppress(OSError):  # Recovery would forget these commits again.
                     self._write_snapshot()
+            if self._is_owner():
+                fcntl.flock(self._lock_file, fcntl.LOCK_UN)  # A child may not have given up its copy yet.
 
     def __enter__(self) -> Self:
         return self
@@ -114,12 +122,16 @@ class FileDecisionLog(DecisionLog):
                 self._forgotten.append(transaction_id)
 
     def _is_owner(self) -> bool:
-        return not self._lock_file.closed and os.getpid() == self._process
+        return not self._lock_file.closed and not self._home.is_inherited
 
     def _sync(self) -> None:
         """Make sure that every commit in memory is also on disk."""
-        if not self._is_owner():
-            raise DecisionLogError(f"{self!r} is closed, or was opened by another process")
+        if self._home.is_inherited:
+            raise DecisionLogError(
+                f"{self!r} was opened by another process, before a fork; share a ClusterDecisionLog instead"
+            )
+        if self._lock_file.closed:
+            raise DecisionLogError(f"{self!r} is closed")
         if self._needs_snapshot:  # A second fsync could succeed although the data is lost.
             self._write_snapshot()
 

@@ -1,0 +1,127 @@
+"""Blocks with a lock, an ID or a connection, in a forked child."""
+
+import os
+import pickle
+import signal
+import threading
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+import comity
+from comity import blocks
+from comity.server.forked_rocksdb import IMPORTERS
+from comity.system.forks import keep_from_children
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("error::RuntimeWarning")]
+
+
+def in_child(work):
+    """Return what `work` returns or raises in a forked child."""
+    reading, writing = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            signal.alarm(60)
+            os.write(writing, pickle.dumps(work()))
+        except Exception as error:  # noqa: BLE001
+            os.write(writing, pickle.dumps(error))
+        finally:
+            os._exit(0)
+    os.close(writing)
+    os.waitpid(child, 0)
+    with open(reading, "rb") as pipe:
+        return pickle.load(pipe)
+
+
+def test_increments_of_every_process_count_in_an_inherited_crdt():
+    def increment():
+        counter.increment()
+        return counter.state()
+
+    counter = blocks.PNCounter("web")
+    for state in [increment(), in_child(increment), in_child(increment), increment()]:
+        counter.merge(state)
+    assert counter.value == 4
+
+
+@pytest.mark.parametrize(
+    "new_call",
+    [
+        lambda: blocks.PNCounter(1).increment,
+        lambda: blocks.LamportClock("a").stamp,
+        lambda: blocks.VectorClock("a").increment,
+        lambda: blocks.PaxosProposer(1, [1]).prepare,
+    ],
+)
+def test_node_id_warns_only_if_it_is_inherited(new_call):
+    call = new_call()
+    assert "inherited in a fork" in str(in_child(call))
+    assert in_child(lambda: new_call()()) == call()  # noqa: PLW0108
+
+
+def test_lock_that_a_thread_of_the_parent_holds_is_free():
+    def now():
+        if threading.current_thread() is holder:
+            entered.set()
+            forked.wait()
+        return 1.0
+
+    entered, forked = threading.Event(), threading.Event()
+    holder = threading.Thread(target=lambda: clock.increment())  # noqa: PLW0108
+    clock = blocks.HybridClock(clock=now)
+    holder.start()
+    entered.wait()
+    try:
+        assert in_child(clock.increment) > 0
+    finally:
+        forked.set()
+        holder.join()
+
+
+@pytest.mark.parametrize("seed", [None, 1])
+def test_balancers_choose_alike_only_with_a_seed(seed):
+    def choices():
+        return [balancer.next_server() for _ in range(100)]
+
+    balancer = blocks.LoadBalancer(list("abcd"), algorithm="two-choices", seed=seed)
+    assert (in_child(choices) == choices()) == (seed is not None)
+
+
+def test_child_does_not_end_the_transaction_of_its_parent(tmp_path):
+    def leave_block():
+        participant.reset_mock()
+        with pytest.raises(RuntimeError, match="fork"):
+            block.__exit__(None, None, None)
+        return len(participant.mock_calls)
+
+    participant = Mock(**{"prepare.return_value": True})
+    with blocks.FileDecisionLog(tmp_path / "log") as log:
+        block = blocks.TwoPhaseCoordinator({"one": participant}, log).transaction()
+        with block as transaction:
+            assert in_child(leave_block) == 0
+    assert transaction.outcome == "committed"
+
+
+def test_participant_reconnects_if_it_can_and_warns_otherwise():
+    def connect():
+        steps = ("begin", "prepare", "commit", "rollback", "recover")
+        return Mock(["xid", *(f"tpc_{step}" for step in steps)], process=os.getpid())
+
+    reconnecting, fixed = blocks.DatabaseParticipant(connect), blocks.DatabaseParticipant(connect())
+    assert in_child(lambda: reconnecting.get_connection().process == os.getpid()) is True
+    assert isinstance(in_child(lambda: fixed.begin("id")), RuntimeWarning)
+
+
+def test_child_keeps_a_descriptor_whose_number_was_reused(tmp_path):
+    with open(tmp_path / "ours", "w+b") as ours, open(__file__, "rb") as theirs:
+        keep_from_children(ours.fileno())
+        os.dup2(theirs.fileno(), ours.fileno())
+        assert in_child(lambda: os.pread(ours.fileno(), 3, 0)) == b'"""'
+
+
+def test_every_module_that_uses_rocksdb_gets_the_copy_of_the_child():
+    sources = Path(comity.__file__).parent.rglob("*.py")
+    imports = ("from rocksdict ", "import rocksdict")
+    users = {path for path in sources if any(map(path.read_text().__contains__, imports))}
+    assert users == {Path(module.__file__) for module in IMPORTERS}
