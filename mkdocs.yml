@@ -59,6 +59,7 @@ nav:
       - Replicated objects: library/replicated-objects.md
       - Replicated containers and values: library/replicated-values.md
       - Coordination: library/coordination.md
+      - Web servers and forks: library/web-servers.md
       - Clocks: library/clocks.md
       - Quorums: library/quorums.md
       - Partitioners: library/partitioners.md
