@@ -157,7 +157,13 @@ class ReplicatedObject(Generic[T]):
 
     def awatch(self, select: Callable[[T], R], timeout_s: float | None = None) -> AsyncIterator[R]:
         """The asyncio version of `watch`, for `async for`."""
-        return (await self._result_of(wait) for wait in self._waits_for_changes(select, timeout_s))
+        waits = self._waits_for_changes(select, timeout_s)
+
+        async def values() -> AsyncIterator[R]:
+            for wait in waits:
+                yield await self._result_of(wait)
+
+        return values()
 
     def status(self) -> CopyStatus:
         """Return whether this copy can serve calls, and if not, why. It does not wait for the store."""
