@@ -330,9 +330,8 @@ class _BaseLease:
             except STORE_ERRORS as error:
                 if error_code(error) not in ("CLOSED", "FAILED"):  # These are final for an embedded store.
                     # Until the lease expires, another attempt can still save it.
-                    due_s = self._runtime.now_s() + (
-                        min(interval_s / _ATTEMPTS, PAUSE_S[1]) if self.held else interval_s
-                    )
+                    now_s, soon_s = self._runtime.now_s(), min(interval_s / _ATTEMPTS, PAUSE_S[1])
+                    due_s = now_s + (soon_s if now_s < self._valid_until_s else interval_s)
                     continue
                 kept = False
             if ended.is_set():

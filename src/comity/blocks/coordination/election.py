@@ -16,7 +16,7 @@ from typing import ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from comity.blocks._arguments import number, text_bytes
 from comity.blocks.coordination.checks import LOG, check_callback, notify
-from comity.blocks.coordination.locks import AsyncLock, Lock, _BaseLock
+from comity.blocks.coordination.locks import NOTICE, AsyncLock, Lock, _BaseLock
 from comity.client.errors import DEFINITE_FAILURES
 from comity.client.leases import RENEWALS
 from comity.client.runtimes import (
@@ -30,8 +30,6 @@ from comity.client.runtimes import (
 )
 from comity.system.forks import after_fork
 
-_NOTICE = 0.1
-"""A leader that cannot renew steps down this fraction of the lease period before its lease ends."""
 _CLOCK_CHECK_S = 0.25
 """How often a leader reads its clock. Timers stop while the machine is suspended, but that clock does not."""
 _Store = TypeVar("_Store")
@@ -91,7 +89,7 @@ class _BaseElection(Generic[_Store]):
     def token(self) -> int:
         """The fencing token while this candidate leads, and otherwise 0."""
         token = self._token
-        return token if self._remaining_s() > 0 and not self._closing.is_set() else 0
+        return token if self._lock._remaining_s() > 0 and not self._closing.is_set() else 0
 
     @property
     def is_leader(self) -> bool:
@@ -182,7 +180,7 @@ class _BaseElection(Generic[_Store]):
 
     async def _lead(self) -> None:
         lock = self._lock
-        if self._closing.is_set() or self._remaining_s() <= 0:
+        if self._closing.is_set() or lock._remaining_s() <= 0:
             await lock._give_up()
             return
         announced = self._runtime.flag()
@@ -190,9 +188,9 @@ class _BaseElection(Generic[_Store]):
         self._runtime.spawn(self._announce(lock.token, announced))
         self._publish(lock.token)
         while self.is_leader and not lock._ended.is_set():
-            await lock._ended.wait(min(self._remaining_s(), _CLOCK_CHECK_S))
+            await lock._ended.wait(min(lock._remaining_s(), _CLOCK_CHECK_S))
         lock._ended.set()
-        await announced.wait(max(self._remaining_s(), lock.lease_s * _NOTICE / 2))
+        await announced.wait(max(lock._remaining_s(), lock.lease_s * NOTICE / 2))
         self._publish(0)
         self._call(self._on_lost)
         await lock._give_up()
@@ -201,9 +199,6 @@ class _BaseElection(Generic[_Store]):
     async def _announce(self, token: int, announced: Flag) -> None:
         self._call(self._on_elected, token)
         announced.set()
-
-    def _remaining_s(self) -> float:
-        return self._lock._valid_until_s - self._lock.lease_s * _NOTICE - self._runtime.now_s()
 
     def _publish(self, token: int) -> None:
         self._token = token

@@ -10,6 +10,12 @@ from comity.client.leases import AsyncLease, Lease, _BaseLease
 from comity.client.runtimes import AsyncStore, Flag, Store
 from comity.system.forks import after_fork
 
+NOTICE = 0.1
+"""A holder that cannot renew stops counting as one this fraction of the lease period before its lease ends.
+
+After a failover to a node whose clock is ahead, the lease expires early by the difference.
+"""
+
 
 class _BaseLock(_BaseLease):
     def __init__(self, store: Store | AsyncStore, name: str, count: int, lease_s: float, holder: str) -> None:
@@ -25,6 +31,14 @@ class _BaseLock(_BaseLease):
     def token(self) -> int:
         """The fencing token: higher than every earlier holder's. 0 before `acquire` and after `release`."""
         return self.number
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is still held. That can end at any moment, so protect writes with `token`."""
+        return bool(self.number) and self._remaining_s() > 0
+
+    def _remaining_s(self) -> float:
+        return self._valid_until_s - self.lease_s * NOTICE - self._runtime.now_s()
 
     def _forget(self) -> None:
         self._slot_value, self.number, self._is_acquiring = "", 0, False

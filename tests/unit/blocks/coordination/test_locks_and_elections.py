@@ -207,3 +207,15 @@ def test_misuse_is_rejected_at_once(cluster):
     ]:
         with pytest.raises(error):
             call()
+
+
+@pytest.mark.slow
+def test_lock_stops_counting_as_held_before_a_faster_clock_can_expire_it():
+    cluster = SimulatedCluster(1)
+    lock = Lock(cluster.client(1), "skewed", lease_s=2)
+    lock.acquire()
+    cluster.crash(1)
+    cluster.run(1.7)
+    assert lock.held
+    cluster.run(0.1)
+    assert not lock.held
