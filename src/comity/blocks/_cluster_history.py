@@ -12,7 +12,7 @@ from typing import Any
 from comity.blocks._object_history import ObjectHistory
 from comity.checkers import Event, EventType, History, HistoryBuilder, UnsuitableHistory, freeze
 from comity.checkers.datatypes import commands as modelled
-from comity.formats.calls import CommandError, IndeterminateError
+from comity.formats.calls import Command, CommandError, IndeterminateError, argument_bytes
 from comity.store import command_table
 from comity.store.compat.arguments import NOT_AN_INTEGER, OVERFLOW
 
@@ -70,6 +70,12 @@ class CommandHistory:
             return None
         self._events.append(invocation)
         return invocation
+
+    def leave_out(self, command: Command, sender: str) -> None:
+        """Spoil the keys of a command that is sent past the history, and that uses no other keys."""
+        words = list(map(argument_bytes, command))
+        for key in command_table.keys_of(command_table.TABLE[words[0].upper()], words):
+            self._spoiled.setdefault(key, f"{sender} uses it")
 
     def of_object(self, name: str) -> ObjectHistory:
         """Return the recorder for a replicated object's calls. Its own commands are sent past the history."""

@@ -17,7 +17,6 @@ from comity.formats.calls import (
     Argument,
     CommandError,
     IndeterminateError,
-    argument_bytes,
     encode_command,
     error_of,
 )
@@ -144,7 +143,7 @@ class SimulatedRuntime(Runtime):
         self.has_crashed = False
 
     def pause(self, seconds: float) -> None:
-        """Freeze all tasks while the clock goes on."""
+        """Freeze all tasks without stopping the clock."""
         self.paused_until_ns = self.world.now_ns + round(seconds * SECOND_NS)
 
     def crash(self) -> None:
@@ -191,7 +190,7 @@ class SimulatedRuntime(Runtime):
     async def execute(self, *command: Argument, patience_s: float = PATIENCE_S) -> Any:
         request = _Request(self._cluster, self._node, encode_command(command))
         if command[0] in ("EVAL", b"EVAL"):
-            self._history.invoke(list(map(argument_bytes, command)), "")
+            self._history.leave_out(command, "a lease")
         # No `finally`: the garbage collector would run it for a crashed task, at a time that no seed decides.
         try:
             await request.ended.wait(patience_s)

@@ -13,6 +13,7 @@ from comity.blocks import (
     Lock,
     SimulatedCluster,
 )
+from comity.checkers import UnsuitableHistory, check_history
 from comity.client.leases import Lease
 
 pytestmark = pytest.mark.slow
@@ -189,6 +190,14 @@ def test_sharded_keyspace_works_and_unsafe_ones_are_rejected():
         for call in (Lock(client, name).acquire, Election(client, name).start):
             with pytest.raises(ValueError, match="keyspace"):
                 call()
+
+
+def test_other_keys_keep_their_history(cluster):
+    with Lock(cluster.client(1), "job"):
+        cluster.execute(1, "SET", "a", 1)
+    assert check_history(cluster.history("a")).valid
+    with pytest.raises(UnsuitableHistory, match="a lease uses it"):
+        cluster.history("{job}.0")
 
 
 def test_misuse_is_rejected_at_once(cluster):
