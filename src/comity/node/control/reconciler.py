@@ -210,6 +210,8 @@ class CatalogueReconciler:
         if not self.metadata.ready and (leader := self.router.default.leader) != self._startup_leader:
             self._startup_leader = leader
             self._hold_commands(bool(leader))
+            if leader and self.config.embedded and self._startup_read_index < 0:
+                self._request_read_index()  # Waiting for the retry would take most of `comity.open`.
         if not self.metadata.ready and self.stored.stop_waiting_if_due():
             self.context.log_event("serving from the stored catalogue", version=self.metadata.version)
             self._update_routing(self.metadata.catalogue.keyspaces.values())
