@@ -89,13 +89,17 @@ class Replica(Subclassable):
         if self._clock is not None:
             raise TypeError("it has a clock function; use its state()")
         writer = (self._writer, *sorted(self._written)) if self._is_replicated else ()
-        return self._node, self.state(), writer
+        with self._lock:
+            cells = tuple((name, cell.encode(entries)) for name, entries in self._cells.items())
+            return self._node, cells, tuple(self._live), writer
 
     @classmethod
     def _from_parts(cls, parts: tuple[Any, ...]) -> Self:
-        node, state, writer = parts
+        node, cells, order, writer = parts
         self = cls(node)
-        self.merge(state)
+        for name, encoded in cells:
+            self._store(name, cell.decode(encoded))
+        self._live = {name: self._live[name] for name in order}  # `pop` takes the last.
         if writer:
             self._writer, self._written, self._is_replicated = writer[0], set(writer[1:]), True
         return self

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self
 from comity.blocks._arguments import integer
 from comity.blocks._crdt_replica import Replica
 from comity.blocks._json_values import decode, encode, hashable, identity
+from comity.blocks._logged_call import LOGGED_CALL
 from comity.blocks._node_ids import NodeId
 from comity.parsing.python_arguments import warn_caller
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
@@ -132,8 +133,7 @@ class _Collection(Replica):
         with self._changes() as change:
             if not self._live:
                 raise KeyError(f"the {self._TAG} is empty")
-            # A snapshot of a replicated object does not keep the order of the cells.
-            name = max(self._live) if self._is_replicated else next(reversed(self._live))
+            name = next(reversed(self._live))
             change(name).remove()
             return decode(name), self._live[name]
 
@@ -193,7 +193,11 @@ class ORSet(_Collection, MutableSet[V]):
     if not TYPE_CHECKING:  # These keep the types of the inherited methods.
 
         def __ior__(self, elements: Iterable[V]) -> Self:
-            return super().__ior__(_operand(elements))
+            is_unordered = isinstance(elements, set | frozenset)
+            return super().__ior__(_in_fixed_order(elements) if is_unordered else _operand(elements))
+
+        def __ixor__(self, elements: Iterable[V]) -> Self:
+            return super().__ixor__(_in_fixed_order(elements))
 
         def __isub__(self, elements: Iterable[V]) -> Self:
             return super().__isub__(_operand(elements))
@@ -203,6 +207,13 @@ def _operand(elements: Iterable[object]) -> Iterable[object]:
     if isinstance(elements, str | bytes):
         warn_caller("each character of a string counts as an element: put the string in a set")
     return elements
+
+
+def _in_fixed_order(elements: Iterable[Any]) -> Iterable[Any]:
+    """Within a replicated object, return the elements as a set with the same order in every process."""
+    if LOGGED_CALL.get() is None:
+        return elements
+    return dict.fromkeys(sorted(map(hashable, elements), key=lambda each: identity("element", each))).keys()
 
 
 def _element(key: object, data: bytes) -> Any:

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from typing import Any
+from typing import Any, ClassVar
 
 from comity.blocks.replicated.classes import MAPPINGS, Types
 from comity.blocks.replicated.code import Code, describe
@@ -67,7 +67,7 @@ class _View(list[Any], AbstractSet[Any]):
     def __ne__(self, other: object) -> bool:
         return not self == other
 
-    __hash__: Any = None
+    __hash__: ClassVar[Any] = None
     __lt__: Any = AbstractSet.__lt__
     __le__: Any = AbstractSet.__le__
     __gt__: Any = AbstractSet.__gt__

@@ -156,6 +156,17 @@ def test_replicas_inside_and_outside_an_object_lose_no_increment():
         assert start().proxy.items[0].value == 1222
 
 
+def test_crdt_pops_in_the_order_of_its_additions_and_not_of_hashes():
+    with copies(Shelf) as start:
+        copy = start()
+        copy.proxy.add(blocks.ORSet(1))
+        for call in [("__ior__", set("ghijkl")), ("__ixor__", list("fedcbl")), ("add", "a")]:
+            copy.proxy.call(0, *call)
+        copy.close()
+        shelf = start().proxy
+        assert "".join(shelf.call(0, "pop") for _ in range(11)) == "afedcbkjihg"
+
+
 def test_zone_of_a_parser_becomes_a_timezone():
     noon = datetime.datetime(2030, 3, 1, 12, tzinfo=Zone())
     encoded, found = freeze(CODEC, noon).finish({})
@@ -203,7 +214,10 @@ def test_class_in_types_is_still_stored_by_its_attributes():
         (ipaddress.ip_network("::ffff:102:300/120"), ["value", ["::ffff:1.2.3.0/120"], "python:IPv6Network"]),
         (clocks.Dot(1, 2), ["value", [["tuple", [1, 2]]], "clocks:Dot"]),
         (blocks.HybridClock("a"), ["encoded", [["tuple", ["a", 0, 10**9]]], "blocks:HybridClock"]),
-        (blocks.ORSet(1), ["encoded", [["tuple", [1, b"\x92\xa3set\x80", ["tuple", []]]]], "blocks:ORSet"]),
+        (
+            blocks.ORSet(1),
+            ["encoded", [["tuple", [1, ["tuple", []], ["tuple", []], ["tuple", []]]]], "blocks:ORSet"],
+        ),
         (Guarded(1), ["encoded", [["list", [1]]], "<Guarded>"]),
     ],
     ids=range(5),
