@@ -57,6 +57,7 @@ nav:
   - Library:
       - library/README.md
       - Replicated objects: library/replicated-objects.md
+      - Waiting for changes: library/waiting-for-changes.md
       - Replicated containers and values: library/replicated-values.md
       - Coordination: library/coordination.md
       - Web servers and forks: library/web-servers.md
