@@ -96,7 +96,7 @@ class Site:
 
 @contextmanager
 def serving(directory, command):
-    for name, source in re.findall(r"```py\n# (\S+)\n(.*?)```", PAGE.read_text(), re.DOTALL):
+    for name, source in re.findall(r"```py(?:thon)?\n# (\S+)\n(.*?)```", PAGE.read_text(), re.DOTALL):
         (directory / name).write_text(source)
     with Cluster(1) as cluster:
         cluster.start()
