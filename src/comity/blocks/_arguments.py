@@ -13,7 +13,12 @@ from comity.parsing.python_arguments import warn_caller
 from comity.units import SECOND_NS
 
 MAX_INTEGER = (1 << 31) - 1
-_CLOCKS_IN_OTHER_UNITS = (time.time_ns, time.monotonic_ns, time.perf_counter_ns, datetime.now)
+_CLOCKS_IN_OTHER_UNITS: tuple[object, ...] = (
+    time.time_ns,
+    time.monotonic_ns,
+    time.perf_counter_ns,
+    datetime.now,
+)
 
 T = TypeVar("T")
 AnyKey: TypeAlias = str | bytes | int | UUID
