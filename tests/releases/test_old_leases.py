@@ -1,7 +1,7 @@
 """Clients of earlier releases share leases with current clients."""
 
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from tests.releases.old_sources import LAST, THIRD, files_of
@@ -77,3 +77,27 @@ def test_permanent_counter_of_an_old_client_expires_once_a_new_client_has_used_i
     node.next_token(leases.Lease)
     node.step_clock(WEEK_MS)
     assert not node.has_counter()
+
+
+def test_lease_sends_only_scripts_and_asks_mget_for_the_holders(old):
+    node = LeaseCluster()
+
+    def execute_command(*words, **_):
+        assert words[0] == "EVAL"
+        return node.execute_command(*words)
+
+    client = SimpleNamespace(execute_command=execute_command, eval=node.eval, mget=node.mget)
+    for module in (old, leases):
+        with module.Lease(client, "job", lease_s=600, holder="a") as lease:
+            node.call("PERSIST {job}.0")  # Without a TTL, the waiter makes its shortest pauses.
+            assert not module.Lease(client, "job").acquire(timeout_s=0.1)
+            assert lease.holders() == ["a"]
+
+
+def test_client_may_be_set_or_replaced_later(old):
+    for module in (old, leases):
+        lease = module.Lease(None, "job", lease_s=600)
+        for node in (LeaseCluster(), LeaseCluster()):
+            lease.client = node
+            with lease:
+                assert node.has_counter()

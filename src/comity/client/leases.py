@@ -52,14 +52,14 @@ if not free then return {{0, left}} end
 local last, margin = redis.call('GET', KEYS[1]) or 0, {_CLOCK_ERROR_MS}
 redis.call('SET', KEYS[1], last, 'PX', margin)
 local replicated_ms = redis.call('PEXPIRETIME', KEYS[1]) - margin
-local number = math.max(last + 1, replicated_ms * 1000, redis.call('TIME')[1] * 1e6)
+local number = math.max(last + 1, (ARGV[3] or 0) + 1, replicated_ms * 1000, redis.call('TIME')[1] * 1e6)
 local digits = string.format('%.0f', number)
 redis.call('SET', KEYS[1], digits, 'PXAT', string.format('%.0f', number / 1000 + margin))
 redis.call('SET', free, ARGV[1] .. ' ' .. digits, 'PX', ARGV[2])
 return {{number, 0}}
 """
 """The Lua script that acquires a lease, idempotently. KEYS[1] is the token counter; the other keys are holder
-slots.
+slots. The optional ARGV[3] is the highest token that the caller has seen, in case the counter was lost.
 
 A token is at least the time in microseconds, so it does not go back when its counter has expired or was
 restored from a backup. Expiry follows the replicated clock, which can be far ahead of TIME after a clock
@@ -115,6 +115,7 @@ class _BaseLease:
 
     _IS_ASYNC: ClassVar[bool]
     _OTHER_FORM: ClassVar[str]
+    _ACCEPTS_ANY_CLIENT: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -127,14 +128,14 @@ class _BaseLease:
     ) -> None:
         if count < 1 or lease_s <= 0 or not name:
             raise ValueError("a lease requires a non-empty name, count >= 1 and lease_s > 0")
-        self._runtime = runtime_for(client, is_async=self._IS_ASYNC, instead=self._OTHER_FORM)
+        self.client = client
         prefix, colon, rest = name.rpartition(":")
         tagged = name if "{" in name else f"{prefix}{colon}{{{rest}}}"
-        self.client: Any = client
         self.name = name
         self.lease_s = lease_s
         self.number = 0
         """The fencing token: higher than every earlier holder's. 0 before `acquire` and after `release`."""
+        self._highest_token = 0
         self._token_counter_key = f"{tagged}.number"
         self._permit_keys = [f"{tagged}.{place}" for place in range(count)]
         """One key for each possible holder."""
@@ -153,6 +154,18 @@ class _BaseLease:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}, {'held' if self.held else 'not held'}>"
+
+    @property
+    def client(self) -> Any:
+        """The client or store. Assigning another redirects all later requests."""
+        return self.__client
+
+    @client.setter
+    def client(self, client: Any) -> None:
+        self._runtime = runtime_for(
+            client, is_async=self._IS_ASYNC, instead=self._OTHER_FORM, is_lenient=self._ACCEPTS_ANY_CLIENT
+        )
+        self.__client = client
 
     @property
     def held(self) -> bool:
@@ -231,16 +244,8 @@ class _BaseLease:
         return False
 
     async def _is_taken_by_others(self, owner: str) -> bool:
-        """Look at the slots with a plain read, because even a script that writes nothing is a log entry."""
-        try:
-            return all(
-                each and not _text(each).startswith(owner)
-                for each in await self._execute("MGET", *self._permit_keys)
-            )
-        except STORE_ERRORS as error:
-            if is_transient(error):
-                raise
-            return False  # The user may be allowed only the script.
+        """Return whether a waiter may skip its next request. A plain lease sends only scripts."""
+        return False
 
     async def _check_keyspace(self) -> None:
         """Raise `ValueError` if the keyspace is unsuitable. A plain lease accepts any."""
@@ -256,6 +261,7 @@ class _BaseLease:
 
     def _hold(self, owner: str, number: int, sent_s: float) -> None:
         self._slot_value, self.number = f"{owner} {number}", number
+        self._highest_token = max(self._highest_token, number)
         self._home, self._ended = HomeProcess("this lease"), self._runtime.flag()
         self._extend_validity_from(sent_s)
         self._runtime.spawn(self._renew(self._slot_value, sent_s, self._ended))
@@ -267,8 +273,13 @@ class _BaseLease:
 
     async def _release(self) -> None:
         value = self._stop_holding()
+        try:
+            was_freed = bool(value) and await self._free(value)
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            self._free_later(value)
+            raise
         # A retried release finds its slot already free, although the lease had not expired.
-        if not value or not (await self._free(value) or self._runtime.now_s() < self._valid_until_s):
+        if not value or not (was_freed or self._runtime.now_s() < self._valid_until_s):
             raise NotHeldError(
                 f"lease {self.name!r} is not held: it expired, was released, or was never acquired"
             )
@@ -299,7 +310,10 @@ class _BaseLease:
             self._runtime.spawn(free())
 
     async def _read_slots(self) -> Any:
-        return await self._execute("MGET", *self._permit_keys)
+        if not hasattr(self.client, "mget"):
+            return await self._execute("MGET", *self._permit_keys)
+        returned = self.client.mget(self._permit_keys)
+        return await returned if self._IS_ASYNC else returned
 
     async def _slots(self) -> list[tuple[str, int]]:
         """Return the label and the token of each holder."""
@@ -348,7 +362,7 @@ class _BaseLease:
     async def _take(self, owner: str) -> tuple[int, int]:
         """Return the token, or 0 and the milliseconds until a slot expires."""
         keys = [self._token_counter_key, *self._permit_keys]
-        number, left_ms = await self._eval(ACQUIRE, keys, owner, self._lease_ms)
+        number, left_ms = await self._eval(ACQUIRE, keys, owner, self._lease_ms, self._highest_token)
         return number, left_ms
 
     async def _keep(self, owner: str, duration_ms: int) -> bool:
@@ -409,10 +423,7 @@ class Lease(_BaseLease):
 
 
 class AsyncLease(_BaseLease):
-    """A `Lease` for asyncio, renewed by a task. Usable as an asynchronous context manager.
-
-    If `release` is cancelled during a request, the lease may stay taken until it expires.
-    """
+    """A `Lease` for asyncio, renewed by a task. Usable as an asynchronous context manager."""
 
     _IS_ASYNC = True
     _OTHER_FORM = "Lease"

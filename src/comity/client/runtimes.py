@@ -162,9 +162,8 @@ class _TaskFlag:
 class _RealRuntime(Runtime):
     """A client or an embedded store, on threads or asyncio."""
 
-    def __init__(self, store: Any, is_async: bool) -> None:
-        self._store, self._is_async = store, is_async
-        self._is_client = hasattr(store, "execute_command")
+    def __init__(self, store: Any, is_async: bool, is_client: bool) -> None:
+        self._store, self._is_async, self._is_client = store, is_async, is_client
 
     async def execute(self, *command: Argument, patience_s: float = PATIENCE_S) -> Any:
         if self._is_client:
@@ -218,13 +217,19 @@ def require_form(store: object, *, is_async: bool, instead: str) -> None:
         )
 
 
-def runtime_for(store: object, *, is_async: bool, instead: str) -> Runtime:
-    """Return the runtime of a store. Raises `TypeError` if it is no store, or as `require_form` does."""
+def runtime_for(store: object, *, is_async: bool, instead: str, is_lenient: bool = False) -> Runtime:
+    """Return the runtime of a store. Raises `TypeError` if it is no store, or as `require_form` does.
+
+    With `is_lenient`, an unknown object counts as a client, which may be set up later.
+    """
     require_form(store, is_async=is_async, instead=instead)
-    if hasattr(store, "execute_command") or hasattr(store, "dependents"):
-        return _RealRuntime(store, is_async)
-    if isinstance(runtime := getattr(store, "runtime", None), Runtime):
-        return runtime
+    with suppress(RuntimeError):  # A proxy has no attributes until it is bound.
+        if isinstance(runtime := getattr(store, "runtime", None), Runtime):
+            return runtime
+        if hasattr(store, "execute_command") or hasattr(store, "dependents"):
+            return _RealRuntime(store, is_async, is_client=hasattr(store, "execute_command"))
+    if is_lenient:
+        return _RealRuntime(store, is_async, is_client=True)
     raise TypeError(
         "the store must be a client, the result of comity.open, or a simulated client such as "
         f"cluster.client(1), not {type(store).__name__}"

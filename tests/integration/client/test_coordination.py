@@ -168,3 +168,26 @@ def test_member_is_told_when_its_event_loop_ends(embedded):
     changes = []
     asyncio.run(AsyncGroup(embedded, "team", "a", lease_s=600, on_change=changes.append).start())
     assert [change.is_member for change in changes] == [True, False]
+
+
+def test_threads_that_share_a_lock_take_turns(embedded):
+    lock = Lock(embedded, "coordinated", lease_s=600)
+
+    def add_one(_):
+        with lock:
+            embedded.set("count", int(embedded.get("count") or 0) + 1)
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(add_one, range(12)))
+    assert embedded.get("count") == b"12"
+
+
+def test_leader_hands_over_after_a_shutdown_has_cancelled_all_tasks(embedded):
+    async def run():
+        async with AsyncElection(embedded, "coordinated", lease_s=600) as election:
+            await election.wait_until_elected(30)
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+        assert await election.leader() is None
+
+    asyncio.run(run())

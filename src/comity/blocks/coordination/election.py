@@ -9,13 +9,13 @@ neither can delay the news of a loss.
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from collections.abc import Callable
+from datetime import timedelta
 from typing import ClassVar, Generic, NamedTuple, Self, TypeVar
 
-from comity.blocks._arguments import number, text_bytes
-from comity.blocks.coordination.checks import LOG, check_callback, notify
+from comity.blocks._arguments import in_seconds, text_bytes
+from comity.blocks.coordination.checks import LOG, check_callback, notify, time_limit_s
 from comity.blocks.coordination.locks import NOTICE, AsyncLock, Lock, _BaseLock
 from comity.client.errors import DEFINITE_FAILURES
 from comity.client.leases import RENEWALS
@@ -51,7 +51,7 @@ class _BaseElection(Generic[_Store]):
         name: str,
         candidate: str = "",
         *,
-        lease_s: float = 10.0,
+        lease_s: float | timedelta = 10.0,
         on_elected: Callable[[int], object] | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
@@ -60,7 +60,7 @@ class _BaseElection(Generic[_Store]):
         text_bytes("candidate", candidate)
         check_callback("on_elected", on_elected)
         check_callback("on_lost", on_lost)
-        self._lock = self._new_lock(store, name, lease_s)
+        self._lock = self._new_lock(store, name, in_seconds(lease_s))
         self._candidate, self._on_elected, self._on_lost = candidate, on_elected, on_lost
         self._reset()
         after_fork(self, _BaseElection._reset)
@@ -120,17 +120,18 @@ class _BaseElection(Generic[_Store]):
             self._lock._ended.set()
         if self._is_started and threading.get_ident() not in self._threads_in_callbacks:
             await self._closed.wait(self._lock.lease_s)
+        if self._closed.is_set():
+            await self._lock._give_up()  # A cancelled campaign could not.
 
     async def _leader(self) -> Leader | None:
         return next((Leader(*each) for each in await self._lock._slots()), None)
 
-    async def _wait_until_lost(self, timeout_s: float | None) -> bool:
+    async def _wait_until_lost(self, timeout_s: float | timedelta | None) -> bool:
         token = self.token
         return not token or await self._wait_for_change(token, timeout_s) != token
 
-    async def _wait_for_change(self, old_token: int, timeout_s: float | None) -> int:
-        limit_s = math.inf if timeout_s is None else number("timeout_s", timeout_s)
-        deadline_s = self._runtime.now_s() + limit_s
+    async def _wait_for_change(self, old_token: int, timeout_s: float | timedelta | None) -> int:
+        deadline_s = self._runtime.now_s() + time_limit_s(timeout_s)
         if not self._is_started:
             raise RuntimeError("this election has not been started in this process; use `with` or `start`")
         while True:
@@ -235,14 +236,14 @@ class Election(_BaseElection[Store]):
         """Ask the store who leads. This needs a quorum, but no `start`."""
         return self._runtime.run(self._leader())
 
-    def wait_until_elected(self, timeout_s: float | None = None) -> int:
+    def wait_until_elected(self, timeout_s: float | timedelta | None = None) -> int:
         """Return the fencing token once this candidate leads, or 0 after `timeout_s` or `close`.
 
         Raises the error that has ended the campaign, such as a missing permission.
         """
         return self._runtime.run(self._wait_for_change(0, timeout_s))
 
-    def wait_until_lost(self, timeout_s: float | None = None) -> bool:
+    def wait_until_lost(self, timeout_s: float | timedelta | None = None) -> bool:
         """Return True once this candidate does not lead, or False after `timeout_s`."""
         return self._runtime.run(self._wait_until_lost(timeout_s))
 
@@ -271,11 +272,11 @@ class AsyncElection(_BaseElection[AsyncStore]):
         """See `Election.leader`."""
         return await self._runtime.arun(self._leader())
 
-    async def wait_until_elected(self, timeout_s: float | None = None) -> int:
+    async def wait_until_elected(self, timeout_s: float | timedelta | None = None) -> int:
         """See `Election.wait_until_elected`."""
         return await self._runtime.arun(self._wait_for_change(0, timeout_s))
 
-    async def wait_until_lost(self, timeout_s: float | None = None) -> bool:
+    async def wait_until_lost(self, timeout_s: float | timedelta | None = None) -> bool:
         """See `Election.wait_until_lost`."""
         return await self._runtime.arun(self._wait_until_lost(timeout_s))
 

@@ -1,6 +1,7 @@
 """Locks and elections through faults, in virtual time."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -11,6 +12,7 @@ from comity.blocks import (
     Election,
     IndeterminateError,
     Lock,
+    NotHeldError,
     SimulatedCluster,
 )
 from comity.checkers import UnsuitableHistory, check_history
@@ -228,3 +230,86 @@ def test_lock_stops_counting_as_held_before_a_faster_clock_can_expire_it():
     assert lock.held
     cluster.run(0.1)
     assert not lock.held
+
+
+def test_tasks_that_share_a_lock_take_turns(cluster):
+    lock, tokens = AsyncLock(cluster.client(1), "job"), []
+
+    async def work():
+        async with lock:
+            tokens.append(lock.token)
+            await lock.holders()
+            assert lock.token == tokens[-1]
+
+    async def run():
+        async with lock:
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                await lock.acquire()
+            cancelled, *others = (asyncio.create_task(work()) for _ in range(4))
+            assert not await asyncio.create_task(lock.acquire(0.1))
+            cancelled.cancel()
+        await asyncio.gather(*others)
+        with pytest.raises(NotHeldError):
+            await lock.release()
+
+    asyncio.run(run())
+    assert len(set(tokens)) == 3
+
+
+@pytest.mark.parametrize("kind", [Lease, Lock])
+def test_waiter_competes_for_a_lock_that_changes_hands_quickly(cluster, kind):
+    client, tokens = cluster.client(1), iter(range(1, 1000))
+    execute, scripts = client.runtime.execute, []
+
+    async def busy(*command, **options):
+        """No read finds the lock free, but a second script arrives between two holders."""
+        await execute("SET", "{job}.0", f"other {next(tokens)}", "EX", 10)
+        if command[0] == "EVAL":
+            scripts.append(command)
+            if len(scripts) > 1:
+                await execute("DEL", "{job}.0")
+        return await execute(*command, **options)
+
+    client.runtime.execute = busy
+    assert kind(client, "job").acquire(2)
+
+
+@pytest.mark.parametrize("has_standby", [False, True])
+def test_token_grows_when_a_counter_ahead_of_the_clock_is_lost(cluster, has_standby):
+    cluster.execute(1, "SET", "{job}.number", 4 * 10**15)
+    client = cluster.client(1)
+    successor = candidate(client, "a", [])
+    token = successor.wait_until_elected(1)
+    if has_standby:
+        successor = candidate(cluster.client(1), "b", [])
+        cluster.run(0.5)
+        client.runtime.crash()
+    cluster.execute(1, "FLUSHALL")
+    cluster.run(1)
+    assert successor.token > token
+
+
+def test_interrupted_release_frees_the_lock(cluster):
+    client = cluster.client(1)
+    lock, execute = Lock(client, "job", lease_s=600), client.runtime.execute
+
+    async def interrupt(*_, **__):
+        client.runtime.execute = execute
+        raise asyncio.CancelledError
+
+    with pytest.raises(asyncio.CancelledError), lock:
+        client.runtime.execute = interrupt
+    assert lock.acquire(1)
+
+
+def test_durations_may_be_timedeltas(cluster):
+    second = timedelta(seconds=1)
+    with Election(cluster.client(1), "job", lease_s=second) as election:
+        assert election.wait_until_elected(second)
+        assert not Lock(cluster.client(1), "job", lease_s=second).acquire(second)
+
+
+def test_callback_that_returns_a_coroutine_is_reported(cluster, caplog):
+    with Election(cluster.client(1), "job", on_elected=lambda _: lose_reply()) as election:
+        election.wait_until_elected(1)
+    assert "is not awaited" in caplog.text
