@@ -59,7 +59,7 @@ class Copy:
     def __init__(self, local: Local, initial: Snapshot | State | None) -> None:
         self.key = local.key
         self.inbox: deque[Call] = deque()
-        self.waiters = Waiters()
+        self.waiters = Waiters(local.methods.codec)
         self.stopped: CopyStoppedError | None = None
         self.trouble = ""
         """Why calls have to wait, if that is known."""
@@ -278,7 +278,7 @@ class Copy:
         if replica is None:
             replica = yield from log.catch_up((yield from log.stream.last_index(log.index)))
         self.confirm_current(self.clock())
-        self._serve(replica)
+        replica = yield from self._serve(replica)
         replica = yield from self._append_owed_entries(replica)
         self._is_healthy, self.trouble = True, replica.trouble or obstacle
 
@@ -343,15 +343,17 @@ class Copy:
             if replica is not None and replica.is_tentative:
                 self._log.replica = None
 
-    def _serve(self, replica: AnyReplica) -> None:
+    def _serve(self, replica: AnyReplica) -> Steps[AnyReplica]:
         self._forget_finished_batch()
+        while not (replica.trouble or self.waiters.serve(replica.state, replica.applied_index)):
+            self._log.replica = None
+            replica = yield from self._log.catch_up(self._log.index)
         if replica.trouble:
-            return
+            return replica
         for call in self._reads:
             assert call.read is not None
             answer_for(call, run(partial(call.read, replica.state)))()
         self._reads = []
-        self.waiters.serve(replica.state, replica.applied_index)
         position, schedule = replica.position, replica.schedule
         for call, known in self._snapshot_waiters.items():
             if call.name == UPGRADE and isinstance(replica, FirstReplica):
@@ -361,6 +363,7 @@ class Copy:
                 call.succeed(None)
             elif schedule.error is not None and schedule.error_index >= index:
                 call.fail(schedule.error)
+        return replica
 
     def _append_owed_entries(self, replica: AnyReplica) -> Steps[AnyReplica]:
         """Append a few, so that new calls do not wait for long."""
@@ -368,7 +371,7 @@ class Copy:
             if self._owes_trim:
                 yield from self._log.stream.trim(replica.position.previous_snapshot_index + 1)
                 self._owes_trim = False
-                self._serve(replica)
+                replica = yield from self._serve(replica)
             waiting = [call.name for call in self._snapshot_waiters if not call.future.done()]
             is_upgrade = UPGRADE in waiting and isinstance(replica, FirstReplica)
             entry = Upgrade() if is_upgrade else replica.next_entry(wants_snapshot=bool(waiting))
@@ -377,7 +380,7 @@ class Copy:
             self._has_joined |= isinstance(entry, Join)
             replica = yield from self._log.append(entry)
             self._owes_trim = isinstance(entry, Snapshot | State)
-            self._serve(replica)
+            replica = yield from self._serve(replica)
         return replica
 
     # -- writes

@@ -127,7 +127,8 @@ class ReplicatedObject(Generic[T]):
         The condition must be quick and change nothing. It runs on the copy's thread: first on a state with
         all completed calls, and then after changes, of which it may see several at once. Waiting writes
         nothing, and outlasts a loss of quorum. Raises the condition's own exception, `TimeoutError`,
-        `CopyStoppedError`, or `NotDoneError` if the store denies access.
+        `CopyStoppedError`, `NotDoneError` if the store denies access, or `TypeError` if it notices that the
+        condition has changed the object, which it then restores.
         """
         return cast("R", self._driver.wait(self._start_condition(condition, timeout_s)))
 

@@ -8,11 +8,17 @@ from functools import partial
 from typing import Any
 
 from comity.blocks.replicated.calls import Call
+from comity.blocks.replicated.fingerprints import Fingerprint
 from comity.blocks.replicated.methods import answer_for, run
+from comity.blocks.replicated.values import Codec
 from comity.client.errors import NotDoneError
 
 NOT_YET = object()
 """What the `read` of a `Wait` returns to go on waiting."""
+_CHANGED = (
+    "the function of a wait has changed the object, which was undone; only read there, and then make the "
+    "change through the proxy"
+)
 
 
 class Wait(Call):
@@ -30,7 +36,8 @@ class Wait(Call):
 class Waiters:
     """The unfinished waits of one copy. Any thread may list them or finish one."""
 
-    def __init__(self) -> None:
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
         self._waits: dict[Future[Any], Wait] = {}
         self._state: object = None
         self._index = 0
@@ -48,17 +55,27 @@ class Waiters:
         self._waits[wait.future] = wait
         wait.future.add_done_callback(self._waits.pop)
 
-    def serve(self, state: object, index: int) -> None:
-        """Show the confirmed state after the batch at `index` to each wait that has not seen it."""
+    def serve(self, state: object, index: int) -> bool:
+        """Show the confirmed state after the batch at `index` to each wait that has not seen it.
+
+        Return False if one has changed the state, which must then be loaded again.
+        """
         if state is not self._state or index != self._index:
             self._state, self._index, self._version = state, index, self._version + 1
+        fingerprint = None
         for wait in self:
             if wait.version != self._version:
                 assert wait.read is not None
                 wait.version = self._version
+                fingerprint = fingerprint or Fingerprint(self._codec, state)
                 result = run(partial(wait.read, state))
-                if result.value is not NOT_YET:
-                    answer_for(wait, result)()
+                answer = None if result.value is NOT_YET else answer_for(wait, result)
+                if fingerprint.has_changed():
+                    wait.fail(TypeError(_CHANGED))
+                    return False
+                if answer is not None:
+                    answer()
+        return True
 
 
 class Changes:

@@ -2,12 +2,18 @@
 
 import asyncio
 import concurrent.futures
+import ipaddress
+import pathlib
+from collections import OrderedDict, defaultdict, deque
 
 import pytest
+from tests.unit.blocks.replicated.reopening import copies
 
 from comity.blocks import (
     CopyStoppedError,
+    LamportClock,
     NotDoneError,
+    ORSet,
     ReplicatedObject,
     SimulatedCluster,
     Trace,
@@ -104,6 +110,65 @@ def test_faulty_condition_fails_only_its_own_wait(box):
                 start(wrong)
     box.proxy.put(1)
     assert future.result(1) == [1]
+
+
+def boxed(items):
+    box = Box()
+    box.items = items
+    return box
+
+
+CHANGES = {
+    "pop": (deque, deque.pop),
+    "rotate": (deque, deque.rotate),
+    "set": (set, set.pop),
+    "method": (lambda items: boxed(list(items)), lambda box: box.take()),
+    "attribute": (lambda items: boxed(list(items)), lambda box: setattr(box, "seen", True)),
+    "missing key": (lambda items: boxed(defaultdict(list, enumerate(items))), lambda box: box.items["a"]),
+    "nested": (lambda items: {n: [n] for n in items}, lambda lists: lists[1].append(1)),
+    "last": (lambda items: [[n] for n in items], lambda lists: lists[-1].pop()),
+    "order": (OrderedDict.fromkeys, lambda keys: keys.move_to_end(2)),
+    "then raises": (list, lambda items: items.pop() / 0),
+    "generator": (list, lambda items: (items.pop() for _ in "a")),
+    "CRDT": (lambda items: [ORSet(1).__ior__(items)], lambda sets: sets[0].pop()),
+    "encoded": (lambda _: [LamportClock()], lambda clocks: clocks[0].increment()),
+}
+
+
+@pytest.mark.parametrize(("format_", "size"), [(1, 5), (2, 5), (2, 300)])
+@pytest.mark.parametrize("name", CHANGES)
+def test_condition_that_changes_the_object_fails_and_leaves_no_trace(name, format_, size):
+    build, condition = CHANGES[name]
+    initial = build(range(size))
+    with copies(type(initial), initial=initial, format=format_) as start:
+        copy = start()
+        encode = copy._methods.codec.encode
+        faulty, other = copy.when(lambda state: condition(state)), copy.when(encode)  # noqa: PLW0108
+        with pytest.raises(TypeError, match="changed the object"):
+            faulty.result(1)
+        assert other.result(1) == encode(initial)
+
+
+@pytest.mark.parametrize("format_", [1, 2])
+def test_change_by_a_wait_reaches_neither_calls_nor_the_last_snapshot(format_):
+    with copies(list, format=format_) as start:
+        copy = start()
+        faulty = copy.when(lambda jobs: jobs and jobs.pop())
+        for job in range(3):
+            copy.proxy.append(job)
+        assert isinstance(faulty.exception(1), TypeError)
+        with pytest.raises(TypeError, match="changed the object"):
+            next(copy.watch(lambda jobs: jobs.pop()))
+        copy.close()
+        assert start().proxy == [0, 1, 2]
+
+
+@pytest.mark.parametrize("size", [0, 1000])
+def test_caches_that_a_condition_fills_are_no_change(size):
+    items = [pathlib.Path("a"), ipaddress.ip_network("192.0.2.0/24"), float("nan"), *range(size)]
+    items.append(items)
+    with copies(list, initial=items) as start:
+        assert start().wait_until(lambda items: (hash(items[0]), items[1].broadcast_address), 1)
 
 
 def test_watch_yields_the_latest_value_that_differs_through_an_upgrade(cluster):
