@@ -37,6 +37,7 @@ _ITERATING = (_IN_PLACE - {"__imul__"}).union(
     ("extend", "extendleft", "subtract", "update"),
     ("difference_update", "intersection_update", "symmetric_difference_update"),
 )
+_TOO_LARGE = f"the state would exceed its limit of {MAX_STATE_BYTES} bytes"
 _POP_FIRST = "pop_first"
 """How `set.pop` is logged. Release 0.4 stops at this name, instead of removing another member."""
 
@@ -112,6 +113,8 @@ class _ContainerMethods(Methods):
 
     def encode(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         args = tuple(map(_plain, args))
+        if self.cls is list and name == "__iadd__":
+            name = "extend"  # Release 0.4 can apply this.
         if name in _ITERATING:
             args = tuple(map(self._collect, args))
         elif self.cls is list and name == "__setitem__" and type(args[0]) is slice:
@@ -123,6 +126,8 @@ class _ContainerMethods(Methods):
         return super().encode(name, args, kwargs)
 
     def _collect(self, values: Any) -> object:
+        if type(values) is range and values[MAX_STATE_BYTES:]:  # It would exhaust every copy's memory.
+            raise ValueError(_TOO_LARGE)
         if type(values) in (range, str, bytes):  # They are ordered, and smaller than a list.
             return values
         if self.cls is not Counter:
@@ -138,7 +143,7 @@ class _ContainerMethods(Methods):
             state.remove(first := min(state, key=self._order(state)))
             return first
         if name == "__imul__" and len(state) * operator.index(args[0]) > MAX_STATE_BYTES:
-            raise ValueError(f"the state would exceed its limit of {MAX_STATE_BYTES} bytes")
+            raise ValueError(_TOO_LARGE)
         result = super()._execute(state, name, args, kwargs)
         if result is NotImplemented:
             raise TypeError(f"{name} of a {self.cls.__name__} does not take a {type(args[0]).__name__}")

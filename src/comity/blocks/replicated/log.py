@@ -99,6 +99,7 @@ class Log:
             raise CopyStoppedError("entries of its stream were removed by another program")
         if isinstance(newest, State):
             state = self._local.methods.load(newest.state, newest.code.fields)
+            self._local.methods.check_stored(state)
             self.replica = Replica(
                 self._local, ledger.decoder.decode(newest.ledger), state, len(newest.state)
             )

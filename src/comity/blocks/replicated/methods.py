@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from comity.blocks._logged_call import LOGGED_CALL
 from comity.blocks.replicated.calls import Call, MissingCodeError
-from comity.blocks.replicated.classes import Types
+from comity.blocks.replicated.classes import BUILT_IN, Types
 from comity.blocks.replicated.code import Code, describe
 from comity.blocks.replicated.values import SCALARS, Codec, Fields
 from comity.units import MIB
@@ -105,6 +105,14 @@ class Methods:
         """Raise `TypeError` for an instance that cannot be the object."""
         if type(instance) is not self.cls:
             raise TypeError(f"initial must be a {self.cls.__qualname__}, not {type(instance).__qualname__}")
+
+    def check_stored(self, state: object) -> None:
+        """Raise `MissingCodeError` for another container, whose methods would run in place of the class's."""
+        kind = type(state)
+        if kind is not self.cls and kind in BUILT_IN:
+            raise MissingCodeError(
+                f"the stored object is a {kind.__name__}, not a {self.cls.__qualname__}; use another name"
+            )
 
     def proxy_class(self, namespace: dict[str, Any]) -> type:
         """Return the class of a proxy with these methods."""

@@ -12,7 +12,7 @@ import pytest
 from tests.releases.old_sources import SIXTH, environment_of
 from tests.unit.blocks.replicated.reopening import client, copies, every_proxy
 
-from comity.blocks import LamportClock
+from comity.blocks import CopyStoppedError, LamportClock
 from comity.blocks.replicated import Encoding
 from comity.blocks.replicated.containers import methods_of
 
@@ -128,6 +128,31 @@ def test_container_that_cannot_work_is_rejected_at_once(cls, initial, message):
         start()
 
 
+class Stack:
+    def pop(self):
+        return None
+
+
+@pytest.mark.parametrize(
+    ("stored", "cls"), [({"a", "b"}, list), ([2, 1], set), ([2, 1], Stack)], ids=range(3)
+)
+def test_copy_of_another_type_stops_and_changes_nothing(stored, cls):
+    with copies(type(stored)) as start:
+        first = start(initial=stored).proxy
+        assert first == stored
+        with pytest.raises(CopyStoppedError, match=f"is a {type(stored).__name__}, not a {cls.__name__}"):
+            start(cls).proxy.pop()
+        assert first == stored
+
+
+@pytest.mark.parametrize("method", ["extend", "__iadd__"])
+def test_range_that_no_copy_could_hold_is_not_logged(method):
+    with copies(list, initial=[1]) as start:
+        with pytest.raises(ValueError, match="limit"):
+            getattr(start().proxy, method)(range(1 << 60))
+        assert start().proxy == [1]
+
+
 def test_set_rejects_a_member_that_would_prevent_snapshots():
     with copies(set) as start, pytest.raises(TypeError, match="mutable objects"):
         start().proxy.add(LamportClock())
@@ -182,8 +207,8 @@ def test_release_with_format_1_applies_a_call_exactly_or_stops():
     calls = [
         ([], lists.encode("extend", (iter([1]),), {})),
         ({1}, methods_of(set, ()).encode("pop", (), {})),
-        ([], lists.encode("__iadd__", ([1],), {})),
+        ([], lists.encode("__iadd__", ([2],), {})),
         *(([], lists.encode("append", (each,), {})) for each in (slice(1), LamportClock(), memoryview(b""))),
     ]
     printed = run_python(RELEASED.format(calls=calls), **environment_of(SIXTH))
-    assert printed.splitlines() == ["[1]", "stopped {1}", *["stopped []"] * 4]
+    assert printed.splitlines() == ["[1]", "stopped {1}", "[2]", *["stopped []"] * 3]
