@@ -125,7 +125,7 @@ class Process:
         self.run.require(not self.is_told_to_lead, "elected twice without a loss")
         if self.election.token == token:
             unaware = [each for each in self.run.processes if each.is_told_to_lead and each.is_awake]
-            self.run.require(not unaware, "two leaders: the earlier one has not been told")
+            self.run.require(not unaware, "two leaders: the earlier one was not notified")
             self.runtime.spawn(self.work("election", token, self.run.rank_holder("election")))
         self.is_told_to_lead = True
 
@@ -259,7 +259,7 @@ class Run:
         if any(view != {each.name: each.data for each in members} for view in views):
             return "views differ from the live members"
         if any(each.listener.is_member != (each in members) for each in self.processes):
-            return "views differ: a process has not been told whether it is a member"
+            return "views differ: the last change has the wrong is_member"
         if any(sum(each.group.owns(key) for each in self.live) != 1 for key in KEYS):
             return "views differ: a key does not have exactly one owner"
         return None
