@@ -18,6 +18,7 @@ _CLOCKS_IN_OTHER_UNITS: tuple[object, ...] = (
     time.monotonic_ns,
     time.perf_counter_ns,
     datetime.now,
+    datetime.utcnow,
 )
 
 T = TypeVar("T")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 from uuid import UUID
 
@@ -13,7 +13,7 @@ from comity.parsing.python_arguments import warn_caller
 
 NodeId: TypeAlias = int | str | UUID | tuple[str, int]
 _LOWEST_LIKELY_PORT = 80
-"""A lower number is more likely to be the ID of a second node."""
+"""A lower number is more likely to be a weight, or the ID of a second node."""
 
 
 def plain_id(name: str, node: object) -> int | str:
@@ -48,3 +48,14 @@ def warn_of_single_address(name: str, nodes: object) -> None:
     """Warn of a `(host, port)` in place of a collection."""
     if isinstance(nodes, tuple) and address_of_pair(nodes) and nodes[1] >= _LOWEST_LIKELY_PORT:
         warn_caller(f"{name} is {nodes!r}, which counts as two nodes: for one address, pass [{nodes!r}]")
+
+
+def warn_of_weighted_pairs(name: str, nodes: Sequence[object]) -> None:
+    """Warn of `(node, weight)` pairs, which would pass for addresses."""
+    ports = dict(each for each in nodes if isinstance(each, tuple) and address_of_pair(each))
+    numbers = set(ports.values())
+    if len(ports) == len(nodes) and len(numbers) > 1 and max(numbers) < _LOWEST_LIKELY_PORT:
+        warn_caller(
+            f"{name} has {nodes[0]!r}, whose number is a port and not a weight: "
+            "LoadBalancer and ConsistentHashPartitioner take weights=..."
+        )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from comity.blocks._arguments import AnyKey, collection, integer, key_bytes, number, with_weights
 from comity.blocks._lock import CopyableLock
-from comity.blocks._node_ids import warn_of_single_address
+from comity.blocks._node_ids import warn_of_single_address, warn_of_weighted_pairs
 from comity.blocks._subclasses import Subclassable
 from comity.parsing.python_arguments import warn_caller, warn_of_weights
 from comity.placement.balancers import BALANCERS, Balancer, RoundRobin
@@ -290,10 +290,12 @@ def _weighted(servers: Any, weights: Any) -> list[tuple[Any, int]]:
     warn_of_single_address("servers", servers)
     if weights is None and isinstance(servers, Mapping):
         weights = servers
-    if weights is not servers:
-        warn_of_weights("servers", servers, "weights takes their place")
     if not (weighted := with_weights("servers", servers, weights)):
         raise ValueError("servers must not be empty: use LoadBalancer(algorithm) to add them later")
+    if weights is None:
+        warn_of_weighted_pairs("servers", [server for server, _ in weighted])
+    elif isinstance(servers, Mapping) and weighted != list(servers.items()):
+        warn_of_weights("servers", servers, "weights takes their place")
     return weighted
 
 

@@ -197,7 +197,10 @@ class ORSet(_Collection, MutableSet[V]):
             return super().__ior__(_in_fixed_order(elements) if is_unordered else _operand(elements))
 
         def __ixor__(self, elements: Iterable[V]) -> Self:
-            return super().__ixor__(_in_fixed_order(elements))
+            return super().__ixor__(_in_fixed_order(_operand(elements)))
+
+        def __iand__(self, elements: Iterable[V]) -> Self:
+            return super().__iand__(_operand(elements))
 
         def __isub__(self, elements: Iterable[V]) -> Self:
             return super().__isub__(_operand(elements))

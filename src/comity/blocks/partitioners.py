@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 
 from comity.blocks._arguments import AnyKey, collection, integer, key_bytes, number, with_weights
 from comity.blocks._lock import CopyableLock
-from comity.blocks._node_ids import NodeId, plain_id, warn_of_single_address
+from comity.blocks._node_ids import NodeId, plain_id, warn_of_single_address, warn_of_weighted_pairs
 from comity.blocks._subclasses import Subclassable
 from comity.parsing.python_arguments import warn_caller, warn_of_weights
 from comity.placement import HASH, RANGE, SLOTS, Shards, initial_shards
@@ -132,6 +132,7 @@ class _Partitioner(Subclassable, Generic[Node]):
     def __init__(self, *layout: Any) -> None:
         self._lock = CopyableLock()
         self._place(*layout)
+        warn_of_weighted_pairs("nodes", self._nodes)
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -286,9 +287,9 @@ class ConsistentHashPartitioner(_Partitioner[Node]):
     def __init__(
         self, nodes: Iterable[Node], *, weights: Mapping[Node, float] | Iterable[float] | None = None
     ) -> None:
-        if weights is not nodes:
-            _warn_if_misread(nodes)
         weighted = with_weights("nodes", nodes, weights)
+        if not isinstance(nodes, Mapping) or weighted != list(nodes.items()):
+            _warn_if_misread(nodes)
         super().__init__([node for node, _ in weighted], {_name(node): weight for node, weight in weighted})
 
     def owner(self, key: AnyKey) -> Node:

@@ -149,7 +149,8 @@ def _check_not_replies(responses: list[NodeId]) -> None:
 
 
 def _first_word(values: Iterable[object], words: frozenset[str]) -> str | None:
-    return next((each for each in values if isinstance(each, str) and each.lower() in words), None)
+    texts = (each.decode("latin-1") if isinstance(each, bytes) else each for each in values)
+    return next((each for each in texts if isinstance(each, str) and each.lower() in words), None)
 
 
 def quorums(n: int, *, r: int | None = None, w: int | None = None) -> Quorums:

@@ -167,6 +167,12 @@ def test_single_address_still_counts_as_two_nodes_and_warns(name):
     assert result == TAKES_COLLECTION[name](list(ADDRESS))
 
 
+@pytest.mark.parametrize("name", ["consistent", "hash", "range"])
+def test_partitioner_warns_of_weights_in_place_of_ports(name):
+    with pytest.warns(UserWarning, match="not a weight"):
+        assert TAKES_COLLECTION[name](iter(WEIGHTS.items())) == tuple(WEIGHTS.items())
+
+
 @pytest.mark.slow
 def test_simulated_cluster_takes_a_timedelta():
     assert elapsed(timedelta(milliseconds=20)) == elapsed(0.02)
@@ -190,6 +196,12 @@ WORKS = {
     ),
     "numeric split": (lambda: b.RangePartitioner([1, 2], [100]).add_node(3, 9).ranges(), [(9, 100, 1, 3)]),
     "UUID ranges": (lambda: list(map(b.RangePartitioner([1, 2], [ID]).owner, [UUID(int=1), ID])), [1, 2]),
+    "weights from the nodes": (
+        lambda: repr(Consistent(WEIGHTS, weights=WEIGHTS.values())),
+        "ConsistentHashPartitioner(['a', 'b'], weights=[9, 1])",
+    ),
+    "weights from the servers": (lambda: b.RoundRobinLB(WEIGHTS, weights=dict(WEIGHTS)).next_server(), "a"),
+    "one low port": (lambda: b.RoundRobinLB([("a", 25), ("b", 25)]).next_server(), ("a", 25)),
     "generated servers": (lambda: b.LoadBalancer().choose(map(b.Server, "a")).name, "a"),
     "socket path": (lambda: client_setting("path", unix_socket_path=Path("a.sock")), "a.sock"),
     "client name": (lambda: client_setting("client_name", client_name=ID), str(ID)),
@@ -218,6 +230,12 @@ WARNS = [
     ("weights=", lambda: owners(Consistent(WEIGHTS)), owners(Consistent(["a", "b"]))),
     ("weights=", lambda: owners(b.HashPartitioner(WEIGHTS)), owners(b.HashPartitioner(["a", "b"]))),
     ("weights=", lambda: b.RangePartitioner(WEIGHTS, ["m"]).nodes, ("a", "b")),
+    ("not a weight", lambda: b.RoundRobinLB([("a", 1), ("b", 9)]).next_server(), ("a", 1)),
+    ("not a weight", lambda: b.LoadBalancer(iter(WEIGHTS.items())).servers, tuple(WEIGHTS.items())),
+    ("pass False", lambda: b.QuorumSystem(3).has_write_quorum({"a": b"OK", "b": b"ERR"}), True),
+    ("return seconds", lambda: b.FailureDetector(clock=datetime.utcnow).members, ()),
+    ("each character", lambda: b.ORSet(1).__ior__({"ab"}).__iand__("ab"), set()),
+    ("each character", lambda: b.ORSet(1).__ixor__("ab"), {"a", "b"}),
     ("values in boundaries", lambda: b.RangePartitioner(["a", "b"], {"b": "m"}).owner("c"), "b"),
     ("count equally", lambda: b.QuorumSystem(WEIGHTS).has_write_quorum(["a"]), False),
     ("count equally", lambda: b.PaxosLearner(WEIGHTS).decided, False),
