@@ -98,6 +98,33 @@ def test_store_is_empty_whatever_the_previous_test_left(pytester):
     pytester.runpytest_subprocess(*OPTIONS, timeout=300).assert_outcomes(passed=11)
 
 
+def test_xdist_workers_have_stores_of_their_own(pytester):
+    pytester.makepyfile(
+        """
+        import pathlib
+
+        def test_counts(comity_store, comity_session_url):
+            assert comity_store.execute("INCR", "count") == 1
+            pathlib.Path(f"{comity_store.port}.port").touch()
+        """
+    )
+    result = pytester.runpytest_subprocess(*OPTIONS, "-p", "xdist", "-n2", "--dist=each", timeout=300)
+    result.assert_outcomes(passed=2)
+    assert len(list(pytester.path.glob("*.port"))) == 2
+
+
+@pytest.mark.parametrize("is_option", [True, False])
+def test_plugin_loads_under_its_earlier_name(pytester, is_option):
+    name = "comity.checkers.pytest_plugin"
+    pytester.makeconftest("" if is_option else f"pytest_plugins = [{name!r}]")
+    pytester.makepyfile("def test_uses_fixture(comity_history): pass")
+    options = ("-p", name) if is_option else ()
+    result = pytester.runpytest_subprocess(
+        "--disable-plugin-autoload", "--comity-save=kept", *options, timeout=300
+    )
+    result.assert_outcomes(passed=1, warnings=1)  # The warning is that nothing was recorded.
+
+
 def test_clients_of_a_closed_store_do_not_reach_the_next_one():
     with Store() as first:
         assert is_listening(first.url)
