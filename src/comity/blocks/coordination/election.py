@@ -15,6 +15,7 @@ from datetime import timedelta
 from typing import ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from comity.blocks._arguments import in_seconds, text_bytes
+from comity.blocks._node_ids import NodeId, plain_id
 from comity.blocks.coordination.checks import LOG, check_callback, notify, time_limit_s
 from comity.blocks.coordination.locks import NOTICE, AsyncLock, Lock, _BaseLock
 from comity.client.errors import DEFINITE_FAILURES
@@ -49,7 +50,7 @@ class _BaseElection(Generic[_Store]):
         self,
         store: _Store,
         name: str,
-        candidate: str = "",
+        candidate: NodeId = "",
         *,
         lease_s: float | timedelta = 10.0,
         on_elected: Callable[[int], object] | None = None,
@@ -57,6 +58,7 @@ class _BaseElection(Generic[_Store]):
     ) -> None:
         other_form = "Election" if self._IS_ASYNC else "AsyncElection"
         self._runtime = runtime_for(store, is_async=self._IS_ASYNC, instead=other_form)
+        candidate = str(plain_id("candidate", candidate))
         text_bytes("candidate", candidate)
         check_callback("on_elected", on_elected)
         check_callback("on_lost", on_lost)

@@ -10,15 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
+from datetime import timedelta
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from comity.blocks import _json_values
-from comity.blocks._arguments import AnyKey, key_bytes, number, text_bytes
-from comity.blocks.coordination.checks import LOG, check_callback, notify
+from comity.blocks._arguments import AnyKey, key_bytes
+from comity.blocks._node_ids import NodeId, checked_id
+from comity.blocks.coordination.checks import LOG, check_callback, notify, time_limit_s
 from comity.blocks.coordination.membership import Entry, Membership, SharedRuntime
 from comity.blocks.partitioners import ConsistentHashPartitioner
 from comity.client.errors import DEFINITE_FAILURES
@@ -55,17 +56,21 @@ class GroupChange:
     is_member: bool
 
 
+class _Partitioner(Protocol):
+    def owner(self, key: Any, /) -> str: ...
+
+
 class _View(NamedTuple):
     """The result of one read."""
 
     entries: dict[str, Entry]
-    partitioner: ConsistentHashPartitioner[str] | None
+    partitioner: _Partitioner | None
     is_ready: bool
     """Whether the read began after this process had joined, if it joins at all."""
 
     def owner(self, key: AnyKey) -> str | None:
-        encoded = key_bytes(key)
-        return None if self.partitioner is None else self.partitioner.owner(encoded)
+        key_bytes(key)
+        return None if self.partitioner is None else self.partitioner.owner(key)
 
 
 _UNREAD = _View({}, None, is_ready=False)
@@ -106,10 +111,6 @@ def _difference(old: dict[str, Entry], new: dict[str, Entry], is_member: bool) -
     )
 
 
-def _limit_s(timeout_s: float | None) -> float:
-    return math.inf if timeout_s is None else number("timeout_s", timeout_s)
-
-
 class _BaseGroup(Generic[_Store]):
     _IS_ASYNC: ClassVar[bool]
 
@@ -117,18 +118,21 @@ class _BaseGroup(Generic[_Store]):
         self,
         store: _Store,
         name: str,
-        member: str | None = None,
+        member: NodeId | None = None,
         data: object = None,
         *,
-        lease_s: float = 10.0,
+        lease_s: float | timedelta = 10.0,
         on_change: Callable[[GroupChange], object] | None = None,
+        partitioner: Callable[[list[str]], _Partitioner] = ConsistentHashPartitioner,
     ) -> None:
         other_form = "Group" if self._IS_ASYNC else "AsyncGroup"
         self._runtime = runtime = runtime_for(store, is_async=self._IS_ASYNC, instead=other_form)
-        if member is not None and not text_bytes("member", member):
-            raise ValueError("member must not be empty")
+        member = "" if member is None else str(checked_id("member", member))
         check_callback("on_change", on_change)
-        self._member, self._on_change = member or "", on_change
+        if not callable(partitioner):
+            raise TypeError("partitioner must be a class or function that takes the names of the members")
+        self._new_partitioner = partitioner
+        self._member, self._on_change = member, on_change
         self._membership = Membership(
             SharedRuntime(runtime),
             name,
@@ -159,7 +163,7 @@ class _BaseGroup(Generic[_Store]):
         return self._is_member_in(self._view)
 
     def owner(self, key: AnyKey) -> str | None:
-        """Return the member that a `ConsistentHashPartitioner` gives a key to, or None if there is none."""
+        """Return the member that the partitioner gives a key to, or None if there is none."""
         return self._checked_view().owner(key)
 
     def owns(self, key: AnyKey) -> bool:
@@ -208,9 +212,9 @@ class _BaseGroup(Generic[_Store]):
 
     # -- operations
 
-    async def _start(self, timeout_s: float | None) -> None:
+    async def _start(self, timeout_s: float | timedelta | None) -> None:
         self._home.check()
-        limit_s = _limit_s(timeout_s)
+        limit_s = time_limit_s(timeout_s)
         if self._is_started or self._is_closing:
             raise RuntimeError("this group has already been started or closed; create another")
         self._is_started = True
@@ -234,10 +238,10 @@ class _BaseGroup(Generic[_Store]):
             await self._closed.wait(self._lease.lease_s)
 
     async def _wait_until(
-        self, condition: Callable[[dict[str, Any]], object], timeout_s: float | None
+        self, condition: Callable[[dict[str, Any]], object], timeout_s: float | timedelta | None
     ) -> bool:
         check_callback("condition", condition)
-        return await self._wait(lambda view: condition(_decode(view.entries)), _limit_s(timeout_s))
+        return await self._wait(lambda view: condition(_decode(view.entries)), time_limit_s(timeout_s))
 
     async def _wait(self, condition: Callable[[_View], object], limit_s: float) -> bool:
         deadline_s = self._runtime.now_s() + limit_s
@@ -302,7 +306,7 @@ class _BaseGroup(Generic[_Store]):
     async def _read(self) -> None:
         is_ready = self._has_joined or not self._member
         entries = await self._lease.read_entries()
-        self._view = _View(entries, ConsistentHashPartitioner(list(entries)) if entries else None, is_ready)
+        self._view = _View(entries, self._new_partitioner(list(entries)) if entries else None, is_ready)
         self._changed.send()
 
     async def _report(self, unregister: Callable[[], None]) -> None:
@@ -332,7 +336,8 @@ class Group(_BaseGroup[Store]):
 
     `data` is a JSON value of up to 64 KiB. A member that crashes is dropped after `lease_s` seconds. One that
     was only paused or cut off joins again by itself. A new process replaces a member of the same name, which
-    then waits until the name is free.
+    then waits until the name is free. `partitioner(names)` divides the keys among the sorted members; all
+    processes must pass the same.
 
     `on_change(change)` is called in the background, one call at a time, and its errors are logged. The first
     call reports all members as joined. Changes in quick succession may be merged, or cancel out.
@@ -340,7 +345,7 @@ class Group(_BaseGroup[Store]):
 
     _IS_ASYNC = False
 
-    def start(self, timeout_s: float | None = None) -> None:
+    def start(self, timeout_s: float | timedelta | None = None) -> None:
         """Join, and wait until the members have been read.
 
         Raises `TimeoutError` after `timeout_s`, and `ValueError` for a keyspace that `Lock` rejects. Either
@@ -353,7 +358,7 @@ class Group(_BaseGroup[Store]):
         self._runtime.run(self._close())
 
     def wait_until(
-        self, condition: Callable[[dict[str, Any]], object], timeout_s: float | None = None
+        self, condition: Callable[[dict[str, Any]], object], timeout_s: float | timedelta | None = None
     ) -> bool:
         """Return True once `condition(members)` is true, or False after `timeout_s` or `close`.
 
@@ -374,7 +379,7 @@ class AsyncGroup(_BaseGroup[AsyncStore]):
 
     _IS_ASYNC = True
 
-    async def start(self, timeout_s: float | None = None) -> None:
+    async def start(self, timeout_s: float | timedelta | None = None) -> None:
         """See `Group.start`."""
         await self._runtime.arun(self._start(timeout_s))
 
@@ -383,7 +388,7 @@ class AsyncGroup(_BaseGroup[AsyncStore]):
         await self._runtime.arun(self._close())
 
     async def wait_until(
-        self, condition: Callable[[dict[str, Any]], object], timeout_s: float | None = None
+        self, condition: Callable[[dict[str, Any]], object], timeout_s: float | timedelta | None = None
     ) -> bool:
         """See `Group.wait_until`."""
         return await self._runtime.arun(self._wait_until(condition, timeout_s))

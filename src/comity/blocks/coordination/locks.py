@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any
 
 from comity.blocks._arguments import duration_ns, in_seconds, integer, text_bytes
+from comity.blocks._node_ids import NodeId, plain_id
 from comity.blocks.coordination.checks import require_safe_keyspace, time_limit_s
 from comity.blocks.coordination.turns import Turns
 from comity.client.leases import AsyncLease, Lease, _BaseLease, _text
@@ -25,8 +26,11 @@ After a failover to a node whose clock is ahead, the lease expires early by the 
 class _BaseLock(_BaseLease):
     _ACCEPTS_ANY_CLIENT = False
 
-    def __init__(self, store: Store | AsyncStore, name: str, count: int, lease_s: float, holder: str) -> None:
+    def __init__(
+        self, store: Store | AsyncStore, name: str, count: int, lease_s: float, holder: NodeId
+    ) -> None:
         text_bytes("name", name)
+        holder = str(plain_id("holder", holder))
         text_bytes("holder", holder)
         duration_ns("lease_s", lease_s)
         super().__init__(store, name, count=integer("count", count), lease_s=lease_s)
@@ -126,7 +130,13 @@ class Lock(_BaseLock, Lease):
     _OTHER_FORM = "AsyncLock"
 
     def __init__(
-        self, store: Store, name: str, *, count: int = 1, lease_s: float | timedelta = 10.0, holder: str = ""
+        self,
+        store: Store,
+        name: str,
+        *,
+        count: int = 1,
+        lease_s: float | timedelta = 10.0,
+        holder: NodeId = "",
     ) -> None:
         super().__init__(store, name, count, in_seconds(lease_s), holder)
 
@@ -150,7 +160,7 @@ class AsyncLock(_BaseLock, AsyncLease):
         *,
         count: int = 1,
         lease_s: float | timedelta = 10.0,
-        holder: str = "",
+        holder: NodeId = "",
     ) -> None:
         super().__init__(store, name, count, in_seconds(lease_s), holder)
 

@@ -86,6 +86,10 @@ class MemberLease(_BaseLock):
         """Store the current data ahead of the next renewal."""
         await self._keep(self.incarnation, self._lease_ms)
 
+    async def _is_taken_by_others(self, owner: str) -> bool:
+        entry = (await self.read_entries()).get(self._label)
+        return entry is not None and not owner.startswith(entry.incarnation)
+
     async def _take(self, owner: str) -> tuple[int, int]:
         if not await self._put(owner, self._lease_ms, "if-free" if self.incarnation else "always"):
             return 0, self._lease_ms

@@ -1,6 +1,7 @@
 """The life of a group's members, in virtual time."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -8,8 +9,10 @@ from comity.blocks import (
     AsyncGroup,
     CommandError,
     ConsistentHashPartitioner,
+    Election,
     Group,
     GroupChange,
+    RangePartitioner,
     SimulatedCluster,
 )
 
@@ -173,3 +176,32 @@ def test_stored_form_is_shared_with_other_releases(cluster):
     cluster.execute(1, "HSET", "g.members", "old", '0123456789abcdef 7 {"a":[1]}')
     assert started(cluster.client(1), "new", ["é"]).members == {"new": ["é"], "old": {"a": [1]}}
     assert cluster.execute(1, "HGET", "g.members", "new")[16:] == b' 1 ["\\u00e9"]'
+
+
+def test_election_of_the_same_name_does_not_keep_a_member_out(cluster):
+    with Election(cluster.client(1), "g", lease_s=600):
+        member = started(cluster.client(1), "a")
+        with Group(cluster.client(1), "g", "a", lease_s=600):
+            cluster.run(2)
+        cluster.run(1)
+        assert member.is_member
+
+
+def test_replaced_member_waits_without_writing_to_the_log(cluster):
+    started(cluster.client(1), "a")
+    started(cluster.client(1), "a", lease_s=600)
+    cluster.run(2)
+    log = cluster.log(1)
+    cluster.run(1)
+    assert cluster.log(1) == log
+
+
+def test_user_chooses_the_partitioner(cluster):
+    def by_tens(names):
+        return RangePartitioner(names, range(10, 10 * len(names), 10))
+
+    started(cluster.client(1), "b")
+    a = started(cluster.client(1), "a", partitioner=by_tens, lease_s=timedelta(seconds=2))
+    assert list(filter(a.owns, range(20))) == list(range(10))
+    with pytest.raises(TypeError, match="partitioner"):
+        Group(cluster.client(1), "g", partitioner=by_tens(["a"]))

@@ -10,6 +10,7 @@ from comity.blocks import (
     AsyncLock,
     CommandError,
     Election,
+    Group,
     IndeterminateError,
     Lock,
     NotHeldError,
@@ -208,7 +209,7 @@ def test_misuse_is_rejected_at_once(cluster):
     closed.close()
     for error, call in [
         (TypeError, lambda: Lock(cluster, "job")),
-        (TypeError, lambda: Election(client, "job", 7)),
+        (TypeError, lambda: Election(client, "job", 1.5)),
         (TypeError, lambda: AsyncElection(client, "job", on_lost=lose_reply)),
         (ValueError, lambda: Lock(client, "job", lease_s=float("nan"))),
         (ValueError, lambda: Lock(client, "job").acquire(-1)),
@@ -313,3 +314,13 @@ def test_callback_that_returns_a_coroutine_is_reported(cluster, caplog):
     with Election(cluster.client(1), "job", on_elected=lambda _: lose_reply()) as election:
         election.wait_until_elected(1)
     assert "is not awaited" in caplog.text
+
+
+@pytest.mark.parametrize(("node", "text"), [(0, "0"), (("host", 7001), "host:7001")])
+def test_node_id_names_a_candidate_a_holder_and_a_member(cluster, node, text):
+    client = cluster.client(1)
+    with Election(client, "a", node) as election, Lock(client, "b", holder=node) as lock:
+        election.wait_until_elected(1)
+        assert [election.leader().candidate] == lock.holders() == [text]
+    with Group(client, "c", node) as group:
+        assert (group.members, group.owns("k")) == ({text: None}, True)
