@@ -9,6 +9,7 @@ strings rejects it.
 from __future__ import annotations
 
 import hashlib
+import os
 import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -26,7 +27,6 @@ from comity.blocks._subclasses import Subclassable
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt import cell
 from comity.store.crdt.cell_change import Change
-from comity.system.forks import after_fork
 from comity.units import SECOND_NS
 
 _JSON_FORMAT = "/2"
@@ -69,16 +69,18 @@ class Replica(Subclassable):
         """The cells that this very object has written to."""
         for name, entries in cells.items():
             self._store(name, entries)
-        if isinstance(self._node, str):
-            after_fork(self, Replica._forget_parent)
+        self._writer_pid = os.getpid()
 
     def _forget_parent(self) -> None:
-        if not self._is_replicated:
+        """Become a new incarnation on the first use in a forked child."""
+        if self._writer_pid != os.getpid() and isinstance(self._node, str) and not self._is_replicated:
             self._writer, self._written = _writer_id(self._node, secrets.randbits(64)), set()
+            self._writer_pid = os.getpid()
 
     def __getstate__(self) -> dict[str, Any]:
         with self._lock:
-            return {**vars(self), "_cells": dict(self._cells), "_live": None, "_written": None, "_lock": None}
+            kept = {name: value for name, value in vars(self).items() if name != "_writer_pid"}
+            return {**kept, "_cells": dict(self._cells), "_live": None, "_written": None, "_lock": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"_clock": None, **state})
@@ -144,6 +146,7 @@ class Replica(Subclassable):
             )
         arrived = self._decode(bytes(encoded))
         with self._lock:
+            self._forget_parent()
             for name in arrived.keys() & self._written:
                 if _is_foreign(arrived[name].get(self._writer), self._cells[name][self._writer]):
                     raise ValueError(
@@ -208,6 +211,7 @@ class Replica(Subclassable):
         if isinstance(self._node, int):
             self._lock.warn_if_inherited(self._node)
         with self._lock:
+            self._forget_parent()
             self._choose_writer()
             yield begin
             changed = {name: change.entries for name, change in changes.items() if change.delta()}

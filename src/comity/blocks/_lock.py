@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import warnings
 
-from comity.system.forks import after_fork
+_RENEWAL_LOCKS: dict[int, threading.RLock] = {}
+"""By process ID, so that no child waits for a thread of its parent."""
 
 
 class CopyableLock:
@@ -13,19 +15,11 @@ class CopyableLock:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._is_inherited = False
-        after_fork(self, CopyableLock._forget_parent)
-
-    def _forget_parent(self) -> None:
-        self._is_inherited = True
-        if self._lock.acquire(blocking=False):
-            self._lock.release()
-        else:  # Its holder does not exist in this process.
-            self._lock = threading.RLock()
+        self._creator_pid = self._lock_pid = os.getpid()
 
     def warn_if_inherited(self, node: object) -> None:
         """Warn in a forked child that the owner's ID may not be unique. It is, if only this child uses it."""
-        if self._is_inherited:
+        if self._creator_pid != os.getpid():
             warnings.warn(
                 f"the node ID {node!r} was inherited in a fork, so another process may use it too; "
                 "create the object after the fork, with an ID of its own",
@@ -34,10 +28,18 @@ class CopyableLock:
             )
 
     def __enter__(self) -> None:
+        if self._lock_pid != (pid := os.getpid()):  # Its holder may not exist in this process.
+            with _RENEWAL_LOCKS.setdefault(pid, threading.RLock()):
+                if self._lock_pid != pid:
+                    self._lock, self._lock_pid = threading.RLock(), pid
         self._lock.acquire()
 
     def __exit__(self, *error: object) -> None:
-        self._lock.release()
+        try:
+            self._lock.release()
+        except RuntimeError:
+            if self._creator_pid == self._lock_pid:  # Otherwise the block began before the fork.
+                raise
 
     def __reduce__(self) -> tuple[type[CopyableLock], tuple[()]]:
         return CopyableLock, ()

@@ -38,7 +38,7 @@ from comity.system.files import (
     replace_file,
     sync_directory,
 )
-from comity.system.forks import keep_from_children
+from comity.system.forks import after_fork
 
 if TYPE_CHECKING:  # Clients import this module to find the local cluster, and must not wait for the node.
     from comity.node import NodeLimits
@@ -284,8 +284,12 @@ class DataDirectory:
                 os.ftruncate(self._lock_fd, 0)  # Clear the pid, which may soon be reused.
             with contextlib.suppress(OSError):
                 fcntl.flock(self._lock_fd, fcntl.LOCK_UN)  # A child may not have given up its copy yet.
-            os.close(self._lock_fd)
-            self._lock_fd = -1
+            self._close_lock_file()
+
+    def _close_lock_file(self) -> None:
+        fd, self._lock_fd = self._lock_fd, -1
+        if fd >= 0:
+            os.close(fd)
 
     # -- opening
 
@@ -351,7 +355,7 @@ class DataDirectory:
                 "stop that process, or choose another directory with --data",
             ) from error
         self._lock_fd = fd
-        keep_from_children(fd)
+        after_fork(self, DataDirectory._close_lock_file)
         try:
             os.ftruncate(fd, 0)
             os.pwrite(fd, b"%d\n" % os.getpid(), 0)

@@ -2,9 +2,11 @@
 
 Each object with a thread, a lock, a descriptor or a unique ID follows one of two rules:
 
-- It starts afresh in the child, with `after_fork`.
+- It starts afresh in the child, with `after_fork`. That costs memory, and time in every fork, so values such
+  as clocks and CRDTs compare process IDs when they are used instead.
 - It stays with the parent, and has a `HomeProcess`. In the child its calls raise before they take any lock,
-  and closing it does nothing. It passes its file locks and sockets to `keep_from_children`.
+  and closing it does nothing. It closes its lock files with `after_fork`, and passes its sockets to
+  `keep_from_children`.
 """
 
 from __future__ import annotations
@@ -49,7 +51,10 @@ def after_fork(owner: T, reset: Callable[[T], object]) -> None:
 
 
 def keep_from_children(descriptor: int) -> None:
-    """Have each forked child give up a descriptor, so that its lock or socket ends with this process."""
+    """Have each forked child give up a socket, so that it ends with this process.
+
+    Never pass a file: a later one can have both its number and its inode.
+    """
     with suppress(OSError):  # A connection may have been closed already.
         status = os.fstat(descriptor)
         if status.st_ino:  # Some systems do not number their sockets.

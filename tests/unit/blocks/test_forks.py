@@ -1,9 +1,14 @@
 """Blocks with a lock, an ID or a connection, in a forked child."""
 
+import ast
 import os
 import pickle
 import signal
+import socket
 import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -45,6 +50,13 @@ def test_increments_of_every_process_count_in_an_inherited_crdt():
     assert counter.value == 4
 
 
+def test_child_merges_what_the_parent_wrote_after_the_fork():
+    counter, later = (blocks.PNCounter("web", seed=1, clock=lambda: 1.0) for _ in range(2))
+    for each in (counter, later, later):
+        each.increment()
+    assert in_child(lambda: counter.merge(later) or counter.value) == 2
+
+
 @pytest.mark.parametrize(
     "new_call",
     [
@@ -74,6 +86,11 @@ def test_lock_that_a_thread_of_the_parent_holds_is_free():
     entered.wait()
     try:
         assert in_child(clock.increment) > 0
+        # A new thread may get the ID of the holder.
+        assert (
+            in_child(lambda: ThreadPoolExecutor().submit(clock.increment).result() < clock.increment())
+            is True
+        )
     finally:
         forked.set()
         holder.join()
@@ -113,15 +130,39 @@ def test_participant_reconnects_if_it_can_and_warns_otherwise():
     assert isinstance(in_child(lambda: fixed.begin("id")), RuntimeWarning)
 
 
-def test_child_keeps_a_descriptor_whose_number_was_reused(tmp_path):
-    with open(tmp_path / "ours", "w+b") as ours, open(__file__, "rb") as theirs:
+def test_child_keeps_a_descriptor_whose_number_was_reused():
+    with socket.socket() as ours, open(__file__, "rb") as theirs:
         keep_from_children(ours.fileno())
         os.dup2(theirs.fileno(), ours.fileno())
         assert in_child(lambda: os.pread(ours.fileno(), 3, 0)) == b'"""'
 
 
+@pytest.mark.parametrize(
+    ("new_owner", "lock"), [(blocks.FileDecisionLog, "data.lock"), (comity.open, "data/lock")]
+)
+def test_child_writes_to_a_file_with_the_number_and_inode_of_a_closed_lock(new_owner, lock, tmp_path):
+    """A file system may give the inode of a deleted file to the next. A rename makes that certain."""
+    new_owner(tmp_path / "data").close()
+    path = (tmp_path / lock).rename(tmp_path / "report")
+    with ExitStack() as stack:
+        files = [stack.enter_context(open(path, "ab", buffering=0)) for _ in range(50)]
+        assert in_child(lambda: sum(file.write(b".") for file in files)) == path.stat().st_size
+
+
+@pytest.mark.parametrize("kind", [blocks.PNCounter, blocks.LamportClock, blocks.VectorClock])
+def test_values_that_a_program_has_many_of_give_a_fork_no_work(kind):
+    value = kind("a")
+    assert not [each for each in (value, *vars(value).values()) if weakref.getweakrefcount(each)]
+
+
 def test_every_module_that_uses_rocksdb_gets_the_copy_of_the_child():
     sources = Path(comity.__file__).parent.rglob("*.py")
-    imports = ("from rocksdict ", "import rocksdict")
+    imports = ("from rocksdict ", "from rocksdict.rocksdict ", "import rocksdict")
     users = {path for path in sources if any(map(path.read_text().__contains__, imports))}
     assert users == {Path(module.__file__) for module in IMPORTERS}
+    for module in IMPORTERS:  # Only global classes under their own names are replaced.
+        tree = ast.parse(Path(module.__file__).read_text())
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import | ast.ImportFrom) and "rocksdict" in ast.unparse(node):
+                assert node in tree.body
+                assert all(isinstance(vars(module).get(each.name), type) for each in node.names)

@@ -23,7 +23,7 @@ from typing import Any, NoReturn, Self
 from comity.blocks.commit.decisions import FORMAT, DecisionLog, DecisionLogError, new_log_id
 from comity.system.calls import file_calls
 from comity.system.files import make_durable, replace_file
-from comity.system.forks import HomeProcess, after_fork, keep_from_children
+from comity.system.forks import HomeProcess, after_fork
 
 _MAX_APPENDED_BYTES = 64 << 10
 """The file is replaced by a snapshot when it has grown by this much."""
@@ -42,15 +42,14 @@ class FileDecisionLog(DecisionLog):
             raise ValueError(f"path must name a regular file, and {self._path} is not one")
         self._mutex = threading.Lock()
         self._home = HomeProcess("the log")
-        after_fork(self, FileDecisionLog._forget_parent)
         self._current_epoch = 0
         self._forgotten: list[str] = []
         """The commits that the next line removes."""
         self._appended_bytes = 0
         self._needs_snapshot = True
         """Whether the file may differ from memory, because a write failed or was interrupted."""
-        self._lock_file = open(f"{self._path}.lock", "ab")  # noqa: SIM115 - `close` closes it
-        keep_from_children(self._lock_file.fileno())
+        self._lock_file = open(f"{self._path}.lock", "ab", buffering=0)  # noqa: SIM115 - `close` closes it
+        after_fork(self, FileDecisionLog._forget_parent)
         try:
             try:
                 fcntl.flock(self._lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -65,6 +64,7 @@ class FileDecisionLog(DecisionLog):
 
     def _forget_parent(self) -> None:
         self._mutex = threading.Lock()
+        self._lock_file.close()
 
     def __repr__(self) -> str:
         return f"FileDecisionLog({str(self._path)!r})"
