@@ -92,8 +92,17 @@ def child_opens_a_store_of_its_own(port):
 
     with comity.open("data"):
         join(fork(lambda: count(lambda: join(fork(count)))))
+        assert os.waitstatus_to_exitcode(os.waitpid(fork(lambda: sys.exit(7)), 0)[1]) == 7
     with comity.open("own") as own:
         assert own.get("key") == b"2"
+
+
+def store_refuses_the_queues_of_gevent(port):
+    import gevent.monkey
+
+    gevent.monkey.patch_all(thread=False)
+    with pytest.raises(Exception, match=r"gevent.*comity\.Client"):
+        comity.open("data")
 
 
 def child_keeps_no_lock_or_socket(port):
@@ -192,6 +201,8 @@ def preloaded_client_works_under_gevent(port):
             assert at_once(tally.add) == [1, 2, 3, 4, 5]
         with blocks.Election(client, "green-lead") as election:
             assert election.wait_until_elected()
+        with blocks.Group(client, "green-group", "a"), blocks.Group(client, "green-group", "b") as group:
+            assert group.wait_until(lambda members: set(members) == {"a", "b"})
 
         from comity.client.verifier import Verifier
 

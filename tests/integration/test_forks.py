@@ -29,6 +29,7 @@ def port():
     [
         "inherited_store_raises_and_the_parent_goes_on",
         "child_opens_a_store_of_its_own",
+        "store_refuses_the_queues_of_gevent",
         "child_keeps_no_lock_or_socket",
     ],
 )

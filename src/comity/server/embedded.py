@@ -51,7 +51,8 @@ from comity.server.errors import DataDirectoryError, SettingsError, StartError
 from comity.server.listener import split_address
 from comity.server.node import Node
 from comity.server.pki_dir import ADMIN
-from comity.system.forks import HomeProcess, after_fork, has_green_threads, never_destroy
+from comity.server.threads import can_use_threads
+from comity.system.forks import HomeProcess, after_fork, never_destroy
 
 if TYPE_CHECKING:
     from redis import Redis
@@ -198,9 +199,9 @@ class Embedded:
     """
 
     def __init__(self, path: str, settings: Mapping[str, Any], peers: Peers | None = None) -> None:
-        if has_green_threads():
+        if not can_use_threads():
             raise StartError(
-                "an embedded store needs real threads, which gevent has replaced", _SHARING_ADVICE
+                "an embedded store needs real threads and queues, which gevent has replaced", _SHARING_ADVICE
             )
         self.home = HomeProcess("this embedded store", f"to share it after a fork, {_SHARING_ADVICE}")
         """The process that runs the node. Applications do not need it."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 
 from comity.system.calls import thread_cpu_clock
+from comity.system.forks import has_green_threads
 
 Work = Callable[[], object]
 Done = Callable[[BaseException | None], None]
@@ -111,3 +112,8 @@ class WorkerPool:
         """Finish the running tasks and stop the threads. Return False as soon as one of them times out."""
         self._waiting.clear()
         return all(worker.stop(timeout_s) for worker in self._workers)
+
+
+def can_use_threads() -> bool:
+    """Return False if gevent has replaced threads, or their queues, as it does even with `thread=False`."""
+    return not has_green_threads() and not SimpleQueue.__module__.startswith("gevent")
