@@ -15,11 +15,15 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Generator, Iterator
+import sys
+from collections.abc import Generator, Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+
+from comity._aliases import MOVED
 
 if TYPE_CHECKING:
     from comity.checkers.recording import Recording
@@ -27,6 +31,29 @@ if TYPE_CHECKING:
 
 _SESSION_STORE: pytest.StashKey[Store] = pytest.StashKey()
 _RECORDING: pytest.StashKey[Any] = pytest.StashKey()
+
+
+class _PlainFinder:
+    """Finds comity's modules ahead of pytest's import hook."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, path) if name.startswith("comity.") and name not in MOVED else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Keep pytest from rewriting comity's assertions, as it does in every package that has a plugin.
+
+    It would ignore the installed bytecode, and spend seconds on compiling a thousand modules in each worker.
+    """
+    finder = _PlainFinder()
+    sys.meta_path.insert(0, finder)
+
+    def remove() -> None:
+        if finder in sys.meta_path:
+            sys.meta_path.remove(finder)
+
+    early_config.add_cleanup(remove)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

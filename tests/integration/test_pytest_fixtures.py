@@ -144,6 +144,22 @@ def test_unused_plugin_imports_nothing_else_of_comity():
     assert set(loaded) == {"comity._aliases", "comity.pytest_plugin", "comity.version"}
 
 
+def test_pytest_does_not_recompile_comity(pytester):
+    pytester.makeconftest("import comity.units")
+    pytester.makepyfile(
+        """
+        import comity, sys
+
+        def test_loaders():
+            assert type(comity.units.__loader__).__name__ == "SourceFileLoader"
+            __import__("comity.lab.system")
+            assert sys.modules["comity.lab.system"] is sys.modules["comity.learn.lab.system"]
+        """
+    )
+    pytester.makepyfile(like_wheel="import pytest; pytest.register_assert_rewrite('comity')")
+    pytester.runpytest_subprocess("-p", "like_wheel", *OPTIONS, timeout=300).assert_outcomes(passed=1)
+
+
 def test_failover_example_passes_and_leaves_only_logs(pytester):
     pytester.makepyfile(FAILOVER_EXAMPLE)
     pytester.runpytest_inprocess(*OPTIONS, "--basetemp=kept").assert_outcomes(passed=1)
