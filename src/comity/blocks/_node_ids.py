@@ -52,7 +52,9 @@ def warn_of_single_address(name: str, nodes: object) -> None:
 
 def warn_of_weighted_pairs(name: str, nodes: Sequence[object]) -> None:
     """Warn of `(node, weight)` pairs, which would pass for addresses."""
-    ports = dict(each for each in nodes if isinstance(each, tuple) and address_of_pair(each))
+    ports: dict[object, int] = dict(
+        each for each in nodes if isinstance(each, tuple) and address_of_pair(each)
+    )
     numbers = set(ports.values())
     if len(ports) == len(nodes) and len(numbers) > 1 and max(numbers) < _LOWEST_LIKELY_PORT:
         warn_caller(

@@ -171,7 +171,7 @@ class DriverParticipant:
         ]
 
     def _require_idle(self) -> None:
-        if self._home.is_inherited:  # That is safe if no other process goes on using the connection.
+        if self._home.is_inherited:  # That is safe if no other process keeps using the connection.
             warnings.warn(self._home.message, RuntimeWarning, stacklevel=2)
         if self._is_closed:
             raise ConnectionError(

@@ -57,7 +57,7 @@ def _text(word: str | bytes) -> str:
 class MemberLease(_BaseLock):
     """The lease on one name in a group.
 
-    The first join replaces whoever has the name, so a restarted process does not wait for its old lease.
+    The first join replaces any member of that name, so a restarted process need not wait for its old lease.
     Later joins wait until the name is free, so two live processes do not keep replacing each other.
     """
 

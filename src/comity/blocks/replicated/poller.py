@@ -96,7 +96,7 @@ class Poller:
     def _poll(self, sleepers: list[_Sleeper]) -> None:
         """Ask at the connection's own level, because commands under COMITY.AT cost ten times as much.
 
-        At a weak level, a node that is cut off would go on answering. So the logs take turns at being read
+        At a weak level, a node that is cut off would keep answering. So the logs take turns at being read
         linearizably, and no reply counts if that read fails.
         """
         sent_s, replies = time.monotonic(), [None] * len(sleepers)

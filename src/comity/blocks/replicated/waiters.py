@@ -14,7 +14,7 @@ from comity.blocks.replicated.values import Codec
 from comity.client.errors import NotDoneError
 
 NOT_YET = object()
-"""What the `read` of a `Wait` returns to go on waiting."""
+"""What the `read` of a `Wait` returns to keep waiting."""
 _CHANGED = (
     "the function of a wait has changed the object, which was undone; only read there, and then make the "
     "change through the proxy"
