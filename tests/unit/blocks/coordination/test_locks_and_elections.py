@@ -126,13 +126,13 @@ def test_grant_that_arrives_after_its_expiry_is_requested_again(cluster):
 
 def test_cancelled_acquisition_frees_its_slot(cluster):
     client = cluster.client(1)
-    seen = intercept(client, "PXAT", lambda: client.runtime.sleep(60))
+    executed = asyncio.Event()
+    intercept(client, "PXAT", lambda: executed.set() or client.runtime.sleep(60))
 
     async def run():
         lock = AsyncLock(client, "job", lease_s=600)
         task = asyncio.create_task(lock.acquire())
-        while not (seen or task.done()):
-            await asyncio.sleep(0)
+        await asyncio.wait_for(executed.wait(), 30)
         assert task.cancel()
         await asyncio.wait([task])
         assert await lock.acquire(1)
