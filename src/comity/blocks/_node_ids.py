@@ -41,7 +41,9 @@ def node_key(name: str, node: object) -> int | str:
 def node_keys(name: str, nodes: Iterable[object]) -> list[int | str]:
     """Return `node_key` of each node in a collection."""
     warn_of_single_address(name, nodes)
-    return [node_key(f"a node ID in {name}", node) for node in collection(name, nodes)]
+    listed = collection(name, nodes)
+    warn_of_weighted_pairs(name, listed)
+    return [node_key(f"a node ID in {name}", node) for node in listed]
 
 
 def warn_of_single_address(name: str, nodes: object) -> None:

@@ -230,6 +230,8 @@ WARNS = [
     ("weights=", lambda: owners(Consistent(WEIGHTS)), owners(Consistent(["a", "b"]))),
     ("weights=", lambda: owners(b.HashPartitioner(WEIGHTS)), owners(b.HashPartitioner(["a", "b"]))),
     ("weights=", lambda: b.RangePartitioner(WEIGHTS, ["m"]).nodes, ("a", "b")),
+    ("not a weight", lambda: b.QuorumSystem([("a", 2), ("b", 1)]), b.QuorumSystem(["a:2", "b:1"])),
+    ("not a weight", lambda: b.PaxosLearner(iter(WEIGHTS.items())).decided, False),
     ("not a weight", lambda: b.RoundRobinLB([("a", 1), ("b", 9)]).next_server(), ("a", 1)),
     ("not a weight", lambda: b.LoadBalancer(iter(WEIGHTS.items())).servers, tuple(WEIGHTS.items())),
     ("pass False", lambda: b.QuorumSystem(3).has_write_quorum({"a": b"OK", "b": b"ERR"}), True),
