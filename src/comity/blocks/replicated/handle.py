@@ -325,9 +325,11 @@ def _start(new_copy: Callable[[Host], Copy], store: Any) -> ThreadDriver | Simul
     # Plain redis-py may repeat a command unnoticed, so its errors do not show that nothing was executed.
     if isinstance(store, Client) and store.has_failover:
         return ThreadDriver(new_copy, ClientLink(store))
+    is_async = _is_instance(store, "redis.asyncio", "Redis")
+    advice = "; with a comity.Client, acall and await_until do not block the event loop" if is_async else ""
     raise TypeError(
         "store must come from comity.open or SimulatedCluster.client, or be a comity.Client without a "
-        f"connection pool of its own, not {type(store).__name__}"
+        f"connection pool of its own, not {type(store).__name__}{advice}"
     )
 
 
@@ -354,7 +356,15 @@ def _proxy_of(
     def read(_: object, name: str) -> Any:
         if name.startswith(("__", "_ipython_", "_repr_")):  # Probes by tools.
             raise AttributeError(name)
-        return read_attribute(name)
+        try:
+            return read_attribute(name)
+        except AttributeError as error:
+            if name.startswith("_") or name not in vars(ReplicatedObject) or hasattr(methods.cls, name):
+                raise
+            raise AttributeError(
+                f"{error}; {name} belongs to the ReplicatedObject, but `with` gives its proxy: "
+                "write `with contextlib.closing(ReplicatedObject(...)) as copy`"
+            ) from None
 
     def reject(_: object, name: str, value: object = None) -> NoReturn:
         raise AttributeError(f"only a method can change {name!r} of a replicated object")

@@ -9,6 +9,7 @@ from collections import OrderedDict, defaultdict, deque
 import pytest
 from tests.unit.blocks.replicated.reopening import copies
 
+from comity import AsyncClient
 from comity.blocks import (
     CopyStoppedError,
     LamportClock,
@@ -227,3 +228,18 @@ def test_calls_and_waits_add_spans(box):
 @pytest.mark.parametrize("kind", [NotDoneError, UnknownOutcomeError])
 def test_repr_of_an_error_has_its_message(kind):
     assert repr(kind("no quorum")) == f"{kind.__name__}('no quorum')"
+
+
+@pytest.mark.parametrize("cls", [Box, deque])
+def test_proxy_from_a_with_block_says_where_to_wait(cluster, cls):
+    with ReplicatedObject(cls, cluster.client(1)) as proxy:
+        for name in ("wait_until", "awatch", "status", "acall", "proxy"):
+            with pytest.raises(AttributeError, match=f"{name} belongs to the ReplicatedObject"):
+                getattr(proxy, name)
+        with pytest.raises(AttributeError, match=r"no attribute 'missing'$"):
+            _ = proxy.missing
+
+
+def test_asyncio_client_is_rejected_with_advice():
+    with pytest.raises(TypeError, match=r"comity\.Client.*acall"):
+        ReplicatedObject(Box, AsyncClient(nodes=["127.0.0.1:1"]))
