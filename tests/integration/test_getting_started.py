@@ -30,6 +30,7 @@ ROOT = Path(__file__).parents[2]
 QUICK_START = "docs/getting-started/quick-start.md"
 IMPORTING = "docs/getting-started/importing-data.md"
 RESHARDING = "docs/developing/cluster-clients.md"
+TESTING = "docs/developing/testing.md"
 ETCD_RECIPES = "docs/getting-started/migrating-from-etcd.md"
 """tests/unit/client/test_etcd_recipes.py runs these."""
 PAGES = [
@@ -168,7 +169,9 @@ def test_quick_start(tmp_path: Path) -> None:
         assert not supervisor_pid(tmp_path / "comity-data")
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page not in (QUICK_START, IMPORTING, RESHARDING)])
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if page not in (QUICK_START, IMPORTING, RESHARDING, TESTING)]
+)
 def test_examples_produce_the_output_shown(terminal: Terminal, page: str) -> None:
     if page.endswith("/databases.md"):  # It drops a database, which only a write creates.
         terminal.run("redis-cli -p 7001 -n 2 SET greeting hello", ["OK"])
@@ -194,6 +197,13 @@ def test_cluster_clients(tmp_path: Path) -> None:
     with terminal_in(tmp_path) as terminal:
         terminal.run("comity up --detach --cluster-ports", [])
         terminal.follow(RESHARDING)
+
+
+def test_testing_an_application(tmp_path: Path) -> None:
+    """This page starts its own node."""
+    with terminal_in(tmp_path, has_redis=False) as terminal:
+        terminal.follow(TESTING)
+        assert not supervisor_pid(tmp_path / "test-node")
 
 
 def test_every_exemption_is_used_and_covered_elsewhere() -> None:
