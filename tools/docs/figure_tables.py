@@ -92,19 +92,6 @@ def _failover(output: Any) -> Rows:
     yield ["Lost machine (`SIGSTOP`)", "The election timeout expires", killed["silent"]["times"]]
 
 
-def _sustained(output: Any) -> Rows:
-    yield ["Measure", "Result"]
-    yield ["Capacity (commands a second)", output["capacity_per_s"]]
-    for phase, title in (("steady", "at half the capacity"), ("all", "over the whole run")):
-        yield [f"Median latency {title} (ms)", output[phase]["p50_ms"]]
-        yield [f"p99 latency {title} (ms)", output[phase]["p99_ms"]]
-    yield ["Time to replace a follower while idle (s)", output["idle_catch_up_s"]]
-    yield ["Time to replace a follower under load (s)", output["loaded_catch_up_s"]]
-    yield ["Most memory of a node (MiB)", output["peak_mib"]]
-    yield ["Most expired keys still stored", max(each["expired_keys"] for each in output["samples"])]
-    yield ["Elections and client errors", output["elections"] + sum(output["client_errors"].values())]
-
-
 def _sizing(output: Any) -> Rows:
     yield ["Step", "Time (s)", "CPU (s)", "Node (MiB)", "Tool (MiB)", "Disk (MiB)"]
     for step in output["results"]:
@@ -143,7 +130,6 @@ TABLES = {
     "nodes": Table("benchmarks.scale --only nodes", _FILE, _nodes),
     "choices": Table("benchmarks.scale --only choices --rounds 15", _FILE, _choices),
     "failover": Table("benchmarks --only failover", _FOLDER, _failover),
-    "sustained": Table("benchmarks.sustained", "--output={}/result.json", _sustained),
     "sizing": Table(
         "benchmarks.sizing --keys 1250000 --value-bytes 4096 --default-settings "
         "--steps load backup reboot replace restore verify",
