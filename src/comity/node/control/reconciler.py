@@ -348,16 +348,16 @@ class CatalogueReconciler:
             self.metadata.library_changes.record(before.libraries, catalogue.libraries)
         self.acl_lease.on_catalogue_changed()
         self.write_drain.on_catalogue_changed()
-        if before.users != catalogue.users and self.context.serving:
-            self.factory.jobs.sync_soon()  # A lone survivor must know who may log in.
         self.identities.load_from_catalogue()
         self.peers.set_locations(self.metadata.catalogue.machines)
         if not self._static_groups:
             everyone = [keyspace.view.everyone() for keyspace in self.metadata.catalogue.keyspaces.values()]
             neighbours = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
             self.heartbeats.set_neighbours(frozenset(neighbours))
-        if self.context.settings.update(effective_settings(catalogue, self.context.node)):
+        if has_new_settings := self.context.settings.update(effective_settings(catalogue, self.context.node)):
             self.context.dirty_groups.update(dict.fromkeys(self.router.replicas))
+        if (has_new_settings or before.users != catalogue.users) and self.context.serving:
+            self.factory.jobs.sync_soon()  # Both apply to a node that restarts without a quorum.
         keyspaces, old = self.metadata.catalogue.keyspaces, before.keyspaces
         gone = old.keys() - keyspaces.keys()
         leaving = [

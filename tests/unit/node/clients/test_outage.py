@@ -78,6 +78,22 @@ def test_every_kind_of_request_outlives_an_outage(layout, delay_ms):
     assert not wrong, "\n".join(wrong)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [(), ("error",), ("error", "wait")])
+def test_node_that_restarts_without_a_quorum_keeps_the_setting(changes):
+    cluster = waiting_cluster(*(f"CONFIG SET comity-outage {value}" for value in changes))
+    for node in (1, 2, 3):
+        cluster.kill(node)
+    cluster.start(3)
+    client = Client(cluster, 3)
+    client.send("INCR jobs")
+    cluster.run(5000)
+    cluster.start(2)
+    cluster.run(5000)
+    (reply,) = client.receive(0)
+    assert reply.startswith("CLUSTERDOWN") if changes == ("error",) else reply == 1
+
+
 def test_blocked_clients_and_watches_miss_nothing_that_the_majority_wrote():
     cluster = waiting_cluster()
     leader = cluster.elect()
