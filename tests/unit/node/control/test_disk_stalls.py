@@ -42,6 +42,8 @@ class HangingCluster(Cluster):
 
     def resume(self) -> None:
         self.hung = {}
+        for node in {*self.writes, *self.jobs}:  # A driver does this before each input event.
+            self.hosts[node].set_time(self.now_ns, self.wall_ms)
         for node, (_, write) in self.writes.items():
             self.hosts[node].on_wal_written(write.sequence)
         for node, (_, job) in self.jobs.items():
