@@ -50,6 +50,7 @@ from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyOwners
 from comity.node.groups.sharded import ShardedKeyspace
 from comity.node.runtime import messages
+from comity.node.runtime.backup_messages import SESSION_ID_SETTING
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import LOADING_ERROR, NOT_A_MEMBER
@@ -354,10 +355,10 @@ class CatalogueReconciler:
             everyone = [keyspace.view.everyone() for keyspace in self.metadata.catalogue.keyspaces.values()]
             neighbours = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
             self.heartbeats.set_neighbours(frozenset(neighbours))
-        if has_new_settings := self.context.settings.update(effective_settings(catalogue, self.context.node)):
+        if self.context.settings.update(effective_settings(catalogue, self.context.node)):
             self.context.dirty_groups.update(dict.fromkeys(self.router.replicas))
-        if (has_new_settings or before.users != catalogue.users) and self.context.serving:
-            self.factory.jobs.sync_soon()  # Both apply to a node that restarts without a quorum.
+        if _synced_state(before) != _synced_state(catalogue) and self.context.serving:
+            self.factory.jobs.sync_soon()
         keyspaces, old = self.metadata.catalogue.keyspaces, before.keyspaces
         gone = old.keys() - keyspaces.keys()
         leaving = [
@@ -765,6 +766,15 @@ class CatalogueReconciler:
                 settled = view.epoch if followed else 0
                 positions[number] = messages.Position(view.epoch, settled, core.caught_up, (0, 0))
         return positions
+
+
+def _synced_state(catalogue: Catalogue) -> object:
+    """Return what a node must still know if it restarts without a quorum.
+
+    A backup's start is left out, because a sync may trim the log entries that it is about to fetch.
+    """
+    settings = {name: value for name, value in catalogue.settings.items() if name != SESSION_ID_SETTING}
+    return catalogue.users, settings, catalogue.node_overrides
 
 
 def _leased_state(catalogue: Catalogue) -> object:
