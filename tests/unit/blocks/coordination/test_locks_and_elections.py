@@ -324,3 +324,23 @@ def test_node_id_names_a_candidate_a_holder_and_a_member(cluster, node, text):
         assert [election.leader().candidate] == lock.holders() == [text]
     with Group(client, "c", node) as group:
         assert (group.members, group.owns("k")) == ({text: None}, True)
+
+
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
+def test_lead_membership_and_lock_outlast_a_reshard(mode):
+    cluster = SimulatedCluster()
+    client = cluster.client(1)
+    client.execute("KEYSPACE", "CREATE", "k", "REPLICATION", mode)
+    cluster.run(2)
+    with (
+        Election(client, "k:election", "a") as election,
+        Group(client, "k:group", "a") as group,
+        Lock(client, "k:lock") as lock,
+    ):
+        token = election.wait_until_elected(5)
+        client.execute("KEYSPACE", "ALTER", "k", "SHARDS", 2)
+        cluster.run(15)  # Longer than a lease.
+        assert election.token == token > 0
+        assert list(group.members) == ["a"]
+        assert lock.held
+        assert not Lock(cluster.client(2), "k:lock").acquire(0)
