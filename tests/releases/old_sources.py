@@ -1,4 +1,7 @@
-"""Files and documentation code blocks of a release, read from the git history."""
+"""Files and documentation code blocks of a release, read from the git history.
+
+`make test` must pass without the history, so only `slow` tests call these functions, and never on import.
+"""
 
 import fcntl
 import functools

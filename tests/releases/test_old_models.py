@@ -20,6 +20,7 @@ def missing_from(owner, tree):
                 yield from missing_from(getattr(owner, node.name), node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_models_keep_their_classes_and_methods(release):
     for path, source in files_of(release, ("src/comity/explorer/models",)).items():

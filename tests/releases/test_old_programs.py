@@ -50,8 +50,19 @@ SELF_CONTAINED = {
 }
 """The blocks of the third release that are whole programs."""
 ETCD_RECIPES = [f"migrating-from-etcd#{number}" for number in range(5)]
-LIBRARY_PAGES = {"library", *(Path(path).stem for path in files_of(SIXTH) if "docs/library/" in path)}
-LIBRARY_BLOCKS = {"README#0", *(name for name in blocks_of(SIXTH) if name.partition("#")[0] in LIBRARY_PAGES)}
+LIBRARY_PAGES = {
+    1: ("README", "library", "replicated-objects"),
+    2: (
+        *("authentication", "clocks", "eventual-consistency", "failure-detectors"),
+        *("partitioners", "paxos", "tracing", "two-phase-commit"),
+    ),
+    3: ("connection-pools", "load-balancers", "quorums"),
+    4: ("simulated-cluster",),
+}
+"""The library's pages in the sixth release, by their number of blocks."""
+LIBRARY_BLOCKS = {
+    f"{page}#{number}" for count, pages in LIBRARY_PAGES.items() for page in pages for number in range(count)
+}
 CLIENT_BLOCKS = {
     *("transactions#0", "pubsub#0", "quick-start#0", "external-backends#0"),
     *(f"python-client#{number}" for number in range(3)),
