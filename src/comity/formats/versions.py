@@ -21,6 +21,7 @@ format what is new in it
 13     external backends describe their rows, which can be attached; receipts for each process;
        cached rows; requests to pause writes to a key; sentinels probe their peers;
        notices of full shards; a restarted backup continues its run
+14     nothing yet
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -174,7 +175,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 13)
+SUPPORTED = Formats(FIRST, 14)
 """The formats that this version of comity can read."""
 
 UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)
