@@ -36,7 +36,6 @@ from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, MAX_ELEMENTS,
 MAX_VALUE_LENGTH = 256
 URL_SETTINGS = ("comity-alert-to", "comity-traces-to")
 """The settings whose URLs may contain credentials."""
-"""The setting whose URLs may have credentials, which no reply or log shows."""
 MAX_DATABASES = 1000
 MAX_SCRIPT_MS_BEFORE_FORMAT_9 = 60_000
 MAX_MEMORY_BYTES = 10**18 << 30
@@ -58,6 +57,8 @@ class Setting(NamedTuple):
     default: str
     parse: Callable[[str], str]
     summary: str
+    since: int
+    """The cluster format version that introduced the setting. Older clusters cannot set it."""
     per_keyspace: bool = False
     """Whether each keyspace can have its own value."""
     per_node: bool = False
@@ -66,8 +67,6 @@ class Setting(NamedTuple):
     """Whether changes appear in CONFIG HISTORY and can be undone. False for settings in which tools store
     their state.
     """
-    since: int = WITH_COLLECTIONS
-    """The cluster format version that introduced the setting. Older clusters cannot set it."""
     has_adaptive_default: bool = False
     """Whether the cluster may depart from the default, but not from the same value if it is set."""
 
@@ -231,12 +230,14 @@ SETTINGS = {
         "Approximate size limit of a keyspace in bytes; 0 means no limit. Without a keyspace "
         "prefix, it applies to `default`, and separately to each database without a limit of its own.",
         per_keyspace=True,
+        since=WITH_COLLECTIONS,
     ),
     "maxmemory-policy": Setting(
         "noeviction",
         one_of(*EVICTION_POLICIES),
         "Eviction policy when `maxmemory` is reached.",
         per_keyspace=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-search-analysis": Setting(
         "plain",
@@ -285,7 +286,10 @@ SETTINGS = {
         since=WITH_DATABASES,
     ),
     "notify-keyspace-events": Setting(
-        "", parse_event_classes, "Event classes that are published as keyspace notifications."
+        "",
+        parse_event_classes,
+        "Event classes that are published as keyspace notifications.",
+        since=WITH_COLLECTIONS,
     ),
     "proto-max-bulk-len": Setting(
         "0",
@@ -325,33 +329,46 @@ SETTINGS = {
         "Slow log threshold in microseconds, from a command's arrival to its reply; -1 "
         "disables the slow log.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "slowlog-max-len": Setting(
-        "128", integer_parser(0, 100_000), "Maximum number of slow log entries.", per_node=True
+        "128",
+        integer_parser(0, 100_000),
+        "Maximum number of slow log entries.",
+        per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "acllog-max-len": Setting(
-        "128", integer_parser(0, 100_000), "Maximum number of ACL LOG entries.", per_node=True
+        "128",
+        integer_parser(0, 100_000),
+        "Maximum number of ACL LOG entries.",
+        per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-balance": Setting(
         "yes",
         parse_yes_or_no,
         "Rebalance shards across nodes automatically.",
+        since=WITH_COLLECTIONS,
     ),
     "comity-shard-bytes": Setting(
         str(4 << 30),
         parse_memory,
         "Size above which a hash-partitioned shard is split automatically; 0 disables splitting.",
+        since=WITH_COLLECTIONS,
     ),
     "comity-alert-to": Setting(
         "",
         validate_alert_destinations,
         "Alert destinations: a webhook (`https://...`, JSON by POST) or email "
         "(`smtp://server:port/name@example.org`).",
+        since=WITH_COLLECTIONS,
     ),
     "comity-alerts-off": Setting(
         "",
         validate_silenced_alerts,
         "Silenced alerts, such as `slow-disk`, each optionally with an end time. See `comity alerts`.",
+        since=WITH_COLLECTIONS,
     ),
     "comity-backup-of": Setting(
         "",
@@ -373,66 +390,77 @@ SETTINGS = {
         "Trace one in N commands, but at most four a second if N is 1000 or more. With 0, only slow, failed "
         "and explicitly traced commands are traced.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-traces-to": Setting(
         "",
         validate_collector_url,
         "OpenTelemetry collector that receives spans by OTLP over HTTP, such as `http://collector:4318`.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-allow": Setting(
         "",
         validate_addresses,
         "IP addresses and networks allowed to use the Redis and admin ports; empty allows all.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-connections-per-address": Setting(
         "0",
         integer_parser(),
         "Maximum client connections per remote address; 0 means no limit.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-requests-per-user": Setting(
         "0",
         integer_parser(),
         "Rate limit per user and node, in requests per second; 0 means no limit.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-bytes-per-user": Setting(
         "0",
         quantity_parser("bytes"),
         "Rate limit per user and node, in bytes per second; 0 means no limit.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-login-seconds": Setting(
         "30",
         quantity_parser("s", 1, 86_400),
         "Seconds that a client has to authenticate before it is disconnected.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-audit-commands": Setting(
         "",
         accept_any,
         "Additional commands or categories to record in the audit log, such as `get @write=orders:*`.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-audit-failure": Setting(
         "go-on",
         one_of("go-on", "refuse"),
         "Behavior when the audit log cannot be written: `go-on` keeps serving, `refuse` rejects commands.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "latency-monitor-threshold": Setting(
         "0",
         quantity_parser("ms"),
         "Threshold in milliseconds for recording LATENCY events; 0 disables the monitor.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "timeout": Setting(
         "0",
         quantity_parser("s", 0, 1 << 31),
         "Idle timeout for clients in seconds; 0 disables it.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "comity-outage": Setting(
         "error",
@@ -454,6 +482,7 @@ SETTINGS = {
         quantity_parser("ms", 1, 86_400_000),
         "CPU time in milliseconds after which a script is aborted without effect.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "busy-reply-threshold": Setting(
         "5000",
@@ -461,23 +490,28 @@ SETTINGS = {
         "Milliseconds after which a running script makes its shard reply `BUSY`; 0 means never. Also named "
         "`lua-time-limit`.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     "tracking-table-max-keys": Setting(
         "1000000",
         integer_parser(),
         "Maximum number of keys tracked for client-side caching; 0 means no limit.",
         per_node=True,
+        since=WITH_COLLECTIONS,
     ),
     **{
         name: Setting(
             str(limit),
             quantity_parser("bytes", -1 << 31) if name.endswith("-value") else integer_parser(-1 << 31),
             "Affects only the encoding that OBJECT ENCODING reports.",
+            since=WITH_COLLECTIONS,
         )
         for name, limit in ENCODING_LIMITS.items()
     },
     **{
-        name: Setting(value, accept_any, "Accepted for Redis compatibility; has no effect.")
+        name: Setting(
+            value, accept_any, "Accepted for Redis compatibility; has no effect.", since=WITH_COLLECTIONS
+        )
         for name, value in IGNORED_SETTINGS.items()
     },
 }

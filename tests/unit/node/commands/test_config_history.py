@@ -117,7 +117,7 @@ def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
 def test_unrecorded_setting_stays_out_of_the_history(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(SETTINGS, "kept", Setting("", accept_any, "", recorded=False))
+    monkeypatch.setitem(SETTINGS, "kept", Setting("", accept_any, "", since=3, recorded=False))
     for args in ("SET kept a", "SET kept b timeout 5", "UNDO 1"):
         assert config(cluster, args) == OK
     assert [each["after"] for each in history(cluster)] == [{"timeout": "5"}, {"timeout": None}]
