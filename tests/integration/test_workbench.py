@@ -182,3 +182,20 @@ def test_exit_code_reflects_verdict(
     out, err = capsys.readouterr()
     assert ended.value.code == code
     assert "choose from linearizable" in err if code == 2 else Path(json.loads(out)["report"]).exists()
+
+
+def test_printed_options_name_every_setting_and_repeat_the_run(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def printed_options(options: str, folder: str) -> str:
+        words = f"lin-kv --workload lin-kv {options} --folder {tmp_path / folder}".split()
+        with pytest.raises(SystemExit, match="0"):
+            main(["workbench", "run", str(EXAMPLES / "proxy.py"), *words])
+        return capsys.readouterr().out.partition("Options: ")[2].partition("\n")[0]
+
+    options = printed_options("--clock virtual --nodes 2 --seconds 2 --seed 12345678901", "first")
+    names = {*Settings.__struct_fields__} - {"bounds", "schedule"}
+    assert set(options.split()[::2]) == {"--" + name.replace("_", "-") for name in names}
+    assert all(each in options for each in ("--clients 4", "--model linearizable", "--faults none"))
+    assert printed_options(options, "again") == options
+    assert (tmp_path / "first/history.jsonl").read_text() == (tmp_path / "again/history.jsonl").read_text()

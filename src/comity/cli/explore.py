@@ -21,7 +21,7 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, ProtocolOption, complete_from, diagram_suffix_check
 from comity.cli.progress import pluralize
 from comity.cli.value_options import duration_option, size_option
-from comity.explorer import Model, Result, Unexplorable, counterexample, search
+from comity.explorer import Bounds, Model, Result, Unexplorable, counterexample, search
 from comity.explorer.cores import CoreModel
 from comity.explorer.models import MODELS
 from comity.keyspaces.catalogue import KeyspaceError
@@ -46,6 +46,13 @@ LARGER_BOUNDS_HINT = (
     "A bug may need larger bounds: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
 )
 LIMIT_CHECK_INTERVAL_S = 0.25
+UNIT_BY_LIMIT = {"depth": "steps", "states": "states", "seconds": "s", "memory": "MiB"}
+EVENTS_BY_BOUND = {
+    "operations": "client operations",
+    "crashes": "restarts",
+    "timeouts": "timeouts",
+    "duplicates": "duplicated messages",
+}
 
 
 class LimitExceeded(BaseException):
@@ -170,8 +177,8 @@ def explore(
     Explores every order of messages, crashes and timeouts within the given bounds. Bounds that you omit
     come from the model.
 
-    Exit codes: 0 no violation; 1 violation; 2 usage error; 3 a limit stopped the search; 4 no execution
-    completed an operation or decided a value.
+    Exit codes: 0 no violation; 1 violation; 2 usage error; 3 a limit stopped the search; 4 no step was
+    possible, or no execution completed an operation or decided a value.
 
     \b
     Example:
@@ -196,12 +203,13 @@ def explore(
     if not subjects:
         names = ", ".join(each.mutant for each in known if each.mutant) or "none"
         fail("explore", f"unknown mutant; available mutants: {names}", exit_codes.UNUSABLE)
+    limits = {"depth": depth, "states": states, "seconds": seconds, "memory": memory}
     rows, codes, picture = [], [], ""
     for subject in subjects:
         bounds = subject.model.bounds._replace(**given)
         title = subject.name + (subject.mutant and f" with the bug {subject.mutant}")
         if not as_json:
-            typer.echo(f"{title}: {', '.join(f'{name} {size}' for name, size in bounds._asdict().items())}")
+            typer.echo(f"{title}: {' '.join(f'--{name} {size}' for name, size in bounds._asdict().items())}")
         gc.collect()
         watch = SearchMonitor(seconds, memory)
         try:
@@ -227,20 +235,16 @@ def explore(
             result, watch.result.cut_by = watch.result, INTERRUPT
         took = round(time.monotonic() - watch.started_s, 1)
         about = {"model": subject.name, "mutant": subject.mutant, "bounds": bounds._asdict(), "seconds": took}
-        rows.append(about | asdict(result))
+        assumptions = _assumptions(subject.model, bounds)
+        rows.append(about | {"limits": limits, "assumptions": assumptions} | asdict(result))
         if not as_json:
-            typer.echo("".join(f"  {line}\n" for line in _format_result(result, took)))
+            typer.echo("".join(f"  {line}\n" for line in assumptions + _format_result(result, took, limits)))
         if result.violation and not picture:
             picture = counterexample.draw(title, bounds.nodes, result.counterexample, result.violation)
         if result.cut_by == INTERRUPT:
             codes.append(exit_codes.INTERRUPTED)
             break
-        code = EXIT_CODE_BY_VERDICT[result.verdict]
-        codes.append(
-            {exit_codes.HELD: exit_codes.BROKEN, exit_codes.BROKEN: exit_codes.HELD}.get(code, code)
-            if mutants
-            else code
-        )
+        codes.append(_exit_code(result, expects_bug=mutants))
     if as_json:
         typer.echo(json.dumps(rows, indent=2))
     elif mutants:
@@ -295,7 +299,30 @@ def _protocol_subjects(
     return [Subject(protocol.name, model), *(Subject(protocol.name, model, bug.name, bug) for bug in bugs)]
 
 
-def _format_result(result: Result, seconds: float) -> list[str]:
+def _exit_code(result: Result, expects_bug: bool) -> int:
+    """Return the exit code of one search. If a bug is expected, success means that it was found."""
+    code = EXIT_CODE_BY_VERDICT[result.verdict]
+    inverted = {exit_codes.HELD: exit_codes.BROKEN, exit_codes.BROKEN: exit_codes.HELD}
+    return inverted.get(code, code) if expects_bug else code
+
+
+def _assumptions(model: Model[Any], bounds: Bounds) -> list[str]:
+    """Return sentences that say what a search leaves out, and which options change that."""
+    omitted = [
+        f"{events} (--{name} 0)" for name, events in EVENTS_BY_BOUND.items() if not getattr(bounds, name)
+    ]
+    if bounds.clients == 1 and bounds.operations > 1:
+        omitted.append("concurrent operations (--clients 1)")
+    lines = [f"Not explored: {', '.join(omitted)}."] if omitted else []
+    if isinstance(model, CoreModel):
+        if options := msgspec.structs.asdict(model.options):
+            values = ", ".join(f"{name}={value}" for name, value in options.items())
+            lines.append(f"Protocol options (--option): {values}.")
+        lines.append("Fixed: one key, one random seed, no membership or view changes, no snapshots.")
+    return lines
+
+
+def _format_result(result: Result, seconds: float, limits: Mapping[str, float | None]) -> list[str]:
     alike = f"up to {result.symmetries}-fold symmetry" if result.symmetries > 1 else "no symmetry"
     lines = [
         f"{pluralize(result.states, 'state')} ({alike}), {pluralize(result.steps, 'step')} taken, "
@@ -304,14 +331,21 @@ def _format_result(result: Result, seconds: float) -> list[str]:
     for number, line in enumerate(result.counterexample, 1):
         lines += [f"{number:4}  {line.words}", *(f"        -> {fact}" for fact in line.facts)]
     limit = INTERRUPT if result.cut_by == INTERRUPT else f"--{result.cut_by}"
+    at = (
+        f" at {limits[result.cut_by]:,.12g} {UNIT_BY_LIMIT[result.cut_by]}" if result.cut_by in limits else ""
+    )
+    untested = (
+        "no execution completes an operation or decides a value"
+        if result.steps
+        else "no step is possible within these bounds"
+    )
     depth, length = pluralize(result.depth, "step"), pluralize(len(result.counterexample), "step")
     verdicts = {
         search.HELD: f"HELD in every execution within these bounds: no new state after {depth}.",
         search.BROKEN: f"BROKEN in {length} (shortest counterexample): {result.violation}",
-        search.UNDECIDED: f"UNDECIDED: {limit} stopped the search. "
+        search.UNDECIDED: f"UNDECIDED: {limit} stopped the search{at}. "
         f"No execution of up to {depth} violates a property; a longer one may.",
-        search.NOTHING_TESTED: "NOTHING TESTED: no execution completes an operation or decides a value. "
-        "Try more --operations or --timeouts.",
+        search.NOTHING_TESTED: f"NOTHING TESTED: {untested}. Try more --operations or --timeouts.",
     }
     return [*lines, verdicts[result.verdict]]
 

@@ -112,15 +112,22 @@ def run(
     if as_json:
         typer.echo(json.dumps({**result.to_json(), "report": str(folder / PAGE)}))
     else:
-        counts, figures = result.history.outcomes(), result.figures
-        typer.echo(
-            f"{result.status}: {result.explanation}\n"
+        typer.echo("\n".join([*_format_result(result), f"Report: {folder / PAGE}"]))
+    raise typer.Exit(result.exit_status)
+
+
+def _format_result(result: workbench.Result) -> list[str]:
+    counts, figures = result.history.outcomes(), result.figures
+    return [
+        f"{result.status}: {result.explanation}",
+        (
             f"{counts['ok']:,} requests succeeded, {counts['fail']:,} failed, "
             f"{counts['info']:,} had an unknown outcome; "
-            f"{figures['messages']:,} messages in {figures['seconds']:.1f} s of {clock} time.\n"
-            f"Report: {folder / PAGE}"
-        )
-    raise typer.Exit(result.exit_status)
+            f"{figures['messages']:,} messages in {figures['seconds']:.1f} s of {result.settings.clock} time."
+        ),
+        f"Options: {' '.join(f'{name} {value}' for name, value in result.options.items())}",
+        *result.assumptions,
+    ]
 
 
 @app.command()

@@ -44,7 +44,7 @@ class Result:
 
     verdict: str = UNDECIDED
     """"held" (no violation within the bounds), "broken", "undecided" (stopped early) or "nothing tested" (no
-    trace exercised a property).
+    step was possible, or no trace exercised a property).
     """
     cut_by: str = ""
     """Why an undecided search stopped: "depth", "states", or the reason that `watch` returned."""
@@ -189,7 +189,7 @@ def _search(
                 queue.append((result.depth + 1, components, shared, asleep, (trail, step)))
             if reduction:
                 tried.append(step)
-    result.verdict = HELD if space.has_checked else NOTHING_TESTED
+    result.verdict = HELD if result.steps and space.has_checked else NOTHING_TESTED
 
 
 def _record_violation(result: Result, violation: str, trail: Trail) -> None:

@@ -72,7 +72,7 @@ class Clients:
         """The approximate memory that the history uses."""
         self.errors: Counter[str] = Counter()
         self.by_name: dict[str, Client] = {}
-        for number in range(settings.clients or 2 * settings.nodes):
+        for number in range(settings.client_count):
             node = settings.names[number % settings.nodes]
             self._add(node, workload.requests(node, SeededRng(settings.seed, f"client {number}")), False)
         self.unfinished_nodes = settings.names if workload.settles else []

@@ -91,6 +91,7 @@ def _page(result: Result, why: str, witness: Sequence[Operation], names: Sequenc
     yield f'<h1 class="{tone}">{headline}</h1><p id="lead">{escape(lead)}</p>'
     if more:
         yield f'<pre class="panel">{escape(more)}</pre>'
+    yield f"<p>Seed {result.settings.seed}. {escape(' '.join(result.assumptions))}</p>"
     yield '<p id="facts">' + "".join(f'<a href="{quote(name)}">{escape(name)}</a>' for name in names) + "</p>"
     if why:  # Embed it as an image, so that its styles stay separate from the page's.
         yield f'<img alt="Operations involved in the violation" src="data:image/svg+xml,{quote(why)}">'
@@ -114,8 +115,6 @@ def _page(result: Result, why: str, witness: Sequence[Operation], names: Sequenc
 
 def _tables(result: Result) -> Iterator[str]:
     outcomes = [(f, *counts.values()) for f, counts in result.outcomes.items()]
-    settings = msgspec.structs.asdict(result.settings) | {"faults": ",".join(result.settings.faults)}
-    options = [(name.replace("_", "-"), value) for name, value in settings.items() if value or name == "seed"]
     faults = [
         (f"{event.f} {event.value or ''}", f"{(event.time or 0) / 1e9:.2f}")
         for _, event in result.history.faults
@@ -128,7 +127,7 @@ def _tables(result: Result) -> Iterator[str]:
             ("Statistics", ""),
             ((name.replace("_", " "), f"{value:,}") for name, value in result.figures.items()),
         ),
-        _table(("Options", ""), (each for each in options if each[0] not in ("bounds", "schedule"))),
+        _table(("Options", ""), result.options.items()),
     )
     yield (
         '<div class="tables">'

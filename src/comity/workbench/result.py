@@ -41,6 +41,42 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The first messages of the run, up to `Bounds.journal_bytes`."""
     logs: dict[str, str]
     """The tail of each node's standard error."""
+    model: str = ""
+    """The consistency model that the workload checks, if it has one."""
+
+    @property
+    def options(self) -> dict[str, str]:
+        """Return the value that each option of `comity workbench run` had, with defaults resolved."""
+        settings = self.settings
+        values = msgspec.structs.asdict(settings) | {
+            "clients": settings.client_count,
+            "faults": "" if settings.schedule else ",".join(settings.faults) or "none",
+            "model": self.model or settings.model,
+        }
+        return {
+            f"--{name.replace('_', '-')}": str(value).removesuffix(".0")
+            for name, value in values.items()
+            if value != "" and name not in ("bounds", "schedule")
+        }
+
+    @property
+    def assumptions(self) -> list[str]:
+        """Return sentences that say what the run left out, and which options change that."""
+        settings = self.settings
+        is_injected = {
+            "faults (--faults)": bool(settings.faults or settings.schedule),
+            "random message loss (--loss)": settings.loss > 0,
+            "reordering (--latency-ms with --distribution)": (
+                settings.latency_ms > 0 and settings.distribution != "constant"
+            ),
+        }
+        omitted = [what for what, injected in is_injected.items() if not injected]
+        lines = [f"Not injected: {', '.join(omitted)}."] if omitted else []
+        if settings.clock == "real":
+            lines.append(
+                "The same seed may give another result, unless the program runs with --clock virtual."
+            )
+        return lines
 
     @property
     def valid(self) -> bool:
@@ -59,13 +95,14 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         return {f: {outcome.value: counts[f, outcome] for outcome in Outcome} for f, _ in sorted(counts)}
 
     def __repr__(self) -> str:
-        return f"<{self.workload}, {self.status}: {self.explanation}>"
+        return f"<{self.workload}, seed {self.settings.seed}, {self.status}: {self.explanation}>"
 
     def to_json(self) -> dict[str, Any]:
         """Return a summary of the result as JSON-serializable values."""
         plain = ("status", "explanation", "program", "workload", "outcomes", "errors", "figures", "settings")
         verdicts = [verdict.to_json() for verdict in self.judgement.verdicts]
-        return {**{name: msgspec.to_builtins(getattr(self, name)) for name in plain}, "verdicts": verdicts}
+        summary = {name: msgspec.to_builtins(getattr(self, name)) for name in plain}
+        return summary | {"options": self.options, "assumptions": self.assumptions, "verdicts": verdicts}
 
 
 def build_result(program: str, harness: Harness, failure: NodeError | None, logs: dict[str, str]) -> Result:
@@ -92,6 +129,7 @@ def build_result(program: str, harness: Harness, failure: NodeError | None, logs
         errors=dict(harness.clients.errors),
         messages=harness.network.recorded_messages,
         logs=logs,
+        model=harness.workload.checked_model(),
     )
 
 
@@ -103,7 +141,10 @@ def _verdict(harness: Harness, history: History, judgement: Judgement) -> tuple[
     if not history.operations:
         return "untested", "No request was sent: raise --seconds or --rate."
     if len(done) / len(history) < (wanted := harness.settings.availability):
-        return "violation", f"{len(done):,} of {len(history):,} requests succeeded, less than {wanted:.1%}."
+        return (
+            "violation",
+            f"{len(done):,} of {len(history):,} requests succeeded, less than {wanted:.1%} (--availability).",
+        )
     if never := sorted({each.f for each in history.operations}.difference(done)):
         return "untested", f"No {' and no '.join(never)} request succeeded, so the guarantee was not tested."
     if harness.clients.history_bytes > harness.settings.bounds.history_bytes:
@@ -113,7 +154,10 @@ def _verdict(harness: Harness, history: History, judgement: Judgement) -> tuple[
     if judgement.status is Status.UNKNOWN:
         return "unknown", judgement.explanation
     if silent := harness.clients.unfinished_nodes:
-        return "unknown", f"Some final requests to {', '.join(silent)} received no reply."
+        return (
+            "unknown",
+            f"Some final requests to {', '.join(silent)} received no reply within --timeout-seconds.",
+        )
     return "valid", harness.workload.promise
 
 

@@ -150,6 +150,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             free = fault.end_seconds
 
     @property
+    def client_count(self) -> int:
+        """Return the number of clients, with the default resolved."""
+        return self.clients or 2 * self.nodes
+
+    @property
     def names(self) -> list[str]:
         """Return the node names: n0, n1, and so on."""
         return [f"n{number}" for number in range(self.nodes)]

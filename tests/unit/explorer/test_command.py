@@ -79,7 +79,7 @@ def test_each_reduction_lowers_state_count(run: Run) -> None:
 def test_search_stopped_by_a_limit_is_undecided_and_names_it(run: Run, limit: str) -> None:
     code, out = run(f"--mutant forgets-vote --{limit}")
     assert code == 3
-    assert f"UNDECIDED: --{limit.split(maxsplit=1)[0]} stopped" in out
+    assert "UNDECIDED: --{} stopped the search at {}".format(*limit.split()) in out
 
 
 def test_exactly_sufficient_depth_gives_a_verdict(run: Run) -> None:
@@ -216,3 +216,43 @@ def test_step_that_loops_or_exits_neither_hangs_nor_passes(
     )
     ended, out = run(f"{tmp_path}/stuck.py --seconds {0.1 if code == 3 else 60}")
     assert (ended, message in out) == (code, True)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        "def check(self, states): assert sum(states.values()) < 2",
+        "def start(self, turn): return turn.decide('leader', 0) or 0",
+    ],
+    ids=["invariant", "decision at start"],
+)
+def test_search_without_a_step_has_tested_nothing(run: Run, tmp_path: Path, method: str) -> None:
+    (tmp_path / "idle.py").write_text(f"""from comity.explorer import Model
+class Idle(Model):
+    def start(self, turn): return 0
+    def receive(self, turn, state, sender, message): return state
+    def timers(self, state): return ["election"]
+    def timeout(self, turn, state, timer): return turn.decide("leader", 1) or 1
+    {method}
+MODEL = Idle()
+""")
+    code, out = run(f"{tmp_path}/idle.py")
+    assert code == 4
+    assert "no step is possible" in out
+    assert "timeouts (--timeouts 0)" in out
+    assert run(f"{tmp_path}/idle.py --timeouts 2")[0] == 1
+
+
+@pytest.mark.parametrize(
+    ("subject", "given"), [("commit", "--crashes 0"), ("--replication raft", "--nodes 1 --operations 1")]
+)
+def test_printed_options_name_every_bound_and_repeat_the_search(run: Run, subject: str, given: str) -> None:
+    code, out = run(f"{subject} {given}")
+    options = out.splitlines()[0].partition(": ")[2]
+    assert code == 0
+    assert all(f"--{name} " in options for name in Bounds._fields)
+    assert "restarts (--crashes 0)" in out
+    assert ("--option" in out, "no snapshots" in out) == ("raft" in subject,) * 2
+    first, again = (run(f"{subject} {each} --json")[1] | {"seconds": 0} for each in (given, options))
+    assert first == again
+    assert all(line in out for line in first["assumptions"])

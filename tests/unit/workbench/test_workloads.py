@@ -235,3 +235,22 @@ def test_control_characters_are_sanitized_and_explanation_appears_in_diagram(tmp
     assert "\ufffd2J" in result.explanation
     report.write(result, tmp_path)
     assert "generated the ID" in (tmp_path / "why.svg").read_text("utf-8")
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"faults": ("partition",)}, "--faults"),
+        ({"loss": 0.1}, "--loss"),
+        ({"latency_ms": 1, "distribution": "uniform"}, "--distribution"),
+        ({"clock": "virtual"}, "--clock virtual"),
+    ],
+)
+def test_result_names_what_the_run_left_out(options: dict[str, Any], words: str, tmp_path: Path) -> None:
+    plain, changed = (
+        run_workload("unique-ids", Store("").answer, seconds=0.2, **each) for each in ({}, options)
+    )
+    assert [words in str(each.to_json()["assumptions"]) for each in (plain, changed)] == [True, False]
+    report.write(plain, tmp_path)
+    assert words in (tmp_path / "report.html").read_text()
+    assert "seed 0" in repr(plain)

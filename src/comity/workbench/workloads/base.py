@@ -109,6 +109,10 @@ class Workload(ABC):
             require_among(f"model of {self.name}", settings.model, self.models)
             self.promise = f"The history is {settings.model}."
 
+    def checked_model(self) -> str:
+        """Return the consistency model that is checked, or "" if the workload has none."""
+        return self.settings.model or next(iter(self.models), "")
+
     def greetings(self, node: str) -> list[Body]:
         """Return the requests that a node must acknowledge after `init`, on every start."""
         return []
@@ -146,7 +150,7 @@ class Workload(ABC):
 
     def analysed(self, history: History, data_type: str) -> Judgement:
         """Check the history with `comity.checkers` against the selected consistency model."""
-        analysis = analyse(history, data_type, models=[self.settings.model or self.models[0]])
+        analysis = analyse(history, data_type, models=[self.checked_model()])
         return Judgement(analysis.verdicts[:MAX_FINDINGS], analysis=analysis)
 
 
