@@ -81,8 +81,8 @@ class Run(abc.ABC):
             "kept": str(self.cluster.directory) if self.cluster.keep else None,
         }
 
-    def show(self, judgement: RunVerdict) -> None:
-        """Print the human-readable report."""
+    def show(self, judgement: RunVerdict, options: str) -> None:
+        """Print the human-readable report. `options` are those that set the run's seed and bounds."""
         console = self.console
 
         def print_row(what: str, found: str) -> None:
@@ -90,6 +90,7 @@ class Run(abc.ABC):
 
         account, report = judgement.account, judgement.report
         ok, fail, info = (self.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
+        print_row("options", options)
         print_row("operations", f"{ok:,} acknowledged, {fail:,} failed, {info:,} with unknown outcome")
         kinds = Counter(event.kind for event in self.events)
         print_row("faults", ", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "none")
@@ -126,7 +127,8 @@ class Run(abc.ABC):
                 f"\n... and {len(judgement.problems) - MAX_SHOWN_PROBLEMS:,} more; --json shows them all"
             )
         if judgement.status is Status.UNKNOWN:
-            console.print(f"\nunknown: {_escape_markup(report.explanation)}")
+            for name, check in judgement.undecided.items():
+                console.print(f"\nunknown: {name}: {_escape_markup(check.explanation)}")
         words = {
             exit_codes.HELD: f"[green]valid[/green]: {self.valid_suffix}",
             exit_codes.BROKEN: f"[red]violation[/red]{self.violation_suffix} "

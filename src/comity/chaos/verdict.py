@@ -55,14 +55,25 @@ class RunVerdict:
     """Additional report lines by label, copied from `Evidence.losses`."""
 
     @property
+    def undecided(self) -> dict[str, Report | Analysis]:
+        """The checks that reached no verdict, by level or keyspace."""
+        checks: dict[str, Report | Analysis] = {}
+        if self.report.status is Status.UNKNOWN:
+            checks["linearizable"] = self.report
+        for kind, analyses in (("level", self.levels), ("keyspace", self.keyspaces)):
+            for name, analysis in analyses.items():
+                if Status.UNKNOWN in analysis.models.values():
+                    checks[f"{kind} {name}"] = analysis
+        return checks
+
+    @property
     def status(self) -> Status:
         """The overall result: violation, unknown (the checker hit a limit), untested (no write was
         acknowledged) or valid.
         """
         if self.problems:
             return Status.VIOLATION
-        analyses = (*self.levels.values(), *self.keyspaces.values())
-        if any(Status.UNKNOWN in analysis.models.values() for analysis in analyses):
+        if self.undecided:
             return Status.UNKNOWN
         if self.report.status is Status.VALID and not self.account.acknowledged:
             return Status.UNTESTED

@@ -199,10 +199,14 @@ def chaos(
 def _run_and_exit(run: Run, minutes: float, as_json: bool) -> NoReturn:
     judgement = run.execute(minutes * 60)
     run.cluster.keep |= judgement.exit_status != exit_codes.HELD
+    options = (
+        f"--seed {run.seed} --minutes {minutes:g} --nodes {len(run.cluster.nodes)} --clients {run.clients} "
+        f"--rate {run.rate:g} --faults {','.join(run.families) or 'none'}"
+    )
     if as_json:
-        typer.echo(json.dumps(run.to_json(judgement), indent=2))
+        typer.echo(json.dumps(run.to_json(judgement) | {"options": options}, indent=2))
     else:
-        run.show(judgement)
+        run.show(judgement, options)
     raise typer.Exit(judgement.exit_status)
 
 

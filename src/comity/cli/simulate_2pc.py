@@ -37,6 +37,7 @@ def simulate_two_phase(
     else:
         torn, say = len(summary["torn"]), simulations.console.print
         say(f"{protocol}: {summary['transactions']:,} transactions with a one-second coordinator crash")
+        say(f"  options: {simulations.seed_options(seeds) if seed is None else f'--seed {seed}'}")
         say(
             f"  {summary['committed']:,} committed, {summary['aborted']:,} aborted, "
             f"{torn} partially committed"

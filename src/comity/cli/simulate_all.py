@@ -43,7 +43,11 @@ def simulate_every_mode(
     summaries = simulations.run(plans, seeds)
     for trial, plan, summary in zip(TRIALS.values(), plans, summaries, strict=True):
         codes.append(exit_code_of(summary))
-        outcomes[trial.name] = {"level": trial.level, **summary.to_json()}
+        outcomes[trial.name] = {
+            "level": trial.level,
+            "options": simulations.campaign_options(plan, seeds),
+            **summary.to_json(),
+        }
         for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]:
             violation = summary.failures[number]
             saved = simulations.save_failing_case(plan.failing_case(number, violation))
@@ -67,6 +71,11 @@ def simulate_every_mode(
     else:
         width = None if simulations.console.is_terminal else TABLE_WIDTH
         Console(highlight=False, markup=False, width=width).print(table)
+        sizes = ", ".join(map(str, sorted({plan.nodes for plan in plans})))
+        simulations.console.print(
+            f"options: {simulations.seed_options(seeds)} --seconds {duration_ms / 1000:g} --rate {rate} "
+            f"--nodes {sizes}"
+        )
         simulations.console.print(seed_summary(summaries))
         simulations.console.print(simulations.summary_line(simulations.worst_exit_code(codes)))
     raise typer.Exit(simulations.worst_exit_code(codes))

@@ -444,13 +444,21 @@ class Simulations:
             for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]
         }
         if self.as_json:
-            outcome = summary.to_json()
+            outcome = summary.to_json() | {"options": self.campaign_options(plan, seeds)}
             for failure in outcome["failures"]:
                 failure.update(saved.get(failure["seed"], {}))
             typer.echo(json.dumps(outcome, indent=2))
         else:
-            self.report(plan, summary, saved)
+            self.report(plan, seeds, summary, saved)
         raise typer.Exit(self.worst_exit_code([exit_code_of(summary)]))
+
+    def seed_options(self, seeds: int) -> str:
+        """Return the options that select the seeds of a campaign."""
+        return f"--start-seed {self.start_seed} --seeds {seeds}"
+
+    def campaign_options(self, plan: Plan, seeds: int) -> str:
+        """Return the options that repeat a campaign."""
+        return _rerun_arguments(plan, self.seed_options(seeds))
 
     def run(self, plans: list[Plan], seeds: int) -> list[Summary]:
         """Run the same seeds for each plan. Return one summary per plan, even if some seeds have no
@@ -517,14 +525,16 @@ class Simulations:
         """Print a warning to standard error."""
         self.progress_console.print(sentence, markup=False, soft_wrap=True)
 
-    def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
+    def report(self, plan: Plan, seeds: int, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
         """Print the violations and statistics of a run of many seeds. `saved` has the written files
         by seed.
         """
         for number, violation in summary.failures.items():
             self.print_violation(number, violation, "\n")
-            self.print_paths(saved.get(number, {"run": f"comity simulate {_rerun_arguments(plan, number)}"}))
+            arguments = _rerun_arguments(plan, f"--seed {number}")
+            self.print_paths(saved.get(number, {"run": f"comity simulate {arguments}"}))
         rows = [
+            ("options", self.campaign_options(plan, seeds)),
             ("seeds passed", f"{summary.passed:,} of {summary.seeds:,}"),
             ("virtual time", f"{summary.simulated_ms / 1000:,.0f} s in {summary.wall_ns / 1e9:,.1f} s"),
             (
@@ -619,10 +629,10 @@ def _format_case_size(case: Case) -> str:
     return f"{', '.join(sizes)}, {case.duration_ms} ms"
 
 
-def _rerun_arguments(plan: Plan, seed: int) -> str:
+def _rerun_arguments(plan: Plan, seed_options: str) -> str:
     from comity.simulator.workload_table import OPTIONS
 
-    words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
+    words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), seed_options]
     words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
     if plan.source:
         words += ["--protocol", shlex.quote(plan.source)]
@@ -634,6 +644,8 @@ def _rerun_arguments(plan: Plan, seed: int) -> str:
         words += ["--change-feed"] * plan.feeds + ["--search"] * plan.searches
     elif plan.generated != "also":
         words.append("--generated" if plan.generated == "only" else "--no-generated")
+    if not alone and not plan.mixed and plan.generated == "also":
+        words += [f"--no-{each}" for each in OPTIONS if getattr(plan, each) == "no"]
     if plan.liars:
         words += ["--byzantine", str(plan.liars), *(["--lies", ",".join(plan.lies)] if plan.lies else [])]
     if plan.mutant:

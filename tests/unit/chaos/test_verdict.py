@@ -101,3 +101,4 @@ def test_undecided_check_of_a_level_or_keyspace_makes_the_run_undecided(checks):
     verdict = check_run(Evidence(sound_history(), **SOUND))
     undecided = {"causal": SimpleNamespace(models={"causal": Status.UNKNOWN})}
     assert replace(verdict, **{checks: undecided}).status is Status.UNKNOWN
+    assert list(replace(verdict, **{checks: undecided}).undecided) == [f"{checks[:-1]} causal"]

@@ -99,6 +99,7 @@ def test_partial_results_are_shown_on_interrupt(
     code, output = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5", "--no-generated")
     assert code == exit_codes.INTERRUPTED
     assert "seeds passed          1 of 1" in output
+    assert "--nodes 3 --start-seed 0 --seeds 3 --seconds 0.5 --rate " in output
     assert output.endswith("interrupted; no violation so far\n")
 
 
@@ -198,3 +199,17 @@ def test_conflict_names_both_options_as_they_were_typed(words, capsys) -> None:
     code, output = run(capsys, *words.split(), "--seeds", "0", "--json")
     assert code == 2
     assert all(word in output for word in words.split())
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "given", ["--no-load --no-queues", "", "--no-generated", "--crowd", "--mixed", "--search"]
+)
+def test_printed_options_select_the_same_campaign(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, given: str
+) -> None:
+    asked = []
+    monkeypatch.setattr(campaign, "campaigns", lambda plans, seeds, **_: asked.append((plans, seeds)) or ())
+    _, output = run(capsys, "--start-seed", "7", "--seeds", "2", "--json", *given.split())
+    run(capsys, *json.loads(output)["options"].split())
+    assert asked[0] == asked[1]
