@@ -229,6 +229,8 @@ class _Analysis:
             if not self.models_requested:
                 limits = msgspec.structs.replace(limits, states=min(limits.states, DEFAULT_SEQUENTIAL_STATES))
             verdict = sequential.check(self.history, data_type, limits, self.deadline_ns)
+            if verdict.status is Status.UNKNOWN and limits.states < self.limits.states:
+                self.statistics["sequential_state_limit"] = limits.states
             models["sequential"] = verdict.status
             verdicts["sequential"] = [verdict]
         requested = {model: models[model] for model in wanted}

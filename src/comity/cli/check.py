@@ -22,6 +22,8 @@ from comity.system.limits import usable_cpus
 
 if TYPE_CHECKING:
     from comity.checkers import Analysis, Limits, Reading
+    from comity.checkers.inputs import Interpreter
+    from comity.checkers.report.assumptions import Assumption
 
 MEMORY_FACTOR = 6
 """The approximate ratio of a parsed history's memory use to its file size."""
@@ -142,34 +144,45 @@ def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json
     `by_key` splits the history by key on disk. None does so only if it is too large for the memory limit.
     """
     from comity.checkers import CheckerError
+    from comity.checkers.inputs import Interpreter
 
+    interpreter = Interpreter(request.options["failed_cas"])
     try:
         needed = _file_size(file) * MEMORY_FACTOR * (GZIP_RATIO if file.suffix == ".gz" else 1)
         if by_key is None and needed > request.limits.memory_bytes:
             by_key = True
             _warn(f"{file} needs about {needed >> 20:,} MiB, more than --memory: splitting it by key")
-        reading, analysis, outcomes = _check_by_key(file, request) if by_key else _check_whole(file, request)
+        run = _check_by_key if by_key else _check_whole
+        reading, analysis, outcomes = run(file, request, interpreter)
+        assumptions = _assumptions(request, reading, analysis, interpreter)
+        lines = list(map(str, assumptions))
+        _write_reports(file, request, reading, analysis, lines)
     except CheckerError as error:
         return _report_unusable(file, str(error), as_json)
     except OSError as error:
         return _report_unusable(file, f"{file}: {error.strerror}", as_json)
     if as_json:
-        typer.echo(json.dumps({"file": str(file), "format": reading.format, **analysis.to_json()}))
+        report = {"file": str(file), "format": reading.format, **analysis.to_json()}
+        typer.echo(json.dumps({**report, "assumptions": [each._asdict() for each in assumptions]}))
     else:
         from comity.checkers.report.terminal import show
 
-        show(Console(highlight=False, soft_wrap=True), str(file), reading, analysis, request.html, outcomes)
+        console = Console(highlight=False, soft_wrap=True)
+        show(console, str(file), reading, analysis, request.html, outcomes, lines)
         if request.svg is not None:
             typer.echo(f"SVG timeline: {request.svg}")
     return analysis.exit_status
 
 
-def _check_whole(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis, dict[str, int] | None]:
+def _check_whole(
+    file: Path, request: _CheckOptions, interpreter: Interpreter
+) -> tuple[Reading, Analysis, dict[str, int] | None]:
     """Check a history in memory. The last item, which `_check_by_key` fills, is always None."""
-    from comity.checkers import analyse, open_history
+    from comity.checkers import analyse
+    from comity.checkers.inputs import interpret_history
 
     with _reading_progress(file, request.progress) as on_progress:
-        reading = open_history(str(file), request.format_name, on_progress)
+        reading = interpret_history(str(file), request.format_name, on_progress, interpreter)
     with _checking_spinner(request.progress):
         semantics = _semantics(reading, request.options)
         analysis = analyse(
@@ -181,18 +194,42 @@ def _check_whole(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis,
             jobs=request.jobs,
             backend=request.backend,
         )
-    if request.html is not None:
-        from comity.checkers.report.html import write_page
-
-        write_page(request.html, str(file), reading.history, analysis)
-    if request.svg is not None:
-        from comity.checkers.report.picture import picture
-
-        request.svg.write_text(picture(reading.history, analysis, semantics=semantics), encoding="utf-8")
     return reading, analysis, None
 
 
-def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis, dict[str, int] | None]:
+def _assumptions(
+    request: _CheckOptions, reading: Reading, analysis: Analysis, interpreter: Interpreter
+) -> list[Assumption]:
+    from comity.checkers.report.assumptions import bounds, conventions
+
+    options = {"format": request.format_name, "type": request.data_type, **request.options}
+    given = {name for name, value in options.items() if value is not None}
+    semantics = _semantics(reading, request.options)
+    return [
+        *conventions(reading.format, analysis.data_type, semantics, given, interpreter.guesses),
+        *bounds(reading.history, analysis, request.limits),
+    ]
+
+
+def _write_reports(
+    file: Path, request: _CheckOptions, reading: Reading, analysis: Analysis, assumptions: list[str]
+) -> None:
+    """Write the files that --html and --svg ask for."""
+    if request.html is not None:
+        from comity.checkers.report.html import write_page
+
+        write_page(request.html, str(file), reading.history, analysis, assumptions)
+    if request.svg is not None:
+        from comity.checkers.report.picture import picture
+
+        semantics = _semantics(reading, request.options)
+        drawing = picture(reading.history, analysis, semantics=semantics, assumptions=assumptions)
+        request.svg.write_text(drawing, encoding="utf-8")
+
+
+def _check_by_key(
+    file: Path, request: _CheckOptions, interpreter: Interpreter
+) -> tuple[Reading, Analysis, dict[str, int] | None]:
     from comity.checkers import UnsuitableHistory
     from comity.checkers.by_key import WHOLE_FLAG_HINT, ByKey, no_progress
     from comity.checkers.inputs import stream_history
@@ -204,7 +241,7 @@ def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis
     progress = partial(progress_with_eta, console=Console(stderr=True)) if request.progress else no_progress
     with ExitStack() as bar:
         on_progress = bar.enter_context(_reading_progress(file, request.progress))
-        with stream_history(file, request.format_name, on_progress) as (reading, batches):
+        with stream_history(file, request.format_name, on_progress, interpreter) as (reading, batches):
 
             def until_read() -> Iterator[Any]:
                 """Yield the batches of operations, and close the reading progress bar after the last one."""

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import io
 import json
 import random
 from pathlib import Path
@@ -11,9 +12,13 @@ from tests.support.checkers.operation_generators import CASES, histories
 
 from comity.checkers import Event, EventType, HistoryError, freeze, read_events, read_history, write_history
 from comity.checkers.inputs import LINE_LIMIT_BYTES
-from comity.checkers.inputs.json_lines import encode_event, parse_event
+from comity.checkers.inputs.json_lines import JSON_LINES, encode_event
 
 VALID_LINE = b'{"process":0,"type":"invoke","f":"write","key":"x","value":[1,2],"time":5}\n'
+
+
+def parse_event(line: bytes) -> Event | None:
+    return next((event for _, event in JSON_LINES.events(io.BytesIO(line))), None)
 
 
 def test_event_encoding_matches_documented_schema() -> None:

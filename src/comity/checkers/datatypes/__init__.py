@@ -19,6 +19,7 @@ from comity.checkers.semantics import Semantics
 __all__ = [
     "ANYTHING",
     "DATA_TYPES",
+    "OPTIONS_BY_TYPE",
     "REFUSED",
     "TRANSACTION_TYPES",
     "Action",
@@ -62,6 +63,17 @@ DATA_TYPES: dict[str, Callable[[Semantics], DataType]] = {
 
 TRANSACTION_TYPES: Final = ("list-append", "rw-register")
 """Transactional data types, which `comity.checkers.transactions` checks."""
+
+OPTIONS_BY_TYPE: Final = {
+    "register": ("initial", "nil_read"),
+    "cas-register": ("initial", "nil_read", "failed_cas"),
+    "multi-register": ("initial", "nil_read"),
+    "kv": ("initial", "nil_read", "failed_cas"),
+    "counter": ("initial",),
+    "bank": ("initial",),
+    "rw-register": ("initial",),
+}
+"""The fields of `Semantics` that can change a verdict on each data type. Other types use none."""
 
 _ALIASES = {"commands": "kv"}
 

@@ -92,7 +92,8 @@ class Bank(DataType):
     """Jepsen's bank workload: transfer {from, to, amount}, and read of all balances.
 
     Balances must not be negative unless `negative` is set. `initial` maps accounts to opening balances;
-    without it, the first read defines the balances.
+    without it, the first read defines the balances. Accounts match by their text, because JSON writes the
+    key 0 as "0".
     """
 
     name = "bank"
@@ -126,7 +127,7 @@ class Bank(DataType):
         moved = dict(operation.value) if isinstance(operation.value, Table) else None
         if moved is None or not {"from", "to", "amount"} <= moved.keys():
             raise self.unsuitable(operation, "transfer takes {from, to, amount}")
-        return self._transfer(state, moved["from"], moved["to"], moved["amount"], known)
+        return self._transfer(state, _key_text(moved["from"]), _key_text(moved["to"]), moved["amount"], known)
 
     def _transfer(self, state: Any, source: Any, target: Any, amount: Any, known: bool) -> Any:
         """Return the state after a transfer. While the balances are unknown, the state is ("moved", net
@@ -157,16 +158,19 @@ def _after_read(state: Any, balances: tuple[tuple[Any, Any], ...]) -> Any:
 
 
 def _balances(value: Any) -> tuple[tuple[Any, Any], ...] | None:
-    if isinstance(value, Table):
-        return _canonical(dict(value))
-    if isinstance(value, dict):
-        return _canonical(value)
+    if isinstance(value, Table | dict):
+        return _canonical({_key_text(account): balance for account, balance in dict(value).items()})
     return None
+
+
+def _key_text(key: Any) -> str:
+    """Return a key as a JSON object would have it. Equal numbers, such as 1 and 1.0, have the same text."""
+    return str(int(key) if isinstance(key, float) and key.is_integer() else key)
 
 
 def _canonical(balances: dict[Any, Any]) -> tuple[tuple[Any, Any], ...]:
     """Return the balances as sorted (account, balance) pairs, which can be hashed and compared."""
-    return tuple(sorted(balances.items(), key=lambda pair: (str(type(pair[0])), pair[0])))
+    return tuple(sorted(balances.items()))
 
 
 class UniqueIds(DataType):
@@ -321,7 +325,10 @@ class MultiRegister(DataType):
         return tuple(sorted(registers.items(), key=lambda pair: str(pair[0])))
 
     def _value_of(self, registers: dict[Any, Any], key: Any) -> Any:
-        return registers.get(key, self._initial_by_key.get(key, self._default_initial))
+        if key in registers:
+            return registers[key]
+        initial = self._initial_by_key
+        return initial.get(key if key in initial else _key_text(key), self._default_initial)
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         read = {

@@ -1,6 +1,7 @@
 """Parsers for history files. The format is detected from the file's content.
 
-To add a format, define a `Format` and list it in `FORMATS`.
+To add a format, define a `Format` and list it in `FORMATS`. Its parser only finds each event's fields:
+`Interpreter` decides what they mean.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import BinaryIO, NamedTuple, cast
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event, History, HistoryBuilder, Operation
 from comity.checkers.inputs.edn_events import ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN, PORCUPINE_KV
+from comity.checkers.inputs.interpreter import Interpreter
 from comity.checkers.inputs.jepsen_log import JEPSEN_LOG
 from comity.checkers.inputs.json_array import JSON_ARRAY
 from comity.checkers.inputs.json_lines import JSON_LINES, JsonLinesWriter, write_history
@@ -31,9 +33,11 @@ __all__ = [
     "JSON_LINES",
     "LINE_LIMIT_BYTES",
     "Format",
+    "Interpreter",
     "JsonLinesWriter",
     "Reading",
     "detect",
+    "interpret_history",
     "open_history",
     "read_events",
     "read_history",
@@ -165,11 +169,12 @@ def _numbered_events(
     stream: BinaryIO,
     source: str,
     progress: Callable[[int], None] | None,
+    interpreter: Interpreter | None = None,
 ) -> Iterator[tuple[int, Event]]:
     """Yield (line number, event), reporting progress and adding `source` to errors."""
     count = 0
     try:
-        for count, located in enumerate(chosen.events(cast(BinaryIO, peeked)), start=1):
+        for count, located in enumerate(chosen.events(cast(BinaryIO, peeked), interpreter), start=1):
             yield located
             if progress is not None and count % PROGRESS_INTERVAL_EVENTS == 0:
                 progress(_position(stream))
@@ -202,17 +207,33 @@ def open_history(
     The path "-" is standard input, and a gzip file is decompressed. Raises the errors of
     `read_events`, and `HistoryError` if the events do not form a valid history.
     """
+    return interpret_history(path, format_name, progress, Interpreter())
+
+
+def interpret_history(
+    path: str | os.PathLike[str],
+    format_name: str | None,
+    progress: Callable[[int], None] | None,
+    interpreter: Interpreter,
+) -> Reading:
+    """Read a history file like `open_history`, with an interpreter that collects the guesses."""
     source = os.fspath(path)
     with _open(source) as stream:
         chosen, peeked = _choose_format(stream, source, format_name)
         builder = HistoryBuilder(reuse=chosen.reuse)
         add = builder.add
-        for number, event in _numbered_events(chosen, peeked, stream, source, progress):
+        for number, event in _numbered_events(chosen, peeked, stream, source, progress, interpreter):
             try:
                 add(event)
             except HistoryError as error:
                 raise error.at(source, number) from None
-    history = split_independent(builder.build())
+    return _reading_of(builder.build(), chosen, interpreter)
+
+
+def _reading_of(as_written: History, chosen: Format, interpreter: Interpreter) -> Reading:
+    history = split_independent(as_written)
+    if history is not as_written:
+        interpreter.guesses.add("keys_in_values")
     return Reading(history, chosen.name, guess_type(history), chosen.semantics)
 
 
@@ -221,6 +242,7 @@ def stream_history(
     path: str | os.PathLike[str],
     format_name: str | None = None,
     progress: Callable[[int], None] | None = None,
+    interpreter: Interpreter | None = None,
 ) -> Iterator[tuple[Reading, Iterator[list[Operation]]]]:
     """Open a history file for reading in bounded memory.
 
@@ -235,7 +257,7 @@ def stream_history(
 
         def completed() -> Iterator[list[Operation]]:
             """Yield the operations that complete in each `BATCH_BYTES` of input, then all remaining ones."""
-            for number, event in _numbered_events(chosen, peeked, stream, source, progress):
+            for number, event in _numbered_events(chosen, peeked, stream, source, progress, interpreter):
                 try:
                     builder.add(event)
                 except HistoryError as error:
@@ -248,9 +270,8 @@ def stream_history(
         batches = filter(None, completed())
         first: list[Operation] = next(batches, [])
         as_written = History(first, (), 0)
-        begun = split_independent(as_written)
-        reading = Reading(begun, chosen.name, guess_type(begun), chosen.semantics)
-        yield reading, split_independent_batches(chain([first], batches), begun is not as_written)
+        reading = _reading_of(as_written, chosen, interpreter or Interpreter())
+        yield reading, split_independent_batches(chain([first], batches), reading.history is not as_written)
 
 
 def read_history(

@@ -8,14 +8,14 @@ INFO [2024-05-01 10:00:01,456] jepsen worker 3 - jepsen.util 3\t:invoke\t:write\
 from __future__ import annotations
 
 import re
-from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any, BinaryIO
 
 from comity.checkers.errors import HistoryError
-from comity.checkers.history import NEMESIS, Event, EventType, Process
+from comity.checkers.history import NEMESIS, EventType, Process
 from comity.checkers.inputs.edn import read_value
+from comity.checkers.inputs.interpreter import Fields, Records
 from comity.checkers.inputs.lines import Format, text_lines
 from comity.checkers.semantics import Semantics
 
@@ -54,57 +54,34 @@ def _event_fields(stream: BinaryIO) -> Iterator[tuple[int, tuple[str, ...]]]:
         raise HistoryError("the Jepsen log has no operations; check the run's history.edn instead")
 
 
-def _parse_value(text: str) -> tuple[Any, bool]:
-    """Return the value in the last fields of an event, and whether an error follows it."""
+def _parse_value(text: str) -> tuple[Any, str | None]:
+    """Return the value in the last fields of an event, and the text of the error that follows it, if any."""
     try:
-        return read_value(text or "nil"), False
+        return read_value(text or "nil"), None
     except HistoryError:
         if "\t" not in text:
             raise
-        return read_value(text.partition("\t")[0]), True
+        value, _, error = text.partition("\t")
+        return read_value(value), error
 
 
-def _failed_before_comparing(text: str) -> bool:
-    """Return True if the last fields of a failed cas name an error other than a failed comparison."""
-    try:
-        has_error = _parse_value(text)[1]
-    except HistoryError:
-        has_error = True
-    return has_error and "precondition-failed" not in text
-
-
-def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
-    """Yield the events, without each cas that failed for a reason such as a refused connection.
-
-    Such a cas had no effect and observed nothing. Events wait in `held` until its outcome is known.
-    """
+def _parse(stream: BinaryIO) -> Records:
     value_of = lru_cache(maxsize=1024)(_parse_value)
-    held: deque[tuple[int, Event]] = deque()
-    pending_cas: dict[Process, int] = {}
-    omitted_lines: set[int] = set()
     for number, (name, kind, f, text) in _event_fields(stream):
         process: Process = NEMESIS if name.endswith("nemesis") else int(name)
-        value = None
+        fields = Fields(EventType(kind), process, f)
         # After :info, and usually after :fail, the last field is an error reason and not a value.
-        if process != NEMESIS and kind in {"invoke", "ok"}:
+        if kind == "fail":
             try:
-                value = value_of(text)[0]
+                fields.error = value_of(text)[1]
+            except HistoryError:
+                fields.error = text
+        elif process != NEMESIS and kind != "info":
+            try:
+                fields.value = value_of(text)[0]
             except HistoryError as error:
                 raise error.at("", number) from None
-        invocation_line = pending_cas.pop(process, 0)
-        if f == "cas" and kind == "invoke":
-            pending_cas[process] = number
-        if invocation_line and kind == "fail" and _failed_before_comparing(text):
-            omitted_lines.add(invocation_line)
-        else:
-            held.append((number, Event(process, EventType(kind), f, None, value)))
-        while held and pending_cas.get(held[0][1].process) != held[0][0]:
-            located = held.popleft()
-            if located[0] in omitted_lines:
-                omitted_lines.remove(located[0])
-            else:
-                yield located
-    yield from (located for located in held if located[0] not in omitted_lines)
+        yield number, fields
 
 
 def _recognises(head: bytes) -> bool:
@@ -119,7 +96,7 @@ JEPSEN_LOG = Format(
     name="jepsen-log",
     summary="Jepsen's and Maelstrom's text log; a cas that fails without an error found another value",
     recognises=_recognises,
-    events=_events,
+    parse=_parse,
     semantics=Semantics(failed_cas="compare-failed"),
     reuse=True,
 )

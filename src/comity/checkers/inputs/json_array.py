@@ -5,19 +5,18 @@ from __future__ import annotations
 import codecs
 import json
 import re
-from collections.abc import Iterator
 from typing import BinaryIO
 
 from comity.checkers.errors import HistoryError
-from comity.checkers.history import Event
-from comity.checkers.inputs.json_lines import parse_event
+from comity.checkers.inputs.interpreter import Records
+from comity.checkers.inputs.json_lines import parse_fields
 from comity.checkers.inputs.lines import LINE_LIMIT_BYTES, Format
 from comity.parsing import TOO_DEEP
 from comity.parsing.decoding import CHUNK_BYTES, wrong_encoding
 
 _SPACE = re.compile(r"[ \t\r\n]*")
 _scan_value = json.JSONDecoder(parse_int=str).raw_decode
-"""Finds the end of a value. `parse_event` then decodes it."""
+"""Finds the end of a value. `parse_fields` then decodes it."""
 
 
 class _Cursor:
@@ -85,7 +84,7 @@ class _Cursor:
                 raise HistoryError(reason, "", line) from None
 
 
-def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
+def _parse(stream: BinaryIO) -> Records:
     cursor = _Cursor(stream)
     cursor.take("[")
     while cursor.expect("{]") == "{":
@@ -93,11 +92,11 @@ def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
         if len(text) > LINE_LIMIT_BYTES:
             raise HistoryError(f"the event is longer than {LINE_LIMIT_BYTES} bytes", "", line)
         try:
-            event = parse_event(text)
+            fields = parse_fields(text)
         except HistoryError as error:
             raise error.at("", line) from None
-        if event is not None:
-            yield line, event
+        if fields is not None:
+            yield line, fields
         if cursor.expect(",]") == ",":
             cursor.take(",")
     cursor.take("]")
@@ -114,6 +113,6 @@ JSON_ARRAY = Format(
     name="json-array",
     summary="one JSON array of events, with the same fields as in json-lines",
     recognises=_recognises,
-    events=_events,
+    parse=_parse,
     reuse=True,
 )

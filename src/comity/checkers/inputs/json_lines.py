@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 import msgspec
 
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event, History, freeze, thaw
+from comity.checkers.inputs.interpreter import Fields, Records, plain_names
 from comity.checkers.inputs.lines import Format, split_lines
 from comity.parsing import MAX_DEPTH, TOO_DEEP
 from comity.parsing.decoding import wrong_encoding
@@ -17,11 +17,11 @@ from comity.parsing.nesting import is_value_too_deep
 
 DEPTH_LIMIT = MAX_DEPTH
 
-_decoder = msgspec.json.Decoder(Event)
+_decoder = msgspec.json.Decoder(Fields)
 _encoder = msgspec.json.Encoder()
 
 
-def _decode(text: bytes) -> Event:
+def _decode(text: bytes) -> Fields:
     """Decode an event. If its type is an EDN keyword such as ":invoke", the names lose their colons."""
     try:
         return _decoder.decode(text)
@@ -30,24 +30,26 @@ def _decode(text: bytes) -> Event:
         if not isinstance(fields, dict):
             raise
         # A converter that keeps the colons of values may keep those of the field names too.
-        fields = {name.removeprefix(":"): value for name, value in fields.items()}
+        fields = plain_names(fields)
     for name in ("type", "f", "process"):
         if isinstance(fields.get(name), str):
             fields[name] = fields[name].removeprefix(":")
-    if fields.get("f") == "txn" and isinstance(fields.get("value"), list):
+    if fields.get("f") in ("txn", None) and isinstance(fields.get("value"), list):
         for step in fields["value"]:
             if isinstance(step, list) and step and isinstance(step[0], str):
                 step[0] = step[0].removeprefix(":")
-    return msgspec.convert(fields, Event)
+    if fields.get("f") == "transfer" and isinstance(fields.get("value"), dict):
+        fields["value"] = plain_names(fields["value"])
+    return msgspec.convert(fields, Fields)
 
 
-def parse_event(text: bytes) -> Event | None:
+def parse_fields(text: bytes) -> Fields | None:
     """Parse one line, ignoring unknown fields. Return None for a blank line.
 
     Raises `HistoryError` without a location.
     """
     try:
-        event = _decode(text)
+        fields = _decode(text)
     except msgspec.ValidationError as error:
         raise HistoryError(f"not an event: {error}") from None
     except msgspec.DecodeError as error:
@@ -58,12 +60,12 @@ def parse_event(text: bytes) -> Event | None:
         raise HistoryError(wrong_encoding()) from None
     except RecursionError:
         raise HistoryError(TOO_DEEP) from None
-    value, key = event.value, event.key
+    value, key = fields.value, fields.key
     if isinstance(value, list | dict) or isinstance(key, list | dict):
         if text.count(b"[") + text.count(b"{") > DEPTH_LIMIT and any(map(is_value_too_deep, (key, value))):
             raise HistoryError(TOO_DEEP)
-        return Event(event.process, event.type, event.f, freeze(key), freeze(value), event.time)
-    return event
+        fields.key, fields.value = freeze(key), freeze(value)
+    return fields
 
 
 def encode_event(event: Event) -> bytes:
@@ -105,20 +107,20 @@ def write_history(history: History, path: str | os.PathLike[str]) -> None:
             writer.write(event)
 
 
-def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
+def _parse(stream: BinaryIO) -> Records:
     for number, text in split_lines(stream):
         try:
-            event = parse_event(text)
+            fields = parse_fields(text)
         except HistoryError as error:
             raise error.at("", number) from None
-        if event is not None:
-            yield number, event
+        if fields is not None:
+            yield number, fields
 
 
 JSON_LINES = Format(
     name="json-lines",
     summary="one JSON object per event: process, type, f, key, value, time",
     recognises=_recognises,
-    events=_events,
+    parse=_parse,
     reuse=True,
 )

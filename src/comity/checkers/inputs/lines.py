@@ -9,6 +9,7 @@ import msgspec
 
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event
+from comity.checkers.inputs.interpreter import Interpreter, Records
 from comity.checkers.semantics import Semantics
 from comity.parsing.decoding import wrong_encoding
 
@@ -22,14 +23,21 @@ class Format(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     recognises: Callable[[bytes], bool]
     """Returns True if a file that starts with the given bytes may be in this format."""
-    events: Callable[[BinaryIO], Iterator[tuple[int, Event]]]
-    """Yields (1-based line number, event) from a stream in bounded memory. Raises `HistoryError`, without a
+    parse: Callable[[BinaryIO], Records]
+    """Yields (1-based line number, fields) from a stream in bounded memory. Raises `HistoryError`, without a
     source, for malformed input.
     """
     semantics: Semantics = Semantics()
     """The format's conventions for initial values, nil reads and failed cas operations."""
     reuse: bool = False
     """True if a process may continue after an indeterminate operation."""
+    allows_ambiguity: bool = False
+    """True if an event may lack its process even when operations overlap or other events have one."""
+
+    def events(self, stream: BinaryIO, interpreter: Interpreter | None = None) -> Iterator[tuple[int, Event]]:
+        """Parse and interpret a stream, and yield (1-based line number, event)."""
+        interpreter = interpreter or Interpreter()
+        return interpreter.events(self.parse(stream), self.semantics.failed_cas, self.allows_ambiguity)
 
 
 def split_lines(stream: BinaryIO) -> Iterator[tuple[int, bytes]]:

@@ -53,20 +53,24 @@ binary-searches each row for the first visible one, and skips ahead when several
 """
 
 
-def write_page(path: Path, name: str, history: History, analysis: Analysis) -> None:
+def write_page(
+    path: Path, name: str, history: History, analysis: Analysis, assumptions: Sequence[str] = ()
+) -> None:
     """Write the HTML report to `path`. Raises `OSError`."""
-    path.write_text(page(name, history, analysis), encoding="utf-8")
+    path.write_text(page(name, history, analysis, assumptions), encoding="utf-8")
 
 
-def page(name: str, history: History, analysis: Analysis) -> str:
+def page(name: str, history: History, analysis: Analysis, assumptions: Sequence[str] = ()) -> str:
     """Return the HTML report. The data is embedded as JSON, escaped so that it cannot open or close a tag."""
-    text = json.dumps(page_data(name, history, analysis), separators=(",", ":"))
+    text = json.dumps(page_data(name, history, analysis, assumptions), separators=(",", ":"))
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
     return PAGE.replace(DATA_PLACEHOLDER, text)
 
 
-def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]:
+def page_data(
+    name: str, history: History, analysis: Analysis, assumptions: Sequence[str] = ()
+) -> dict[str, Any]:
     """Return the JSON data for the page's script. Operations are stored by column; see `_columns`."""
     processes = history.all_processes()
     names = [n for n in (*SINGLE_OBJECT_MODELS, *TRANSACTIONAL_MODELS) if n in analysis.models]
@@ -80,6 +84,7 @@ def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]
         "status": analysis.status.value,
         "headline": headline(analysis),
         "established": analysis.established,
+        "assumptions": list(assumptions),
         "strongest": analysis.strongest,
         "seconds": round(analysis.seconds, 4),
         "outcomes": history.outcomes(),

@@ -72,6 +72,7 @@ function facts(){
   const read=make("span","","read as ",el("facts"));make("b","",D.type,read);
  say(D.seconds<.001?"under 1 ms":D.seconds<1?Math.round(D.seconds*1000)+" ms":+D.seconds.toFixed(2)+" s","to check")}
 facts();
+for(const line of D.assumptions)make("li","",line,el("assumptions"));
 // Select the first verdict that can be drawn.
 const FIRST=D.verdicts.find(v=>v.cycle.length||v.order.length)??D.verdicts[0]??null;
 const NOT={violation:"not ",unknown:"undecided: "};

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from rich.console import Console
@@ -27,6 +28,7 @@ def show(
     analysis: Analysis,
     page: Path | None = None,
     outcomes: dict[str, int] | None = None,
+    assumptions: Sequence[str] = (),
 ) -> None:
     """Print the report for one file. Pass the total `outcomes` if `reading` holds only the first batch."""
     outcomes = outcomes or reading.history.outcomes()
@@ -36,6 +38,7 @@ def show(
         f"{escape(analysis.data_type)}, checked in {analysis.seconds:.2f} s"
     )
     if not analysis.tested:
+        _print_assumptions(console, assumptions)
         console.print(f"\n[yellow bold]{analysis.status.value}[/]: {analysis.established}")
         return
     table = Table(box=None, padding=(0, 2), show_header=False)
@@ -52,8 +55,16 @@ def show(
     colour = COLOURS[analysis.status]
     if analysis.staleness is not None and analysis.staleness.at_most > 1:
         console.print(f"\nstaleness: {_describe_staleness(analysis.staleness)}")
+    _print_assumptions(console, assumptions)
     console.print(f"\n[{colour} bold]{analysis.status.value}[/]: strongest model satisfied: [bold]{holds}[/]")
     console.print(_next_step_hint(analysis, page), style="dim")
+
+
+def _print_assumptions(console: Console, assumptions: Sequence[str]) -> None:
+    if assumptions:
+        console.print("\nthe verdict depends on:")
+    for line in assumptions:
+        console.print(f"  {line}", markup=False, emoji=False)
 
 
 def _print_verdict(console: Console, verdict: Verdict) -> None:

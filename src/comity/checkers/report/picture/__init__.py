@@ -8,6 +8,8 @@ drawn with arrows.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from comity.checkers.analysis import Analysis
 from comity.checkers.history import History
 from comity.checkers.report.picture.drawing import draw
@@ -25,14 +27,15 @@ def picture(
     verdict: Verdict | None = None,
     title: str = "",
     semantics: Semantics | None = None,
+    assumptions: Sequence[str] = (),
 ) -> str:
     """Return an SVG of `history` annotated with `found`, an analysis or a single verdict.
 
     `verdict` selects which verdict of an analysis to show; the default is `primary_violation`. `title`
     defaults to a summary of the result. `semantics` must match the analysis, and is used to find a
     linearization of a valid history. At most `MAX_OPERATIONS` operations around the violation are drawn, and
-    the picture notes any omission.
+    the picture notes any omission. `assumptions` are printed below the legend.
     """
     shown = verdict or (primary_violation(found) if isinstance(found, Analysis) else found)
     analysis = found if isinstance(found, Analysis) else None
-    return draw(Selection(history, analysis, shown, title, semantics or Semantics()))
+    return draw(Selection(history, analysis, shown, title, semantics or Semantics()), assumptions)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Iterator
+import textwrap
+from collections.abc import Iterator, Sequence
 
 from comity.checkers.history import Operation, Outcome, thaw
 from comity.checkers.report.picture.arrows import (
@@ -30,6 +31,7 @@ from comity.checkers.report.picture.style import DARK, STYLE
 from comity.checkers.verdict import Edge
 from comity.drawing.svg import Markup, circle, document, element, path, rect, text
 
+ASSUMPTION_LINE_CHARACTERS = 85
 HEADER_TOP = 64.0
 PILL_ROW_HEIGHT = 30.0
 """The height of one row of the rounded labels (pills) in the header."""
@@ -45,9 +47,9 @@ EDGE_CAPTIONS = {
 """The legend text for each kind of edge from A to B."""
 
 
-def draw(shown: Selection) -> str:
+def draw(shown: Selection, assumptions: Sequence[str] = ()) -> str:
     """Return the complete SVG document."""
-    return _Drawing(shown).svg()
+    return _Drawing(shown).svg(assumptions)
 
 
 class _Drawing:
@@ -61,7 +63,7 @@ class _Drawing:
         self.bars = self.layout.bars
         self.width = self.layout.width
 
-    def svg(self) -> str:
+    def svg(self, assumptions: Sequence[str]) -> str:
         ways = self._route_arrows()
         legend, height = self._legend(max([self.layout.bottom, *(way.label_box.bottom for way in ways)]) + 34)
         parts = [
@@ -81,6 +83,10 @@ class _Drawing:
             ),
             *legend,
         ]
+        for assumption in assumptions:
+            for line in textwrap.wrap(assumption, ASSUMPTION_LINE_CHARACTERS, break_on_hyphens=False):
+                parts.append(text(MARGIN, height, line, "dim"))
+                height += LINE_HEIGHT
         return document(self.width, height, self.selection.title, parts, STYLE, DARK)
 
     def _pill_rows(self) -> list[list[tuple[str, str, float, float]]]:

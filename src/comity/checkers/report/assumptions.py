@@ -1,0 +1,88 @@
+"""The guesses and limits that a verdict of `comity check` depends on. Every report prints this one list."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from typing import Any, Literal, NamedTuple
+
+from comity.checkers.analysis import Analysis
+from comity.checkers.datatypes import OPTIONS_BY_TYPE
+from comity.checkers.history import History, Table, thaw
+from comity.checkers.inputs.interpreter import GUESSES
+from comity.checkers.registers import QUIESCENCE_EVENTS
+from comity.checkers.semantics import Semantics
+from comity.checkers.verdict import Limits, Status
+
+_MEANINGS = {
+    "initial": "a read of nil found no value",
+    "wildcard": "a read of nil matches any value, so it cannot reveal a lost write",
+    "did-not-happen": "a failed cas observed nothing",
+    "compare-failed": "a failed cas found another value",
+}
+"""What each value of `nil_read` and `failed_cas` means."""
+
+
+class Assumption(NamedTuple):
+    """One convention or limit of a check. The fields are those of the JSON output."""
+
+    name: str
+    value: Any
+    source: Literal["given", "guessed", "limit"]
+    meaning: str
+    option: str | None
+    """The option that changes it, or None if only a change to the history does."""
+
+    def __str__(self) -> str:
+        change = f" (change with {self.option})" if self.option else ""
+        return f"{self.source}: {self.meaning}{change}"
+
+
+def conventions(
+    format_name: str, data_type: str, semantics: Semantics, given: Collection[str], guesses: Collection[str]
+) -> Iterator[Assumption]:
+    """Yield how a history was read. `given` names the user's options, and `guesses` the interpreter's."""
+    settings = {
+        "format": (format_name, f"the format is {format_name}"),
+        "type": (data_type, f"the data type is {data_type}"),
+        "initial": (thaw(semantics.initial), _describe_initial(data_type, semantics.initial)),
+        "nil_read": (semantics.nil_read, _MEANINGS[semantics.nil_read]),
+        "failed_cas": (semantics.failed_cas, _MEANINGS[semantics.failed_cas]),
+    }
+    for name in ("format", "type", *OPTIONS_BY_TYPE.get(data_type, ())):
+        value, meaning = settings[name]
+        option = "--" + name.replace("_", "-")
+        yield Assumption(name, value, "given" if name in given else "guessed", meaning, option)
+    for name, meaning in GUESSES.items():
+        if name in guesses:
+            yield Assumption(name, True, "guessed", meaning, None)
+
+
+def _describe_initial(data_type: str, initial: Any) -> str:
+    if data_type == "bank" and not isinstance(initial, Table):
+        return "the first read defines the balances"
+    if data_type == "counter" and initial is None:
+        initial = 0
+    return f"the initial value is {json.dumps(thaw(initial))}"
+
+
+def bounds(history: History, analysis: Analysis, limits: Limits) -> Iterator[Assumption]:
+    """Yield the limits that may have left something unchecked or undecided."""
+    has_final_reads = any(event.f in QUIESCENCE_EVENTS for _, event in history.faults)
+    if analysis.models.get("eventual") is Status.VALID and not has_final_reads:
+        meaning = "convergence (eventual) was not tested, because no quiesce event marks the final reads"
+        yield Assumption("no_quiescence", True, "limit", meaning, None)
+    is_split = "parts" in analysis.statistics
+    if is_split:
+        yield Assumption("by_key", True, "limit", "only linearizability was checked, key by key", "--whole")
+    if Status.UNKNOWN not in {*analysis.models.values(), *(each.status for each in analysis.verdicts)}:
+        return
+    if limits.time_ns is not None:
+        seconds, scope = limits.time_ns / 1e9, "partition" if is_split else "file"
+        yield Assumption("seconds", seconds, "limit", f"{seconds:g} s per {scope}", "--seconds")
+    memory_mib = limits.memory_bytes >> 20
+    yield Assumption("memory", memory_mib, "limit", f"{memory_mib:,} MiB of memory", "--memory")
+    yield Assumption("states", limits.states, "limit", f"{limits.states:,} states per search", "--states")
+    if states := analysis.statistics.get("sequential_state_limit"):
+        meaning = f"{states:,} states in the search for a sequential order"
+        yield Assumption("sequential_states", states, "limit", meaning, "--model sequential")
