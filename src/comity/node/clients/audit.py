@@ -25,6 +25,7 @@ from comity.security.chain import Line
 from comity.security.names import commands_named_by, name_of
 from comity.security.redaction import may_hold_url_credentials, redact_url_list
 from comity.security.users import redact_rule
+from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, find_subcommand, keys_of
 from comity.store.compat.glob import matcher
 from comity.units import MILLISECOND_NS, SECOND_NS
@@ -169,21 +170,26 @@ class AuditTrail:
         self._login_timer.set(NEVER)
         self.context.background_due = True
 
-    def record_commands(self, request: ClientRequest) -> None:
-        """Log the commands of a request that `comity-audit-commands` selects, before they are executed."""
-        connection = request.connection
-        # A proxied command is audited on the node that its client is connected to. A destructive command
-        # was audited before it was recorded.
-        if connection.proxied_group != NO_GROUP or (connection.recording and request.count == 1):
-            return
-        for args in map(without_once, request.commands):
-            command = find(args[0]) or request.info.command
-            name = name_of(command, args)
-            matches = self.audited_commands.get(name)
-            if matches is not None:
-                keys = keys_of(command, args) if arity_fits(command, len(args)) else []
-                if not keys or any(matches(key) for key in keys):
-                    self._record_for_connection(connection, COMMAND, " ".join([name, *map(_printable, keys)]))
+    def record_commands(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
+        """Log those of a request's `commands` that `comity-audit-commands` selects, before they run."""
+        if request.connection.proxied_group != NO_GROUP:
+            return  # The client's own node has audited them.
+        for args in map(without_once, commands):
+            if what := self._text_if_selected(find(args[0]) or request.info.command, args):
+                self.record_for_connection(request.connection, COMMAND, what)
+
+    def note_script_command(self, records: list[str], command: Command, args: list[bytes]) -> None:
+        """Add a selected command to the records of a script's run, which may yet be discarded."""
+        if what := self._text_if_selected(command, args):
+            # Lines beyond the limit will only be counted as lost, so they need no text.
+            records.append(what[:MAX_TEXT_LENGTH] if len(records) < MAX_PENDING_LINES else "")
+
+    def _text_if_selected(self, command: Command, args: list[bytes]) -> str | None:
+        name = name_of(command, args)
+        if (matches := self.audited_commands.get(name)) is None:
+            return None
+        keys = keys_of(command, args) if arity_fits(command, len(args)) else []
+        return " ".join([name, *map(_printable, keys)]) if not keys or any(map(matches, keys)) else None
 
     def record_admin_command(
         self, connection: Connection, info: CommandInfo, args: list[bytes]
@@ -195,19 +201,20 @@ class AuditTrail:
         """
         command = info.command
         entry = find_subcommand(command, args[1]) if command.subcommands and len(args) > 1 else command
-        if entry is not None and "admin" in entry.flags and connection.recording is None:
+        if entry is not None and "admin" in entry.flags:
             if self.write_error and self.rejects_commands and command.name != b"CONFIG":
                 return AUDIT_UNAVAILABLE
             if command.name == b"COMITY.BACKUP":
                 if not connection.login.take_backup_audit():
                     return None
                 args = args[:1]
-            self._record_for_connection(
+            self.record_for_connection(
                 connection, ADMINISTRATION, " ".join(_redacted_args(name_of(command, args), args))
             )
         return None
 
-    def _record_for_connection(self, connection: Connection, kind: str, what: str) -> None:
+    def record_for_connection(self, connection: Connection, kind: str, what: str) -> None:
+        """Add a line under the user and address of a connection."""
         user = connection.login.permissions.name if connection.login.permissions is not None else b""
         self.record(kind, user, connection.address, what)
 

@@ -1,4 +1,4 @@
-"""Counts calls, failures, latencies, hits and misses for the commands of a request.
+"""Counts failures, latencies, hits and misses for the commands of a request.
 
 A pipeline is counted by command name, with loops that run in C wherever all its commands are alike.
 """
@@ -58,7 +58,7 @@ class CommandStats:
         self.key_exists = key_exists
         """Returns whether a replica on this node has a key in a database."""
 
-    def _by_command(self, commands: Sequence[list[bytes]]) -> list[tuple[CommandInfo, int]]:
+    def by_command(self, commands: Sequence[list[bytes]]) -> list[tuple[CommandInfo, int]]:
         """Return each known command with its number of occurrences, separately for each spelling of
         its name.
         """
@@ -70,11 +70,6 @@ class CommandStats:
             return [(info, len(names))] if info else []
         counts = Counter(names)
         return [(info, count) for name, count in counts.items() if (info := self.index.find(name))]
-
-    def add_calls(self, commands: Sequence[list[bytes]], times: int) -> None:
-        """Count each command as called `times` times. With -1, take back what the dispatcher has counted."""
-        for info, count in self._by_command(commands):
-            info.calls += times * count
 
     def count_errors(
         self,
@@ -97,7 +92,7 @@ class CommandStats:
 
     def observe_pipeline(self, commands: Sequence[list[bytes]], took_ns: int) -> None:
         """Record the latency of commands that were answered together, each under its own name."""
-        for info, count in self._by_command(commands):
+        for info, count in self.by_command(commands):
             self.metrics.observe(info.name, took_ns, count)
 
     def data_latency(self) -> dict[str, Histogram]:

@@ -166,6 +166,12 @@ class Connection(msgspec.Struct, eq=False):
     """The parsed commands that have not been dispatched yet."""
     # The approximate size of `queue`. Meaningless while the queue is empty.
     queue_bytes: int = 0
+    unobserved: int = 0
+    """The number of commands at the end of `held_commands` and `queue` that `Observers` has not seen."""
+    unobserved_inner: int = 0
+    """Takes the place of `unobserved` in `dispatch_wrapped`. A wrapper may be retried before or after the
+    command inside it is accepted.
+    """
     waits: int = 0
     """The reasons for which the connection waits, one bit for each. `Waits` owns it."""
     covered_reads: int = 0
@@ -322,12 +328,21 @@ class Connection(msgspec.Struct, eq=False):
         self.last_input_ns, self.is_plain = now_ns, False
         self.received_bytes += size
 
-    def enqueue(self, commands: Iterable[list[bytes]], size: int) -> None:
+    def enqueue(self, commands: Collection[list[bytes]], size: int) -> None:
         """Add commands of about `size` bytes to the end of the queue."""
         if not self.queue:
             self.queue_bytes, self.serial_reads = 0, False
         self.queue.extend(commands)
         self.queue_bytes += size
+        self.unobserved += len(commands)
+
+    def mark_observed(self) -> int:
+        """Record that all dequeued commands have been seen, and return how many of them are new."""
+        if (count := self.unobserved - len(self.queue)) <= 0:
+            return 0
+        self.unobserved -= count
+        self.unobserved_inner = 1
+        return count
 
     def take(self) -> list[bytes]:
         """Dequeue the first command. If it becomes part of a request, `on_dequeued` must follow."""
@@ -427,9 +442,11 @@ class Connection(msgspec.Struct, eq=False):
         """Dispatch only the command inside `wrapper`. For a wait or a retry, the wrapper is requeued."""
         rest, waiting = self.queue, self.queue_bytes
         self.queue, self.queue_bytes = deque([inner]), sum(map(len, inner))
+        unobserved, self.unobserved = self.unobserved, self.unobserved_inner
         try:
             dispatch(self)
         finally:
+            self.unobserved_inner, self.unobserved = self.unobserved, unobserved
             left, self.queue, self.queue_bytes = self.queue, rest, waiting
         if self.held_commands:
             self.held_commands = [wrapper]
@@ -502,20 +519,19 @@ class Connection(msgspec.Struct, eq=False):
 
     # -- retries
 
-    def requeue(self, commands: list[list[bytes]], first: bool) -> list[list[bytes]]:
-        """Return finished commands to the queue, in the form in which the client sent them, and return that
-        form. With `first`, they stay ahead of commands that are requeued later.
+    def requeue(self, commands: list[list[bytes]], first: bool) -> None:
+        """Return finished commands to the queue, in the form in which the client sent them. With `first`,
+        they stay ahead of commands that are requeued later.
         """
         self.covered_reads, self.is_plain = 0, False
         whole, self.original_command = self.original_command, None
         if self.closed or self.closing:
-            return []
+            return
         commands = commands if whole is None else [whole]
         for at, command in enumerate(commands, self.requeued_count):
             self.queue.insert(at, command)
         if first:
             self.requeued_count += len(commands)
-        return commands
 
     def requeue_reads(self, reads: list[list[bytes]], epoch: int) -> None:
         """Return reads that lacked time or room to the queue. A client's need no new ReadIndex round."""
@@ -594,6 +610,7 @@ class Connection(msgspec.Struct, eq=False):
         """Count one command as answered, and return whether the client wants its reply."""
         if self.held_commands:
             self.hang_up()
+        self.unobserved = min(self.unobserved, len(self.queue))  # A rejected command is never observed.
         self.answered_commands += 1
         return not (self.suppressed_replies and self.skips_reply())
 

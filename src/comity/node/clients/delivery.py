@@ -222,10 +222,7 @@ class Delivery:
             self.accounting.on_answered(request, replies[:start], True)
             if connection.subscriber.tracking is not None:
                 self.clients.on_tracked_reply(connection, request.commands[:start], 0)
-        held = len(connection.held_commands)
         self.clients.outage.on_failed(request, replies, start)
-        if not connection.is_uncounted:
-            self.clients.stats.add_calls(connection.held_commands[held:], -1)
         if not connection.closed:
             self.clients.on_answered(connection)
         return True

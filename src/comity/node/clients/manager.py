@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from itertools import filterfalse, islice
+from itertools import filterfalse
 from operator import attrgetter
 
 from comity.formats.skipped_requests import SkippedRequest
@@ -22,16 +22,16 @@ from comity.node.clients.held_output import HeldOutput
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.input_room import InputRoom
 from comity.node.clients.monitor import Monitor
+from comity.node.clients.observers import Observers
 from comity.node.clients.outage import Outage
 from comity.node.clients.output_room import OutputRoom
 from comity.node.clients.pacing import Pacing
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
-from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.requeueing import Requeueing
-from comity.node.clients.session import APPLIED, RetiredReplica
+from comity.node.clients.session import RetiredReplica
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.waits import IN_LINE, NEXT_TURN, OUTPUT_ROOM, STOPS_DISPATCH, Waits
 from comity.node.runtime.context import NodeContext
@@ -78,6 +78,7 @@ class ClientManager:
         self.connections: dict[int, Connection] = {}
         self.waits = Waits(context, self._mark_resumable)
         self.monitor = Monitor(context, self.push, self._update_watching)
+        self.observers = Observers(self.stats, self.monitor, audit)
         self.pause = Pause(context, self.waits, command_index, declares_no_writes, self._update_watching)
         """The state of CLIENT PAUSE."""
         self.watches_commands = False
@@ -144,15 +145,6 @@ class ClientManager:
             self.pause.until_ns or self.monitor.monitors or self.audit.audited_commands
         )
 
-    def show(self, request: ClientRequest) -> None:
-        """Show a request to MONITOR and the audit log, unless it is a part of one that they have seen."""
-        if request.connection.is_subrequest:
-            return
-        if self.monitor.monitors and not request.connection.is_uncounted:
-            self.monitor.broadcast(request)
-        if self.audit.audited_commands:
-            self.audit.record_commands(request)
-
     # -- connections
 
     def find(self, client_id: int) -> Connection | None:
@@ -169,23 +161,6 @@ class ClientManager:
     def count_applications(self) -> int:
         """Return the number of connections, without those of the consistency probe and the key browser."""
         return sum([not each.is_own for each in self.connections.values()])
-
-    def hide_probe(self, connection: Connection, greeting: list[bytes]) -> None:
-        """Leave a connection of the consistency probe out of the statistics, including its first command."""
-        connection.count_traffic(False)
-        self.context.metrics.probe_connections += 1
-        self.stats.add_calls([greeting], -1)
-
-    def discount(self, request: ClientRequest) -> None:
-        """Take back the calls that the dispatcher has counted for an uncounted connection. If a client that
-        has named itself as the probe sends other commands, count it from now on instead.
-        """
-        connection = request.connection
-        if connection.number > 0 and not all(map(is_probe_command, request.commands)):
-            connection.count_traffic(True)
-            self.context.metrics.probe_connections -= 1
-        elif request.level != APPLIED:  # The dispatcher does not count requeued reads again.
-            self.stats.add_calls([*request.commands, *islice(connection.queue, connection.covered_reads)], -1)
 
     def remove(self, number: int) -> None:
         """Release everything that is held for a closed connection."""

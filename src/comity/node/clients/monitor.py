@@ -55,8 +55,6 @@ class Monitor:
         self.context = context
         self.push = push
         """Sends an out-of-band message to a connection."""
-        self._repeated: dict[int, list[bytes]] = {}
-        """The commands that monitors have seen and that will be dispatched again, by their `id`."""
         self.monitors: dict[int, Connection] = {}
         """The connections that have run MONITOR, by connection number."""
         self.slow_log: deque[SlowLogEntry] = deque()
@@ -83,25 +81,17 @@ class Monitor:
     def remove(self, connection: Connection) -> None:
         """Stop streaming commands to a connection."""
         if self.monitors.pop(connection.number, None) is not None and not self.monitors:
-            self._repeated.clear()
             self._on_change()
 
-    def broadcast(self, request: ClientRequest) -> None:
-        """Send a request's commands to all monitors, unless they are administrative or the consistency
+    def broadcast(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
+        """Send commands of a request to all monitors, unless they are administrative or the consistency
         probe's HELLO.
         """
         connection = request.connection
         if "admin" not in request.info.command.flags and not is_probe_greeting(request.commands[0]):
-            for words in request.commands:
-                if self._repeated.pop(id(words), None) is None:
-                    self.broadcast_command(
-                        connection.database, connection.address, _as_client_sent(request, words)
-                    )
-
-    def on_requeued(self, commands: list[list[bytes]]) -> None:
-        """Keep commands that are dispatched again from being shown again."""
-        if self.monitors:
-            self._repeated.update({id(words): words for words in commands})
+            for words in commands:
+                shown = _as_client_sent(request, words)
+                self.broadcast_command(connection.database, connection.address, shown)
 
     def broadcast_command(self, database: int, address: str, words: list[bytes]) -> None:
         """Send one command to all monitors."""

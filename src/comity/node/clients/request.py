@@ -95,6 +95,10 @@ class ClientRequest(msgspec.Struct, eq=False):
     """The client's form of `commands`, if they may be rewritten. Statistics and retries start from it."""
     earlier_ns: int = 0
     """The part of the latency before `arrived_ns`: a wait for keys, or the time before `restart_deadline`."""
+    names_user: bool = False
+    """Whether another node needs even an unrestricted user, for the audit records of a script."""
+    is_retry: bool = False
+    """Whether `Observers` has seen all the commands in an earlier request."""
 
     @property
     def trace(self) -> ActiveSpan | None:
@@ -123,7 +127,8 @@ class ClientRequest(msgspec.Struct, eq=False):
         """The user and the follower token that another node has to check, if any."""
         login = self.connection.login
         rights = login.permissions
-        user = rights.name if login.needs_acl_check and rights and not rights.unrestricted else b""
+        is_restricted = login.needs_acl_check and rights and not rights.unrestricted
+        user = rights.name if rights and (is_restricted or self.names_user) else b""
         return b"%b %b" % (user, login.follower.encode()) if login.follower else user
 
     @property

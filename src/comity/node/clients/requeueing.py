@@ -6,9 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from comity.node.clients.command_info import READ
-from comity.node.clients.command_stats import CommandStats
 from comity.node.clients.connection import NO_GROUP, Connection
-from comity.node.clients.monitor import Monitor
 from comity.node.clients.outage import Outage
 from comity.node.clients.output_room import OutputRoom
 from comity.node.clients.pacing import Pacing
@@ -26,9 +24,7 @@ class Clients(Protocol):
     output_room: OutputRoom
     pacing: Pacing
     read_bytes: int
-    stats: CommandStats
     cover_epoch: int
-    monitor: Monitor
     parked: ParkedClients
     resumable: dict[int, Connection]
 
@@ -146,10 +142,7 @@ class Requeueing:
     ) -> None:
         if connection.pace.commands:
             self._clients.pacing.release(connection)
-        commands = connection.requeue(commands, first)
-        if not (connection.is_uncounted or connection.is_subrequest):
-            self._clients.stats.add_calls(commands, -1)
-            self._clients.monitor.on_requeued(commands)
+        connection.requeue(commands, first)
         self._clients.on_answered(connection)
         if park and connection.queue:
             self._clients.resumable.pop(connection.number, None)

@@ -152,7 +152,7 @@ class ConnectionCommands(Commands):
 
     def _finish_hello(self, connection: Connection, args: list[bytes], protocol: int, name: bytes) -> bytes:
         if is_probe_greeting(args) and may_be_probe(connection):
-            self.clients.hide_probe(connection, args)
+            self.clients.observers.hide_probe(connection)
         connection.greet(protocol, name)
         leads = self.router.default.core.leader == self.context.node
         mode = b"cluster" if connection.on_cluster_port else b"standalone"

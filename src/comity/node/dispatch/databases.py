@@ -148,12 +148,10 @@ class Databases(Commands):
             return None
         queue, total = connection.queue, len(connection.queue)
         commands = [connection.take()]
-        info.calls += 1
         while queue and len(commands) < self.context.bounds.batch_commands:
             following = self.admission.batchable_command(connection, queue[0])
             if following is None or following.kind != READ:
                 break
-            following.calls += 1
             commands.append(connection.take())
         now_ns = self.context.now_ns
         request = ClientRequest(connection, self, info, READ, "", commands, now_ns, count=len(commands))

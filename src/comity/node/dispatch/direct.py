@@ -125,6 +125,7 @@ class DirectDispatch:
             connection, group, info, info.kind, level, commands, self.context.now_ns, 0, count
         )
         connection.take_all()
+        connection.mark_observed()
         connection.on_dequeued(request, count)
         self.submit_admitted(request)
         return True
@@ -161,9 +162,9 @@ class DirectDispatch:
         count, sampler = request.count, self.clients.sampler
         if len(set(map(_name, request.commands))) == 1:
             request.is_uniform = count > 1
-            request.info.calls += count
+            self.clients.observers.count_direct((request.info,), count)
         else:
-            self.clients.stats.add_calls(request.commands, 1)
+            self.clients.observers.count_last(request, count)
         sampler.countdown -= count
         if sampler.countdown <= 0:
             sampler.sample(request)
@@ -249,12 +250,12 @@ class DirectDispatch:
         if name in WORK_LABELS:
             self.context.work_taken_ns = now_ns
         count, sampler = len(requests), clients.sampler
-        info.calls += count
+        info.calls += count  # `Observers.count_direct`, inlined for the cost budget of GET.
         if count < sampler.countdown:
             sampler.countdown -= count
         else:
             sampler.count_down(requests)
         if clients.watches_commands:
             for request in requests:
-                clients.show(request)
+                clients.observers.show(request, request.commands)
         group.submit_all(requests)

@@ -311,9 +311,8 @@ class Dispatcher:
         if connection.outstanding:
             return None
         args = connection.take_alone()
-        if info.kind == LOCAL and executor is not self.executors.local:
+        if info.name == "client" and executor is not self.executors.local:
             info = self.command_index.counted_as(info, args)
-        info.calls += 1
         return ClientRequest(connection, executor, info, LOG, "", [args], self.context.now_ns)
 
     def _route(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Outcome:
@@ -389,7 +388,6 @@ class Dispatcher:
             self._extend_request(request, group, connection.startable(limit))
         else:
             connection.take()
-            info.calls += 1
             connection.on_dequeued(request, 1)
         if is_paced:
             pacing.on_admitted(request, group.key)
@@ -418,12 +416,10 @@ class Dispatcher:
             leading = list(islice(queue, limit))
         if plain and len(leading) >= MIN_FAST_PATH_COMMANDS and _all_same_command(leading, info):
             commands[:] = connection.take_many(len(leading))
-            info.calls += len(commands)
             request.is_uniform = True
         else:
             if group.keys_take_turns and request.level == LINEARIZABLE:
                 limit = batch_limit(connection, limit)
-            info.calls += 1
             reads = 0
             for args in islice(queue, 1, limit):
                 following = self._joinable_command(connection, group, args)
@@ -433,7 +429,6 @@ class Dispatcher:
                     else request.mode == READ and following.kind != READ
                 ):
                     break
-                following.calls += 1
                 commands.append(args)
                 reads = reads + 1 if following.kind == READ else 0
             if (
@@ -457,7 +452,6 @@ class Dispatcher:
         logged = commands[: len(commands) - last_reads]
         if (count := group.count_before_long_read(logged)) == len(logged):
             return False
-        self.clients.stats.add_calls(commands[count or 1 :], -1)
         del commands[count or 1 :]
         return True
 
@@ -480,8 +474,6 @@ class Dispatcher:
         uncertain = group.has_locks or connection.proxied_group not in (NO_GROUP, group.key)
         was_reset = connection.cover_epoch != self.clients.cover_epoch
         if uncertain or was_reset or self.admission.rejection(group, write=False) is not None:
-            if not (connection.is_uncounted or connection.is_subrequest):
-                self.clients.stats.add_calls(list(islice(connection.queue, count)), -1)
             return self.next_request(connection)
         total = len(connection.queue)
         commands = connection.take_many(count)

@@ -113,7 +113,7 @@ class LocalCommands:
             return
         read_clock_ns = self.clients.context.timeout_extension.read_clock_ns
         started_ns, reply = read_clock_ns(), None
-        if self.clients.audit.enabled:
+        if self.clients.audit.enabled and not request.is_retry:
             reply = self.clients.audit.record_admin_command(
                 request.connection, request.info, request.commands[0]
             )

@@ -251,7 +251,6 @@ class ScatterGather(GroupHandle):
         commands = connection.take_many(count)
         early_replies = self.early_replies.take(connection, commands)
         mode = READ if not early_replies and all(info.kind == READ for info, _ in leading) else LOG
-        self.clients.stats.add_calls(commands, 1)
         request = ClientRequest(
             connection, self, leading[0][0], mode, "", commands, self.context.now_ns, 0, count
         )

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from operator import attrgetter
 
 from comity.node.dispatch.local import Commands
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.retries import Retries
+from comity.node.txn.transaction import Transaction
+
+_audit_records = attrgetter("audit_records")
 
 
 @dataclass(eq=False)
@@ -15,3 +20,8 @@ class Stage(Commands):
 
     order: ReplyOrder
     retries: Retries
+
+    def audit_runs(self, txns: Iterable[Transaction]) -> None:
+        """Audit the scripts of transactions whose latest runs are about to be submitted or returned."""
+        for txn in filter(_audit_records, txns):
+            self.clients.observers.on_script_commands(txn.request.connection, txn.audit_records)

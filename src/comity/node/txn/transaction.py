@@ -83,6 +83,8 @@ class Transaction(msgspec.Struct, eq=False):
     """The number of runs that were stopped for lack of data."""
     may_use_stand_ins: bool = True
     """False once a fetch has failed that may have included needless keys; see `StandIns`."""
+    audit_records: Sequence[str] = ()
+    """The `Overlay.audit_records` of the latest execution."""
     undos: list[Undo] = []
     """See `Overlay.undos`."""
     on_release: Callable[[], None] | None = None

@@ -111,6 +111,7 @@ class Overlay(CommandContext):
         "_loop",
         "abort_reason",
         "all_keys_deleted",
+        "audit_records",
         "drafts",
         "effects",
         "end_slice",
@@ -144,6 +145,8 @@ class Overlay(CommandContext):
         """Whether the run only finds out what to fetch. Like scripts, its functions then continue with
         placeholders, but in copies of their libraries.
         """
+        self.audit_records: list[str] = []
+        """Receives the audited commands of the current request's scripts."""
         self.undos: list[Undo] = []
         """Receives what takes back the changes of the current request to the variables of libraries."""
         self._begin_run(below)

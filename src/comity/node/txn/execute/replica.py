@@ -215,6 +215,7 @@ class ReplicaExecutor(Stage):
                     answered[txn] = txn.reply
         if answered:
             queue.incoming = deque([txn for txn in queue.incoming if txn not in answered])
+            self.audit_runs(answered)
             self.order.send_all([*answered], [*answered.values()])
 
     def _yield_to_blocking_commands(self, group: GroupHandle, queue: SpeculationQueue) -> None:
@@ -467,6 +468,7 @@ class ReplicaExecutor(Stage):
         """Pass a set of executed transactions to the commit stage (see `GroupCommitter.propose`), or only
         validate its reads if that is enough.
         """
+        self.audit_runs(conflict_set.items.values())
         conflict_set.swap_epoch = group.swap_epoch
         conflict_set.catalogue_version = self.context.catalogue_version
         queue.on_proposed(conflict_set)
@@ -514,6 +516,7 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
         txn.watches, txn.execute = (), lambda _: resp.null_array(txn.request.connection.protocol)
     listing_count, overlay.is_caught_up = overlay.listing_count, txn.is_caught_up
     overlay.undos = txn.undos
+    txn.audit_records = overlay.audit_records = []
     txn.reply = txn.execute(overlay)
     if overlay.underlying.has_indexes:
         overlay.count_indexing()

@@ -304,7 +304,7 @@ class ScriptRunner(Commands):
         gate = self.admission.access.gate
         if (gate.state.since or connection.login.follower) and (reason := gate.reason(connection)):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
-        is_observed = connection.subscriber.tracking is not None or self.clients.monitor.monitors
+        is_observed = connection.subscriber.tracking is not None or self.clients.watches_commands
         if run.is_restricted or is_observed:
             checked = partial(self._call_with_checks, run_command, connection, overlay, run.database)
             rights = connection.login.permissions
@@ -318,7 +318,7 @@ class ScriptRunner(Commands):
     def _call_with_checks(
         self, call: Call, connection: Connection, overlay: Overlay, database: int, words: list[bytes]
     ) -> Reply:
-        """Report a script's command to MONITOR, check its ACLs, track the keys that it reads, and run it."""
+        """Show a script's command to MONITOR and check its ACLs. Then audit, track and run it."""
         database = overlay.selected_database(database)
         if self.clients.monitor.monitors and not overlay.is_void:
             self.clients.monitor.broadcast_command(database, "lua", words)
@@ -328,6 +328,8 @@ class ScriptRunner(Commands):
                 connection, command, words, database, overlay
             ):
                 return denial
+            if self.clients.audit.audited_commands:
+                self.clients.audit.note_script_command(overlay.audit_records, command, words)
             track_reads(connection, [words])
         return call(words)
 

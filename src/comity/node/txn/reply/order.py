@@ -116,7 +116,6 @@ class ReplyOrder(Commands):
             connection.filter_replies(None)  # There may be no next attempt to replace it.
         if txn.is_pipelined:  # The script before it is still outstanding.
             connection.finish()
-            request.info.calls -= 1
             connection.put_back([txn.command], request.size)
         elif txn.is_outstanding:
             self.clients.requeue_commands(connection, [txn.command], park=park)
@@ -160,10 +159,11 @@ class ReplyOrder(Commands):
             info = None if args[0] in _EXEC_SPELLINGS else info_of(args[0])
             if info is None or info.kind == LOCAL or not info.min_args <= len(args) <= info.max_args:
                 return
-            info.calls += 1
             sampler.countdown -= 1
             connection.note_command(info.name)
-            yield info, connection.take()
+            connection.take()
+            self.clients.observers.count_dequeued(connection, info)
+            yield info, args
 
     def peek_script(self, connection: Connection) -> tuple[CommandInfo, list[bytes]] | None:
         """Return a connection's next command if it is a script that may skip the dispatcher."""
@@ -186,6 +186,6 @@ class ReplyOrder(Commands):
         txn.request.size, txn.is_pipelined = sum(map(len, txn.command)), True
         txn.request.commands = [txn.command]
         connection.release_bytes(txn.request.size)
-        info.calls += 1
+        self.clients.observers.count_dequeued(connection, info)
         self.clients.sampler.count_untraced(txn.request)
         return txn

@@ -42,6 +42,7 @@ argument count of each command.
 _Arrival = tuple[Connection, list[list[bytes]], int]
 """The commands of a transaction, with its connection and its size in bytes."""
 _name, _size, _is_direct = itemgetter(0), itemgetter(2), attrgetter("is_direct")
+_single_command = itemgetter(1)
 _label = attrgetter("label")
 
 
@@ -58,7 +59,7 @@ class DirectTransactions(Stage):
     def submit(self, chunks: Mapping[int, bytes], others: Declined) -> Declined:
         """Submit the transactions among the `others` that `DirectDispatch` has left, and return the rest."""
         clients, connections = self.clients, self.clients.connections
-        if clients.watches_commands:
+        if clients.watches_commands or all(map(_single_command, others)):
             return others
         declined: Declined = []
         sorts: dict[_Alike, list[_Arrival]] = defaultdict(list)
@@ -159,7 +160,6 @@ class DirectTransactions(Stage):
                 ClientRequest(connection, group, exec_, LOG, LINEARIZABLE, logged, now_ns, size, 1, finish)
             )
         if requests:
-            for info in steps:
-                info.calls += len(requests)
+            self.clients.observers.count_direct(steps, len(requests))
             self.clients.sampler.count_down_transactions(requests, len(steps))
             group.submit_all(requests)

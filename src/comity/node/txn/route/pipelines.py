@@ -111,7 +111,6 @@ class PipelineCombiner(Commands):
             return None
         total, info = len(queue), pipeline.steps[0][-1][0]
         commands = connection.take_many(pipeline.count)
-        self.clients.stats.add_calls(commands, 1)
         request = ClientRequest(
             connection, self, info, LOG, "", commands, self.context.now_ns, 0, pipeline.count
         )

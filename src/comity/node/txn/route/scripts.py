@@ -84,6 +84,7 @@ class ScriptRouter(Stage):
         """Send a script to a replica on another node, with those that follow it on its connection."""
         connection, script, as_sent = request.connection, _with_source(args, program), [args]
         request.executor, request.commands, request.as_sent = group, [script], as_sent
+        request.names_user = bool(self.context.settings.text("comity-audit-commands"))
         group.check_command(request, request.info, script)
         limit = connection.startable(MAX_PROXIED_SCRIPTS)
         while request.count < limit and (found := self.speculator.peek_call(group, connection)):
