@@ -211,3 +211,19 @@ def test_undecided_model_is_reported_with_the_limits(run):
     limits = assumed(run(text, model=["sequential"], states=5, seconds=9, memory=8))
     assert [limits[name]["value"] for name in ("states", "seconds", "memory")] == [5, 9, 8]
     assert "sequential_states" not in limits
+
+
+@pytest.mark.parametrize(
+    ("error", "status"),
+    [
+        (22, "violation"),
+        ("PRECONDITION_FAILED", "violation"),
+        ("PreconditionFailed", "violation"),
+        (122, "valid"),
+    ],
+)
+def test_failed_comparison_is_checked_in_each_spelling_of_its_error(run, error, status):
+    events = in_sequence(("write", 1, 1), ("cas", [1, 2], [1, 2]))
+    events[-1] |= {"type": "fail", "error": error}
+    for name, text in spellings(events):
+        assert run(text, format_name=name, failed_cas="compare-failed")["status"] == status, name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -21,6 +22,8 @@ GUESSES = {
 """What may be guessed about a file's events, by name."""
 
 _MICRO_OPERATIONS = frozenset({"r", "w", "append", "read", "write"})
+_FAILED_COMPARISON = re.compile(r"precondition[-_ ]?failed|^22$", re.IGNORECASE)
+"""Maelstrom's error for a cas that found another value, by name or by code."""
 
 
 class Fields(msgspec.Struct, gc=False):
@@ -133,7 +136,7 @@ def _failed_before_comparing(fields: Fields) -> bool:
         fields.type is EventType.FAIL
         and fields.f == "cas"
         and bool(fields.error)
-        and "precondition-failed" not in str(fields.error)
+        and not _FAILED_COMPARISON.search(str(fields.error))
     )
 
 
