@@ -255,6 +255,7 @@ def test_5_2_election_timeouts_are_random_within_the_interval() -> None:
     assert len(drawn) >= 10, "the timeouts do not spread"
 
 
+@pytest.mark.slow
 def test_5_2_split_votes_are_rare_and_resolved_quickly() -> None:
     split = 0
     for seed in range(100):

@@ -134,6 +134,7 @@ def test_check_catches_leaders_that_do_not_wait_for_each_other(monkeypatch: pyte
         list(map(capture_with_jitter, range(5)))
 
 
+@pytest.mark.slow
 def test_pause_that_expires_gives_no_recovery_point_and_the_next_one_is_longer() -> None:
     backup = with_a_leader_on_each_node()
     cluster = backup.cluster
@@ -154,6 +155,7 @@ def test_barriers_that_never_complete_do_not_starve_writes() -> None:
     assert 0 < paused < 80
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [{(2, 3), (3, 2)}, {(2, 3), (3, 2), (1, 3), (3, 1)}])
 def test_members_that_do_not_reach_each_other_are_backed_up(cut: set[tuple[int, int]]) -> None:
     backup = with_a_leader_on_each_node()
@@ -162,6 +164,7 @@ def test_members_that_do_not_reach_each_other_are_backed_up(cut: set[tuple[int, 
     assert backup.seconds_to_next_point() < 2
 
 
+@pytest.mark.slow
 def test_timeouts_follow_nodes_that_answer_slowly() -> None:
     backup = with_a_leader_on_each_node()
     backup.delay_ms = lambda _: 600
@@ -172,6 +175,7 @@ def large_values(count: int) -> tuple[Any, ...]:
     return ("MSET", *(word for key in range(count) for word in (key, bytes(1000))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("link", "rate"), [(400e3, 1e9), (1e9, 400e3)])
 def test_first_copy_runs_at_the_bandwidth_or_the_rate(link: float, rate: float) -> None:
     backup = start(large_values(4000), count=1)  # One chunk per round trip would take over 200 s.
@@ -213,6 +217,7 @@ def test_log_is_fetched_faster_than_one_small_reply_per_round_trip() -> None:
     assert backup.seconds_to_next_point() < 4
 
 
+@pytest.mark.slow
 def test_distant_backup_works_before_the_upgrade_is_finalized() -> None:
     older = Formats(SUPPORTED.oldest, WITH_DISTANT_BACKUPS - 1)
     backup = start(("KEYSPACE", "CREATE", "k"), ("SET", "k:a", 1), large_values(20), formats=older)

@@ -114,6 +114,7 @@ def test_recovery_point_names_a_partitioned_replica_until_it_is_back(args):
     assert "that had not reached every replica yet" in restore_notes(backup, name)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("args", "cut_off"),
     [("gossip", (3,)), ("quorum OPTION r 3 OPTION w 1", (3,)), ("quorum", ()), ("paxos", ())],
@@ -164,7 +165,7 @@ def test_whole_recovery_point_of_paxos_has_every_earlier_acknowledged_increment(
     assert run_with_faults("paxos", seed)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("args", ["paxos", "gossip", "gossip REPLICAS 1", "quorum"])
 @pytest.mark.parametrize("late", [GetCatalogue, Changed, Read])
 def test_replies_that_miss_their_timeout_lose_no_write(args, late, monkeypatch):

@@ -47,6 +47,7 @@ def test_hour_of_writes_leaves_three_bundles_and_every_recovery_point() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_idle_backup_takes_one_snapshot_after_the_last_write_and_then_one_per_retention_period() -> None:
     backup = Timeline(DEFAULT_PLAN._replace(keep_s=2 * HOUR_S, snapshot_s=600))
     backup.run(2, WRITE)

@@ -47,6 +47,7 @@ def test_recovery_point_has_earlier_acknowledged_writes_after_a_node_crash(kind:
     assert image_contents(backup.image(second)) == {b"k:b": b"2"}
 
 
+@pytest.mark.slow
 def test_recovery_point_includes_byzantine_and_static_keyspaces() -> None:
     cluster = ByzantineCluster(open_=True, keyspaces=("default", "fixed"))
     cluster.run(3000)
@@ -128,6 +129,7 @@ def test_backup_command_is_denied_without_the_dangerous_acl_category() -> None:
     )
 
 
+@pytest.mark.slow
 def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_point() -> None:
     backup = start_backup(formats=Formats(SUPPORTED.oldest, WITH_DISTANT_BACKUPS - 1))
     cluster = backup.cluster
@@ -146,6 +148,7 @@ def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_po
     assert len(image_contents(backup.image(backup.moment()))) == 3
 
 
+@pytest.mark.slow
 def test_retention_keeps_every_recovery_point_since_the_horizon() -> None:
     backup = start_backup()
     backup.do("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")

@@ -61,6 +61,7 @@ def test_byzantine_keyspace_configured_later_is_backed_up() -> None:
     assert image_contents(backup.image(backup.moment())) == {b"vault:a": b"1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", [(2,), (2, 3)], ids=["no entries", "no snapshot"])
 def test_backup_does_not_wait_for_former_replicas(route: tuple[int, ...], monkeypatch):
     monkeypatch.setattr("comity.node.commands.backup_fetch.oldest_index", lambda group: group.machine.applied)
@@ -84,6 +85,7 @@ def test_recovery_point_is_incomplete_without_the_asynchronous_primary() -> None
     assert not backup.once()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["snapshot", "sample"])
 def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(source: str) -> None:
     backup, primary = with_asynchronous_primary()
@@ -131,7 +133,7 @@ def test_write_is_backed_up_after_its_replica_restarts_and_loses_its_dirty_keys(
     assert image_contents(backup.image(backup.moment())) == {b"k:a": b"1"}
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_complete_recovery_points_include_leaderless_keys_during_a_replica_move(kind: str) -> None:
     backup = start_backup()
@@ -149,6 +151,7 @@ def test_complete_recovery_points_include_leaderless_keys_during_a_replica_move(
     assert image_contents(backup.image(backup.moment())) == {b"k:a": b"1"}
 
 
+@pytest.mark.slow
 def test_backup_does_not_wait_for_a_partitioned_replica_after_the_log_buffers_overflow(monkeypatch):
     monkeypatch.setattr("comity.node.commands.backup_fetch.oldest_index", lambda group: group.machine.applied)
     backup = start_backup(bounds=NodeLimits(backup_bytes=4000))

@@ -33,6 +33,7 @@ def random_run(make_clock, nodes, seed):
     return times, pasts
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("nodes", [[0, 2, 10], ["a", "é", "10"], [-1, "01", 1, "2"]])
 def test_vector_times_compare_as_their_events_do(nodes, seed):

@@ -17,6 +17,7 @@ SCALARS = [None, True, False, 0, -0.0, 1, 1.0, 1.5, 2**70, "", "1", "true", "ÿ"
 VALUES = [*SCALARS, [], {}, [1], [True], {"b": [None, 1.0], "a": "é"}]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("nodes", [(1, 2, 3), (0, "0", "a")], ids=str)

@@ -113,6 +113,7 @@ def test_numbers_in_place_of_strings_are_linearizable(read, operations):
     assert exit_status(read(kv_history(*operations)), "kv") == 0
 
 
+@pytest.mark.slow
 def test_arguments_and_replies_of_any_type_give_a_verdict_or_a_clear_error(read):
     names = ["APPEND", "GET", "SET", "GETSET", "INCRBY", "STRLEN", "EXEC", "txn", "cas", "append"]
     values = [None, 5, [5], {"error": "ERR"}, [["r", "k", 1]]]

@@ -96,6 +96,7 @@ def test_unreachable_or_disconnecting_server_exits_2(server: Counting) -> None:
     assert "connection lost" in done.output
 
 
+@pytest.mark.slow
 def test_unknown_test_name_is_rejected(server: Counting) -> None:
     done = run(server.port, "--tests", "set,lpush")
     assert done.exit_code == 2

@@ -3,6 +3,7 @@
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.verdicts import reports_of
 from typer.testing import CliRunner
@@ -12,6 +13,7 @@ from comity.ops.doctor import cluster as doctor
 from comity.ops.doctor.findings import PROBLEM
 
 
+@pytest.mark.slow
 def test_doctor_names_the_command_that_resets_every_log(monkeypatch):
     cluster = Cluster()
     cluster.elect()

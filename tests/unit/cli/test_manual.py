@@ -36,6 +36,7 @@ def texts_for_users(pattern: str) -> list[str]:
     return texts
 
 
+@pytest.mark.slow
 def test_every_cited_page_and_section_exists() -> None:
     cited = {each for text in texts_for_users("comity manual") for each in CITATION.findall(text)}
     assert "operating/disaster-recovery" in cited

@@ -67,6 +67,7 @@ def test_paxos_roles_hold_with_duplicates_restarts_and_rejections() -> None:
     assert explore(model, Bounds(operations=2, crashes=1, duplicates=1)).verdict == "held"
 
 
+@pytest.mark.slow
 def test_each_reduction_lowers_state_count(run: Run) -> None:
     ways = ("", "--no-symmetry", "--no-symmetry --no-reduction")
     both, one, none = (run(f"election --timeouts 2 --json {way}")[1] for way in ways)
@@ -82,6 +83,7 @@ def test_search_stopped_by_a_limit_is_undecided_and_names_it(run: Run, limit: st
     assert "UNDECIDED: --{} stopped the search at {}".format(*limit.split()) in out
 
 
+@pytest.mark.slow
 def test_exactly_sufficient_depth_gives_a_verdict(run: Run) -> None:
     assert [run(f"commit --depth {depth}")[0] for depth in (5, 6)] == [3, 0]
     assert run("--mutant forgets-vote --depth 7")[0] == 1
@@ -91,6 +93,7 @@ def test_vacuous_search_exits_with_status_4(run: Run) -> None:
     assert run("election --timeouts 0")[0] == 4
 
 
+@pytest.mark.slow
 def test_a_mutant_that_survives_is_a_failure(run: Run) -> None:
     assert [run(f"election --mutants --crashes {crashes}")[0] for crashes in (0, 1)] == [1, 0]
 
@@ -155,6 +158,7 @@ def test_unsupported_target_is_rejected(run: Run, text: str, message: str) -> No
     assert message in out
 
 
+@pytest.mark.slow
 def test_crash_loses_unsynced_register_writes(run: Run, tmp_path: Path) -> None:
     (tmp_path / "hasty.py").write_text(ABD.read_text().replace("phase.turn <= self.disk.synced", "True"))
     options = "--nodes 1 --crashes 1 --timeouts 1 --json"
@@ -202,7 +206,7 @@ def test_surviving_mutant_suggests_larger_bounds(run: Run) -> None:
     assert "larger bounds" in run("election --mutants --crashes 0")[1]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "code", "message"),
     [("while True: pass", 3, "--seconds stopped"), ("raise SystemExit(0)", 2, "called exit")],

@@ -134,6 +134,7 @@ class Abd(WithClients):
         return state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "published"), [(Paxos(), 16_668), (Abd(), 544)])
 def test_state_count_with_two_clients_matches_stateright(model: WithClients, published: int) -> None:
     bounds = Bounds(nodes=model.servers + 2, operations=0)

@@ -66,6 +66,7 @@ def test_simple_string_round_trips(text: str) -> None:
     assert parse_reply(resp.simple(text)) == text.encode()
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=30))
 def test_error_round_trips_with_newlines_replaced(text: str) -> None:
     reply = parse_reply(resp.error("ERR " + text))

@@ -47,12 +47,14 @@ def test_every_member_detects_crash(contender: Contender, nodes: int) -> None:
             assert 0 < first <= everyone < 25 * SECOND
 
 
+@pytest.mark.slow_after_first
 @every
 def test_detector_invariants_hold_in_every_scenario(contender: Contender) -> None:
     for scenario in (CRASH, LOSS, PAUSES, SLOW):
         DetectorCluster(contender, scenario, 7, 40 * SECOND, 3, audit=True).simulate()
 
 
+@pytest.mark.slow_after_first
 @every
 def test_detector_run_depends_only_on_seed(contender: Contender) -> None:
     runs = [DetectorCluster(contender, LOSS, 6, 60 * SECOND, seed).simulate() for seed in (1, 1, 2)]

@@ -70,6 +70,7 @@ def test_indexing_has_no_limit_in_format_10(run):
     assert found(client) == 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [multi, script])
 def test_transaction_indexes_each_key_once(run):
     client = indexed()

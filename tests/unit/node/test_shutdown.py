@@ -62,6 +62,7 @@ def test_incomplete_request_delays_shutdown_only_until_the_drain_timeout() -> No
     assert cluster.received(1, connection) == b""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stops_leader", [False, True])
 def test_client_that_is_never_idle_gets_a_reply_to_all_that_ran_and_no_error(stops_leader: bool) -> None:
     cluster = started()

@@ -67,6 +67,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
+@pytest.mark.slow
 def test_stale_reads_are_detected_and_history_is_saved(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store(stale=(2,))
     probe = KeyspaceProbe("orders", "linearizable", tmp_path)
@@ -154,6 +155,7 @@ def test_missing_keys_are_a_violation_unless_flushed(pool: ThreadPoolExecutor, t
     assert lost, "keys that vanish without a flush are a violation"
 
 
+@pytest.mark.slow
 def test_one_unreachable_node_is_no_outage(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
     probe = KeyspaceProbe("orders", "linearizable", tmp_path)
@@ -205,6 +207,7 @@ class ReplicatedStore:
         return cast("Session", Fake())
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("honours_tokens", [True, False])
 def test_probe_detects_whether_nodes_honour_session_tokens(
     pool: ThreadPoolExecutor, tmp_path: Path, honours_tokens: bool

@@ -24,6 +24,7 @@ def test_select_of_a_committed_transaction_succeeds_without_a_lease() -> None:
     assert cluster.ask(2, connection, "GET", "app:k") == b"$1\r\n1\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("last", ["EXEC", "CLIENT ONCE c 1 EXEC", "DISCARD"])
 def test_transaction_ends_without_a_lease(last: str) -> None:
     cluster = AclCluster()

@@ -6,7 +6,7 @@ from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 from comity.node.groups.log.read_ahead import ReadAhead
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("lag_ms", "loses_lease"), [(1200, False), (3000, True)])
 def test_follower_that_applies_late_gives_no_error(monkeypatch, lag_ms, loses_lease):
     cluster = Cluster(3)

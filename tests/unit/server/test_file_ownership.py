@@ -40,7 +40,7 @@ def renew_and_revoke(directory: Path) -> Callable[[], object]:
     return lambda: (pki.renew(100_000), pki.issue_node(2, ["localhost"]), pki.revoke("node 1"))
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @as_root
 @pytest.mark.parametrize("prepare", [rotate_data_key, renew_and_revoke])
 def test_root_leaves_the_files_of_a_service_to_the_service(tmp_path, monkeypatch, prepare):
@@ -104,6 +104,7 @@ def test_new_file_is_private_and_a_replaced_one_keeps_its_mode(tmp_path):
     assert (access(path)[2], path.read_bytes(), os.listdir(tmp_path)) == (0o664, b"2", ["file"])
 
 
+@pytest.mark.slow
 @as_root
 def test_file_stays_as_it_is_if_its_owner_cannot_be_kept(tmp_path, monkeypatch):
     def refuse(*_: int) -> None:
@@ -122,6 +123,7 @@ def test_file_stays_as_it_is_if_its_owner_cannot_be_kept(tmp_path, monkeypatch):
     assert access(path) == (0, os.getegid(), 0o600)
 
 
+@pytest.mark.slow
 @as_root
 def test_export_by_root_is_not_given_to_the_owner_of_the_directory(tmp_path):
     os.chown(tmp_path, SERVICE, GROUP)
@@ -130,6 +132,7 @@ def test_export_by_root_is_not_given_to_the_owner_of_the_directory(tmp_path):
     assert access(tmp_path / "dump.rdb")[0] == 0
 
 
+@pytest.mark.slow
 @as_root
 def test_hand_over_reaches_every_file_and_follows_no_link(tmp_path):
     home, outside = tmp_path / "home", tmp_path / "outside"

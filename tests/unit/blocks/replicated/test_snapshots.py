@@ -150,6 +150,7 @@ def compare(state, parts=()):
     return expected
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.sampled_from(LEAVES),

@@ -124,6 +124,7 @@ def test_failure_report_is_short_and_deterministic(grade: Grader) -> None:
     assert len(report["tasks"][0]["steps"]) <= 5
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("trick", "why"),
     [

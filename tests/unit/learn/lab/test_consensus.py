@@ -31,6 +31,7 @@ def crash_one(core: type[Rounds | Raft], seeds: int) -> None:
             pytest.fail(f"no decision with seed {seed}")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("core", [Deterministic, BenOr, ChandraToueg, Raft])
 def test_survivors_of_a_crash_decide_and_all_agree_on_an_input(core: type[Rounds | Raft]) -> None:
     crash_one(core, 50 if core is Raft else 600)

@@ -132,6 +132,7 @@ def test_held_command_is_authorized_when_it_runs_and_dropped_if_its_client_has_l
     assert admin("EXISTS a b") == 0
 
 
+@pytest.mark.slow
 def test_connection_is_closed_at_the_limit_but_own_clients_get_errors():
     cluster = waiting_cluster()
     logged, held, own, tool = (Client(cluster, cluster.elect()) for _ in range(4))
@@ -150,7 +151,7 @@ def test_connection_is_closed_at_the_limit_but_own_clients_get_errors():
     assert Client(cluster)("MGET held logged") in ([None, None], [None, b"1"])
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("delay_ms", [0, 3000])
 def test_client_that_keeps_sending_stays_connected(layout, delay_ms):
@@ -184,7 +185,7 @@ def test_pipeline_waits_for_its_only_unavailable_shard(ending):
     assert found == (served if ending == "recovery" else ([], True, [None, b"2"]))
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("change", ["nothing", "revocation", "departure"])
 def test_unsent_write_is_checked_again_before_its_first_deadline(layout, change):

@@ -113,6 +113,7 @@ def sources(folder: str = "") -> dict[str, str]:
     return {str(path.relative_to(NODE)): path.read_text() for path in (NODE / folder).rglob("*.py")}
 
 
+@pytest.mark.slow
 def test_only_owners_assign_the_state_of_a_connection() -> None:
     assert not [
         f"{module}: {target}"
@@ -136,6 +137,7 @@ def test_outside_assignment_is_detected(code: str) -> None:
     assert len(list(forbidden_assignments("dispatch/blocking.py", code))) == 1
 
 
+@pytest.mark.slow
 def test_only_a_connection_changes_its_queue() -> None:
     assert not [
         f"{module}: {change}"

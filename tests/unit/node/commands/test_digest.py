@@ -22,6 +22,7 @@ def test_digest_finds_a_keyspace_after_a_migration(name: str, database: int) -> 
     assert after[1] != before[1]
 
 
+@pytest.mark.slow
 def test_digest_of_a_split_keyspace_needs_the_name_of_a_shard() -> None:
     client = Client(started())
     assert client("KEYSPACE CREATE k") == client("KEYSPACE ALTER k SHARDS 2") == b"OK"

@@ -67,7 +67,7 @@ class Listening:
         return self.cluster.hosts[self.node].clients.connections[self.subscriber.connection].closing
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_events_continue_through_lost_messages_and_a_crash(mode):
     setup, rng, expected = Listening(f"REPLICATION {mode}"), random.Random(1), []
@@ -98,6 +98,7 @@ def test_events_of_new_databases_and_shards_arrive():
     assert (setup.heard(), setup.is_closed) == (expected, False)
 
 
+@pytest.mark.slow
 def test_subscriber_is_disconnected_after_a_gap():
     setup = Listening()
     setup.cluster.cut = {(holder, setup.node) for holder in setup.holders}

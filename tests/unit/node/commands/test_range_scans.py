@@ -118,6 +118,7 @@ def test_range_fails_until_the_keyspace_is_altered_to_range_partitioning(cluster
     assert "too few keys" in str(call(cluster, "KEYSPACE", "ALTER", "o", "SHARDS", 21))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_leaderless_keyspaces_do_not_support_ranges(cluster: Cluster, kind: str) -> None:
     assert "does not support range partitioning" in str(call(cluster, *CREATE, "REPLICATION", kind))

@@ -24,6 +24,7 @@ def values(cluster: Cluster, *databases):
     }
 
 
+@pytest.mark.slow
 def test_swap_applies_on_all_nodes_and_survives_restarts():
     cluster = with_two_databases(":db2 PARTITION hash SHARDS 2")
     assert Client(cluster, 2)("SWAPDB 1 2") == OK
@@ -91,6 +92,7 @@ def test_concurrent_swaps_all_take_effect_and_lose_no_write():
     assert sum(int(Client(cluster, 1, database)("GET n") or 0) for database in (1, 2)) == 15
 
 
+@pytest.mark.slow
 def test_swap_with_an_unavailable_database_is_cancelled():
     cluster = started()
     leader = cluster.elect()

@@ -170,6 +170,7 @@ def test_failover_is_reported_only_if_it_lost_the_write(
     assert client("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "change"), [("fast", "REPLICATION chain"), ("default", "SHARDS 2")])
 def test_writes_are_followed_to_the_group_that_they_migrated_to(name: str, change: str) -> None:
     cluster = cluster_with("raft")

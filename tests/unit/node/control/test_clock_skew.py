@@ -44,7 +44,7 @@ def assert_expiry_works(cluster, node, prefix=""):
         assert call(cluster, other, f"GET {prefix}hour") == b"$1\r\nx\r\n"
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_one_wrong_clock_changes_no_ttl_and_loses_no_later_write(offsets, mode):
     cluster = Cluster()

@@ -29,7 +29,7 @@ def stored(cluster: Cluster, node: int, group: int) -> bool:
     return any(cluster.engines[node].scan(*layout.group_range(group)))
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_drop_finishes_while_the_only_replica_is_down_and_the_replica_erases_its_copy(mode: str) -> None:
     cluster, leader, replica = cluster_with_one_replica(mode)
@@ -47,6 +47,7 @@ def test_drop_finishes_while_the_only_replica_is_down_and_the_replica_erases_its
     assert not stored(cluster, replica, group)
 
 
+@pytest.mark.slow
 def test_drop_finishes_while_clients_keep_reading_from_a_partitioned_replica() -> None:
     cluster, leader, replica = cluster_with_one_replica("raft")
     cluster.cut = {pair for node in cluster.hosts for pair in ((node, replica), (replica, node))}

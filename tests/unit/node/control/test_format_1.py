@@ -77,6 +77,7 @@ def assert_old_writes_are_there(cluster: Cluster) -> None:
         assert cluster.call(node, ("GET", "n")) == b"$1\r\n3\r\n"
 
 
+@pytest.mark.slow
 def test_a_cluster_of_the_first_release_keeps_format_1_until_it_is_finalized() -> None:
     cluster = OldCluster()
     for _ in range(2):

@@ -40,7 +40,7 @@ def fill_wal(cluster: Cluster, prefix: str = "") -> None:
     cluster.run(400)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES)
 def test_dropped_keyspace_pins_no_wal_segment(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)
@@ -233,6 +233,7 @@ def test_stopping_chain_head_rejects_new_writes() -> None:
     assert cluster.received(head, connection).startswith(b"-TRYAGAIN this node is stopping")
 
 
+@pytest.mark.slow
 def test_consistency_change_is_acknowledged_once_every_node_uses_it() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

@@ -155,7 +155,7 @@ def test_remaining_replicas_keep_serving_if_there_is_no_replacement(kind: str) -
         assert cluster.call(node, ("GET", "k:a"), within_ms=1000) == b"$1\r\n1\r\n"
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES)
 def test_live_member_with_the_only_replica_cannot_be_removed(kind: str) -> None:
     cluster = Cluster(3)

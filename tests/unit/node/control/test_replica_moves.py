@@ -120,6 +120,7 @@ def test_only_replica_can_be_removed_after_raising_the_replica_count() -> None:
     assert cluster.call(metadata_leader(cluster), ("GET", "k:a"), within_ms=6000) == ONE
 
 
+@pytest.mark.slow
 def test_outgoing_replica_answers_its_clients_without_throttling() -> None:
     cluster = cluster_with()
     node = next(node for node in keyspace(cluster).view.nodes if node != leader(cluster))

@@ -43,6 +43,7 @@ def failures(cluster: Cluster) -> list[tuple[int, str]]:
     ]
 
 
+@pytest.mark.slow
 def test_leader_creates_missing_keyspaces_as_keyspace_create_would() -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))
     cluster.elect()
@@ -97,6 +98,7 @@ def test_restarts_do_not_recreate_an_existing_keyspace() -> None:
     assert failures(cluster) == []
 
 
+@pytest.mark.slow
 def test_only_keys_of_a_missing_keyspace_are_rejected() -> None:
     cluster = Cluster(wanted={3: (CARTS,)})
     assert cluster.elect() == 1
@@ -186,6 +188,7 @@ def test_too_few_members_is_reported_once_and_blocks_no_other_keyspace() -> None
     assert cluster.call(leader, ("SET", "plain", "x")) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_dropped_keyspace_is_recreated_only_after_a_restart() -> None:
     cluster = Cluster(wanted=everywhere(CARTS))
     leader = cluster.elect()

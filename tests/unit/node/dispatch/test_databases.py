@@ -56,6 +56,7 @@ def test_flushdb_empties_one_database_and_flushall_all_but_named_keyspaces(flush
     assert zero("DBSIZE") == 0
 
 
+@pytest.mark.slow
 def test_transactions_scripts_and_blocking_commands_create_and_use_the_selected_database():
     cluster = started()
     assert Client(cluster, 1, 1).pipeline("MULTI", "INCR k", "EXEC")[2] == [1]

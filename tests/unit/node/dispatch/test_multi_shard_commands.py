@@ -83,6 +83,7 @@ def test_atomic_commands_work_across_raft_shards() -> None:
     assert cluster.received(1, connection).endswith(b"*1\r\n:%d\r\n" % (COUNT - 1))
 
 
+@pytest.mark.slow
 def test_flushall_works_in_a_transaction_with_other_shards() -> None:
     cluster = sharded("raft")
     assert Client(cluster).pipeline("MULTI", "SET o:1 a", "FLUSHALL", "EXEC")[-1] == [b"OK", b"OK"]

@@ -60,6 +60,7 @@ def test_rejected_retry_of_a_proxied_write_is_indeterminate(error):
     assert client("LLEN far:l") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [HELD, OVERLOADED])
 def test_rerouted_retry_of_a_proxied_write_that_cannot_run_is_indeterminate(error, monkeypatch):
     client, proxy = retried_request("LPOP far:l")

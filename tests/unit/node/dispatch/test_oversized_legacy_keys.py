@@ -58,6 +58,7 @@ def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_create
     assert cluster.call(proxy, ("SET", KEY, "v"), within_ms=500) == KEY_TOO_LONG
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["quorum", "gossip"])
 def test_a_long_key_is_repaired_on_a_replica_that_missed_it(mode: str) -> None:
     cluster = with_long_key(mode, cut=frozenset({(1, 3), (2, 3)}))

@@ -104,6 +104,7 @@ def test_oversized_byzantine_command_is_rejected_after_the_earlier_writes():
     assert "block_bytes" in second
 
 
+@pytest.mark.slow
 def test_oversized_byzantine_command_does_not_fail_its_neighbours():
     cluster = ByzantineCluster(open_=True)
     cluster.run(1000)

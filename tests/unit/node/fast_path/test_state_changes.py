@@ -100,6 +100,7 @@ def test_follower_holds_back_a_transaction_on_locked_keys_in_a_turn():
     assert locked
 
 
+@pytest.mark.slow
 def test_commit_notice_is_sent_on_time_and_without_a_turn():
     cluster = SteppedCluster()
     logs = [host.default.core.log for host in cluster.hosts.values()]

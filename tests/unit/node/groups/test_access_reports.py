@@ -88,6 +88,7 @@ def test_each_mode_keeps_keys_that_are_read_away_from_the_evicting_node(mode, po
     assert Cache(f"REPLICATION {mode}", policy).hot_keys_left(WAYS["single"], pause_ms=150) == len(HOT)
 
 
+@pytest.mark.slow
 def test_keys_that_are_only_inspected_are_evicted():
     assert Cache().hot_keys_left([[("TTL", key) for key in HOT]]) == 0
 

@@ -108,6 +108,7 @@ def test_exec_aborts_exactly_if_a_watched_key_was_written(
     assert reply.endswith(ABORTED if is_aborted else b"*1\r\n:1\r\n")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("read", "write", "seen"),
     [
@@ -285,7 +286,7 @@ def test_value_of_an_earlier_release_is_divided_by_its_first_change(cluster: Bac
     assert pipe(cluster, "LRANGE far:q 0 -1", node=2).splitlines()[2::2] == push[3:]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "removal", ["SET far:q text", "DEL far:q", "RENAME far:text far:q", "PEXPIRE far:q 1"]
 )

@@ -157,6 +157,7 @@ def test_removed_replica_gets_no_blocks_after_its_removal() -> None:
     assert [send.message.height for send in core.effects.send if send.peer == 4] == [1]
 
 
+@pytest.mark.slow
 def test_keys_expire_without_traffic_and_the_log_then_stays_idle() -> None:
     cluster = ByzantineCluster()
     cluster.order("SET vault:a 1 PX 100")

@@ -165,6 +165,7 @@ def test_malformed_hash_row_does_not_crash_the_node(
     assert "was not written by comity" in cluster.change("ALTER far REPLICATION gossip")["trouble"]
 
 
+@pytest.mark.slow
 def test_pattern_too_costly_for_a_long_key_fails_only_the_command(cluster: BackendCluster) -> None:
     place = place_of(b"far:" + b"a" * 60_000)
     cluster.rows[place] = Row(place, b"junk", 99)
@@ -186,6 +187,7 @@ def test_proxied_write_between_two_fenced_listings_executes_once(cluster: Backen
     assert cluster.ask("GET far:a") == b"$1\r\n2\r\n"
 
 
+@pytest.mark.slow
 def test_keyspace_with_an_unreachable_backend_can_be_dropped_during_a_migration(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

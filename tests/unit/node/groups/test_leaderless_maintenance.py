@@ -105,7 +105,7 @@ def test_reclaiming_in_quorum_does_not_bring_back_an_older_value(options):
     assert nodes.ask(3, "GET", "k:0") is None
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_one_clock_that_is_a_day_ahead_reclaims_nothing(mode, monkeypatch):
     monkeypatch.setattr(

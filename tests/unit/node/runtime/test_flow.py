@@ -74,6 +74,7 @@ def test_long_turns_do_not_collapse_the_window() -> None:
     assert wire.run(6, 200, 20, turn_ms=60)[0] > 0.8
 
 
+@pytest.mark.slow
 def test_window_follows_a_change_of_the_route() -> None:
     wire = Wire(CLIENTS)
     wire.run(1, 100, 0)

@@ -26,6 +26,7 @@ def with_keyspaces_on_node_1() -> NarrowCluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_overtaken_proxied_request_is_not_taken_for_a_duplicate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy_server, "DUPLICATE_WINDOW_REQUESTS", 4)
     cluster = with_keyspaces_on_node_1()

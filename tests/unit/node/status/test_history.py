@@ -145,6 +145,7 @@ def test_number_of_nodes_is_limited_and_leaves_room_for_this_one(cluster: Sample
     assert 1 in history.timelines
 
 
+@pytest.mark.slow
 def test_status_has_zones_key_counts_and_placement(cluster: SampledCluster) -> None:
     cluster.call(1, ("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip"), within_ms=3000)
     cluster.call(1, ("SET", "carts:a", "1"), ("SET", "carts:b", "1"), within_ms=1000)

@@ -97,6 +97,7 @@ def test_every_replication_mode_is_traced_and_leaves_no_open_span(cluster: Clust
         assert not host.context.tracer.open_spans
 
 
+@pytest.mark.slow
 def test_sampling_traces_one_request_in_n(cluster: Cluster) -> None:
     cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "10"))
     before = len(requests(cluster, 2))

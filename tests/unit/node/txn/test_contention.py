@@ -113,7 +113,7 @@ def test_scripts_on_the_same_keys_share_a_commit_but_not_their_failures(node):
         assert (first, last) == ([first[1]] * 4, [first[1] + 1] * 4)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, GATEWAY])
 @pytest.mark.parametrize(
     "step", ["redis.call('HINCRBY', KEYS[1], i, 1)", "redis.call('HGET', KEYS[1], i) + 1"]
@@ -136,6 +136,7 @@ def test_pipelines_of_scripts_on_the_same_keys_share_a_commit():
     assert cluster.hosts[1].coordinator.core.floor == 1
 
 
+@pytest.mark.slow
 def test_concurrent_attempts_of_one_request_take_effect_once():
     cluster = sharded(10)
     clients = [Client(cluster, node) for node in cluster.hosts]
@@ -195,6 +196,7 @@ def test_fault_causes_no_error(fault):
     load.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", [SCRIPT, MULTI], ids=["script", "multi"])
 def test_gateway_gets_the_replies_of_a_transaction_that_others_have_committed(commands):
     cluster = sharded(10)

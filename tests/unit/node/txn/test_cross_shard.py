@@ -43,6 +43,7 @@ def multi(*commands: tuple[Any, ...]) -> tuple[tuple[Any, ...], ...]:
     return (("MULTI",), *commands, ("EXEC",))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_transaction_across_keyspaces_commits_on_all_of_them(node: int) -> None:
     cluster = cluster_of(*NAMES)
@@ -209,6 +210,7 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_script_accesses_declared_and_undeclared_keys_across_keyspaces(node: int) -> None:
     cluster = cluster_of(*NAMES)

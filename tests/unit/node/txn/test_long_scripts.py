@@ -107,6 +107,7 @@ def test_busy_script_aborts_transactions_while_they_are_queued_or_executed(clust
     assert cluster.call(1, ("EXISTS", "k")) == b":0\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("setting", ["busy-reply-threshold", "lua-time-limit"])
 def test_busy_script_rejects_its_shard_only_and_is_killed_without_effect(cluster, setting):
     create_keyspace(cluster, "q")

@@ -53,6 +53,7 @@ def add_keyspace(cluster, *options):
     cluster.run(1500)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("first", [GETS, [("KEYS", "*")], [("SCAN", 0, "COUNT", 100)]])
 def test_reply_is_that_of_the_log_at_the_start(cluster, first, protocol):
@@ -153,6 +154,7 @@ def test_keys_count_as_used(cluster):
     assert cluster.received(1, begin(cluster, [*GETS, ("OBJECT", "FREQ", "key9")])).endswith(b":6\r\n")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("locked", "last", "waits"),
     [("key0", GETS[1], True), ("x", ("GET", "x"), True), ("x", ("DBSIZE",), True), ("x", GETS[1], False)],
@@ -196,6 +198,7 @@ def test_view_of_a_closed_connection_is_released(cluster):
     assert not cluster.hosts[1].default.machine.context.rows.view_count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", ["key0", "key9", "other:key", "unwatched"])
 def test_every_part_of_a_watch_guards_exec(cluster, changed):
     add_keyspace(cluster, "REPLICAS", 1)

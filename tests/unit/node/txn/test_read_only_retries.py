@@ -45,6 +45,7 @@ def run_behind_a_write(cluster, node, *scripts):
     return [cluster.received(node, client) for client in clients], len(proposals)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_conflicting_reader_sees_the_write_without_a_second_proposal(cluster, validation, node):
     assert run_behind_a_write(cluster, node, READ) == ([NEW], 1)

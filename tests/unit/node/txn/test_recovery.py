@@ -56,6 +56,7 @@ def test_slow_coordinator_commits_after_another_node_has_recovered_a_transaction
     assert not any(table.has_pending for table in tables(cluster))
 
 
+@pytest.mark.slow
 def test_outcome_of_a_dead_coordinator_is_collected_after_the_deadline(monkeypatch):
     monkeypatch.setattr(coordinator_module, "OUTCOME_RESEND_MS", 100)
     cluster = started(keyspaces=("default", "a", "b"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.store.scripts.lua import sha_of
@@ -9,6 +10,7 @@ from comity.store.scripts.lua import sha_of
 LIBRARY = "#!lua name=l\nredis.register_function('three', function() return 3 end)"
 
 
+@pytest.mark.slow
 def test_scripts_and_functions_survive_a_rolling_restart() -> None:
     cluster = Cluster(3)
     cluster.elect()

@@ -148,6 +148,7 @@ def test_standby_gets_the_users_of_its_source_without_locking_out_the_follower()
     assert (standby.mirror(catalogue(source)), admin("ACL USERS")) == ([], [b"default", b"follower"])
 
 
+@pytest.mark.slow
 def test_cluster_becomes_a_standby_only_once_no_member_can_miss_it():
     cluster = started()
     admin = Client(cluster, cluster.elect())

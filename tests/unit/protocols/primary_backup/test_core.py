@@ -157,6 +157,7 @@ NUMBERS: tuple[Any, ...] = (
 )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("message", NUMBERS, ids=lambda message: type(message).__name__)
 def test_huge_field_value_from_backup_does_not_block_commits(message: Any) -> None:
     numbers = [name for name in message.__struct_fields__ if type(getattr(message, name)) is int]

@@ -92,6 +92,7 @@ def makes_progress(cluster: Cluster) -> bool:
     )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("sender", [3, 9], ids=["member", "stranger"])
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_huge_field_value_does_not_block_election_or_commit(message: Any, sender: int) -> None:

@@ -75,7 +75,7 @@ def test_a_block_equals_the_commands_for_its_keys(seed):
                 each.crash()
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_staged_records_equal_written_ones_at_every_step_of_a_flush(seed, tmp_path):
     chooser, limits = random.Random(seed), StoreLimits(cache_bytes=[3000, 30_000][seed % 2])
@@ -148,6 +148,7 @@ def test_a_block_with_a_locked_key_stores_nothing():
     assert (reply[:9], target.machine.context.keys) == (b"-TRYAGAIN", 0)
 
 
+@pytest.mark.slow
 def test_a_damaged_block_is_rejected_whole_or_can_be_stored():
     chooser, target, rejected = random.Random(1), Replica(Log(), limits=SMALL), 0
     for cells in generated_cells(chooser):

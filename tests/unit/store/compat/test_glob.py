@@ -79,6 +79,7 @@ def test_search_in_windows_finds_the_same(letters: str, text: str, comparisons: 
         assert bool(reporting_matcher(pattern, lambda: None)(key)) == reference_match(pattern, key)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte_is_matched_by_itself(byte: int) -> None:
     text = bytes([byte])

@@ -163,6 +163,7 @@ def test_sequential_writers_behave_like_a_single_writer(steps: list[tuple[int, l
         assert visible_value(state) == visible_value(one.states[1])
 
 
+@pytest.mark.slow
 @given(st.permutations([1, 2, 3]), st.integers(-5, 5), st.integers(-5, 5), st.integers(-5, 5))
 def test_increments_from_different_nodes_add_up(order: list[int], x: int, y: int, z: int) -> None:
     replicas = Replicas()

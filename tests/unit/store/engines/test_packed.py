@@ -21,6 +21,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(12))
 def test_packed_engine_reads_like_a_plain_one_after_any_writes(seed, monkeypatch) -> None:
     monkeypatch.setattr(packed, "BLOCK_BYTES", 60)

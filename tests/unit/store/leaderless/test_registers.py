@@ -46,6 +46,7 @@ COMMANDS: list[list[bytes]] = [
 ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("seed", range(20))
 def test_register_replies_match_state_machine(seed: int, protocol: int) -> None:

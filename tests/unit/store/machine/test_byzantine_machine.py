@@ -62,6 +62,7 @@ def test_replies_and_checkpoints_are_identical_despite_flushes_and_snapshots(see
     assert chunks(quiet) == chunks(busy)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(10))
 def test_budget_ends_a_block_at_the_same_command_on_all_replicas(seed: int) -> None:
     rng = random.Random(seed)

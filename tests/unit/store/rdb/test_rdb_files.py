@@ -57,6 +57,7 @@ def test_expiry_database_and_function_library_are_reported() -> None:
     assert found == [(3, b"k", 77, False), (3, b"k", 0, False), (3, b"", 0, True)]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(200))
 def test_corrupt_file_raises_only_format_error(seed: int) -> None:
     rng = random.Random(seed)

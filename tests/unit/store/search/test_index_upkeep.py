@@ -184,6 +184,7 @@ def stored_digest(replica):
     return digest.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [0, *(pytest.param(n, marks=pytest.mark.slow if n < 12 else pytest.mark.soak) for n in range(1, 200))],

@@ -71,6 +71,7 @@ def random_document(rng, key):
     return words(f"HSET {key} t {rng.choice('xyz')} n {rng.randrange(5)} title {title} body {body}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_scores_ignore_shards_and_what_is_deleted_expired_or_migrated(seed):
     rng = random.Random(seed)
@@ -92,6 +93,7 @@ def test_scores_ignore_shards_and_what_is_deleted_expired_or_migrated(seed):
             assert searched.search(page, [b"moved"])[1:] == [key.encode() for key, _ in expected[start:][:2]]
 
 
+@pytest.mark.slow
 def test_a_page_of_all_documents_or_of_one_tag_does_not_score_every_match(monkeypatch):
     spent = []
     monkeypatch.setattr(Effort, "charge", lambda effort: spent.append(effort.spent))

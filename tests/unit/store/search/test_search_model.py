@@ -207,6 +207,7 @@ def marked(mark, seeds):
     return [pytest.param(seed, marks=mark) for seed in seeds]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, *marked(pytest.mark.slow, [1, 3]), *marked(pytest.mark.soak, range(4, 40))]
 )

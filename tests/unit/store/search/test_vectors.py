@@ -188,6 +188,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "MIN_JOURNAL_BYTES", 2000)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize(
     "seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 36)]]
@@ -223,6 +224,7 @@ def test_views_see_their_own_vectors_among_writes_flushes_and_snapshots(seed: in
             assert shard.cache.used_bytes <= shard.cache.max_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2)]])
 def test_search_withstands_other_searches_and_cancellation_between_its_steps(seed: int) -> None:

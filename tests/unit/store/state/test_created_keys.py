@@ -2,6 +2,7 @@
 
 import tracemalloc
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_digest
@@ -24,6 +25,7 @@ def created(before_scan, start, after_scan):
     return keys
 
 
+@pytest.mark.slow
 @given(KEYS, KEYS, KEYS, KEYS, st.binary(min_size=1, max_size=2))
 def test_joined_keys_are_in_order_whichever_were_scanned_before(first, second, third, fourth, start):
     both = created(first, start, second).joined(created(third, b"\0", fourth))

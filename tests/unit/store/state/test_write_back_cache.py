@@ -135,6 +135,7 @@ def test_buckets_are_written_big_endian() -> None:
     assert decode_words(encode_words([0, 7, 1 << 60])).tolist() == [0, 7, 1 << 60]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["memory", "rocksdb"])
 def test_reads_stay_correct_while_another_thread_flushes(kind: str, tmp_path: Path) -> None:
     """Frequent thread switches and a tiny cache make races likely."""

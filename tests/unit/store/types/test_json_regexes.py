@@ -58,6 +58,7 @@ def random_pattern(rng, depth=2):
     return "".join(parts)
 
 
+@pytest.mark.slow
 def test_generated_patterns_match_what_python_matches():
     rng = random.Random(1)
     for _ in range(200):

@@ -48,6 +48,7 @@ class Collection:
         return packed, [*self.rows.dirty], self.nodes.content_bytes, self.rows.dirty_bytes
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("inline_limit", [0, 4, 32])
 def test_single_element_edits_build_the_same_nodes_as_general_ones(inline_limit, monkeypatch):
     limit_leaves(monkeypatch)

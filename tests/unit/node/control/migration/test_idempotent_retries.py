@@ -47,6 +47,7 @@ def test_client_that_counts_from_1_in_a_new_keyspace_has_all_its_writes_done(sha
     assert call(cluster, ("DBSIZE",)) == b":300\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "steps",
     [

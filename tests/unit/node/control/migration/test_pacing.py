@@ -97,6 +97,7 @@ def test_one_hiccup_halves_the_batch_size_of_full_speed_once() -> None:
     assert pacing.batch_keys == 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("copying_s", "restarted"), [(0, True), (60, False)])
 def test_long_copy_survives_a_pause_of_its_worker(
     monkeypatch: pytest.MonkeyPatch, copying_s: int, restarted: bool

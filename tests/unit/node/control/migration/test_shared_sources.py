@@ -13,7 +13,7 @@ from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.node.control.migration.worker import MigrationWorker
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", [COPYING, FROZEN, CLEARING])
 @pytest.mark.parametrize("second", ["CREATE b", "ALTER default SHARDS 3"])
 def test_deleted_keys_stay_deleted_when_a_change_overlaps_a_creation(stage, second, monkeypatch):
