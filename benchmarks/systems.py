@@ -32,7 +32,7 @@ from comity.simulator.sim_profiles import TRIALS
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3
-RELEASE = "48b2b363"
+RELEASE = "ad57317c"
 """The commit of the previous release."""
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.releases.old_sources import LAST
 from tests.support import host_image
 from tests.support.hosts import Hosts, can_run, wait_for_the_backup
 
@@ -17,7 +18,6 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(not can_run(), reason="needs root, systemd-nspawn, sshd and sudo"),
 ]
-RELEASE = "48b2b363"
 NODES = "root@10.0.0.1 root@10.0.0.2 root@10.0.0.3"
 MEMORY_BYTES = 700 << 20
 
@@ -63,8 +63,8 @@ def lose_everything_but_the_target(hosts: Hosts) -> None:
 
 def test_first_copy_of_the_secrets_restores_every_key_and_setting(hosts: Hosts) -> None:
     keys: list[str] = []
-    options = f"--package {hosts.wheel(RELEASE)} --backup file:///var/backups/comity"
-    hosts.run(f"comity-{RELEASE} deploy install {NODES} {options} && cp -a comity-secrets first-copy")
+    options = f"--package {hosts.wheel(LAST)} --backup file:///var/backups/comity"
+    hosts.run(f"comity-{LAST} deploy install {NODES} {options} && cp -a comity-secrets first-copy")
     hosts.on(2, """sed -i '1i labels = "zone=by-hand"' /etc/comity.toml""")
     for task in (
         f"upgrade {hosts.wheel()} --finalize",

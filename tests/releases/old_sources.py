@@ -17,8 +17,16 @@ from pathlib import Path
 from comity.formats.versions import SUPPORTED
 
 ROOT = Path(__file__).parents[2]
-FORMATS = {"8432aa1": 1, "0da88543": 7, "4cec186f": 9, "b195f65a": 10, "109c340b": 11, "48b2b363": 12}
-RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = tuple(FORMATS)
+FORMATS = {
+    "8432aa1": 1,
+    "0da88543": 7,
+    "4cec186f": 9,
+    "b195f65a": 10,
+    "109c340b": 11,
+    "48b2b363": 12,
+    "ad57317c": 13,
+}
+RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = tuple(FORMATS)
 LAST = RELEASES[-1]
 LAST_FORMAT = FORMATS[LAST]
 LAST_WITH_OLDER_FORMAT = [release for release in RELEASES if FORMATS[release] < SUPPORTED.newest][-1]

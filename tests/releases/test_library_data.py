@@ -7,7 +7,7 @@ import pytest
 from tests.releases.stored_data import each_fixture
 from tests.support.ledgers import Ledger
 from tools.fixtures.archive import FIXTURES, manifest_of, unpack
-from tools.fixtures.library import CHANGES, Journal, add_values, describe
+from tools.fixtures.library import CHANGES, CONTAINER_CALLS, Journal, add_values, describe
 
 import comity
 from comity import blocks
@@ -44,6 +44,15 @@ def test_replicated_objects_keep_every_call_through_a_write_an_upgrade_and_reope
                         assert given != "shared" or value[0] is value[1]
                     if upgrades:
                         copy.upgrade()
+
+
+@pytest.mark.slow
+def test_replicated_containers_replay_their_calls(tmp_path):
+    stored = unpack(FIXTURES / "ad57317c/library", tmp_path)["containers"]
+    with comity.open(tmp_path / "store") as store:
+        for kind in CONTAINER_CALLS:
+            with blocks.ReplicatedObject(kind, store, kind.__name__, create=False) as container:
+                assert repr(kind(container)) == stored[kind.__name__]
 
 
 @pytest.mark.parametrize("kind", ["file", pytest.param("cluster", marks=pytest.mark.slow)])

@@ -25,6 +25,7 @@ from tests.releases.old_sources import (
     FOURTH,
     RELEASES,
     SECOND,
+    SEVENTH,
     SIXTH,
     THIRD,
     blocks_of,
@@ -67,7 +68,13 @@ CLIENT_BLOCKS = {
     *("transactions#0", "pubsub#0", "quick-start#0", "external-backends#0"),
     *(f"python-client#{number}" for number in range(3)),
 }
+OBJECT_BLOCKS = {
+    *("library#0", "coordination#1", "coordination#2", "replicated-objects#1", "waiting-for-changes#0"),
+    *("replicated-values#0", "replicated-values#1"),
+}
+TEST_BLOCKS = ("testing#0", "testing#1")
 RUN = {
+    SEVENTH: {*OBJECT_BLOCKS, *TEST_BLOCKS},
     SIXTH: LIBRARY_BLOCKS | CLIENT_BLOCKS,
     FIFTH: {f"building-blocks#{number}" for number in range(10)},
     FOURTH: {"change-feed#0", "leases#1", *ETCD_RECIPES},
@@ -106,6 +113,11 @@ NOT_RUN = {
     },
     FIFTH: {},
     SIXTH: dict.fromkeys(("change-feed#0", "migrating-from-etcd#2"), "a variant of the fourth release's"),
+    SEVENTH: {
+        "coordination#0": "runs until it is stopped, in three processes on fixed ports",
+        "two-phase-commit#1": "needs sessions of two databases",
+        "web-servers#0": "a class that does not use comity",
+    },
 }
 both_releases = pytest.mark.parametrize("release", [FIRST, SECOND])
 all_releases = pytest.mark.parametrize("release", RELEASES)
@@ -153,6 +165,12 @@ def run_block(release, name, **context):
 def python(*words, **options):
     command = [sys.executable, *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False, **options)
+
+
+def assert_passes_under_pytest(code):
+    Path("test_block.py").write_text(code)
+    done = python("-m", "pytest", "--strict-markers", "-p", "no:hypothesispytest", "test_block.py")
+    assert (done.returncode, "1 passed" in done.stdout) == (0, True), done.stdout
 
 
 def cli(words):
@@ -232,9 +250,7 @@ def test_recording_fragments_record_one_operation_each(release):
 def test_pytest_fragment_passes_with_the_plugin(release):
     context = "import pytest\nfrom comity.checkers import Method\nconnect = dict\n"
     context += "METHODS = {'get': Method('read')}\n"
-    Path("test_block.py").write_text(context + blocks_of(release)["record-a-history#3"])
-    done = python("-m", "pytest", "--strict-markers", "-p", "no:hypothesispytest", "test_block.py")
-    assert (done.returncode, "1 passed" in done.stdout) == (0, True), done.stdout
+    assert_passes_under_pytest(context + blocks_of(release)["record-a-history#3"])
 
 
 @both_releases
@@ -471,16 +487,16 @@ def test_building_block_passes_its_own_assertions(name):
 # -- the sixth release
 
 
-def assert_prints_its_comments(name, capsys):
-    run_block(SIXTH, name)
+def assert_prints_its_comments(release, name, capsys):
+    run_block(release, name)
     printed = capsys.readouterr().out
-    for comment in re.findall(r"print\(.*\)  # (.*)", blocks_of(SIXTH)[name]):
+    for comment in re.findall(r"print\(.*\)  # (.*)", blocks_of(release)[name]):
         assert re.search("(?m)^" + ".*".join(map(re.escape, comment.split(" ..."))) + "$", printed)
 
 
 @pytest.mark.parametrize("name", sorted(LIBRARY_BLOCKS))
 def test_library_block_passes_its_assertions_and_prints_what_its_comments_say(name, capsys):
-    assert_prints_its_comments(name, capsys)
+    assert_prints_its_comments(SIXTH, name, capsys)
 
 
 @pytest.mark.processes
@@ -488,10 +504,24 @@ def test_library_block_passes_its_assertions_and_prints_what_its_comments_say(na
 def test_client_block_prints_what_its_comments_say(name, node, store, capsys, monkeypatch):
     monkeypatch.setenv("COMITY_URL", f"redis://127.0.0.1:{node.port}")
     store.mset({"greeting": "hello", "city": "Porto"})
-    assert_prints_its_comments(name, capsys)
+    assert_prints_its_comments(SIXTH, name, capsys)
 
 
 def test_order_service_passes_its_audit_in_a_simulation():
     write_examples(SIXTH, Path())
     done = python("examples/orders/simulate.py")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+# -- the seventh release
+
+
+@pytest.mark.parametrize("name", sorted(OBJECT_BLOCKS))
+def test_block_of_the_seventh_release_prints_what_its_comments_say(name, capsys):
+    assert_prints_its_comments(SEVENTH, name, capsys)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", [TEST_BLOCKS[0], pytest.param(TEST_BLOCKS[1], marks=pytest.mark.soak)])
+def test_block_passes_with_the_fixtures_of_the_plugin(name):
+    assert_passes_under_pytest(blocks_of(SEVENTH)[name])

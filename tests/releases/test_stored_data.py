@@ -54,11 +54,14 @@ def test_every_archive_has_a_manifest():
         ("4cec186f", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
         ("b195f65a", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES | {"MBbloom--", "ReJSON-RL"}),
         ("109c340b", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES | {"MBbloom--", "ReJSON-RL"}),
-        (
-            "48b2b363",
-            FULL_SET | {"library"},
-            FIRST_MODES | {"byzantine"},
-            ALL_TYPES | {"MBbloom--", "ReJSON-RL"},
+        *(
+            (
+                each,
+                FULL_SET | {"library"},
+                FIRST_MODES | {"byzantine"},
+                ALL_TYPES | {"MBbloom--", "ReJSON-RL"},
+            )
+            for each in RELEASES[5:]
         ),
     ],
 )

@@ -10,6 +10,8 @@ import msgspec
 from tests.releases.sources import modules
 
 _PREFIX = "COMITY_"
+_EXAMPLES = {"backend": "etcd://127.0.0.1:2379"}
+"""Values for the settings whose default means "not given", and is refused if it is given."""
 
 
 def _is_struct(value):
@@ -45,7 +47,7 @@ def _tables():
 
 def record():
     recorded = {
-        prefix + name: value
+        prefix + name: _EXAMPLES.get(prefix + name, value)
         for prefix, defaults in _tables().items()
         for name, value in json.loads(msgspec.json.encode(defaults)).items()
         if not isinstance(value, dict)
