@@ -61,9 +61,9 @@ class AuditTrail:
     """The audit log lines that are handed to the I/O driver at the end of this event-loop turn."""
     write_error: str = ""
     """The reason why the last write of the audit log failed, or an empty string."""
-    audited_commands: dict[str, Callable[[bytes], object | None]] = field(default_factory=dict)
-    """The commands that `comity-audit-commands` adds to the audit log, by name, each with a predicate that
-    selects the keys to audit.
+    audited_commands: dict[str, list[Callable[[bytes], object | None]]] = field(default_factory=dict)
+    """The commands that `comity-audit-commands` adds to the audit log, by name, each with its key
+    patterns. A key is selected if it matches any of them.
     """
     _pending_lines: int = 0
     """The number of lines that were recorded, and whose write the I/O driver has not reported yet."""
@@ -96,7 +96,8 @@ class AuditTrail:
         for word in self.context.settings.text("comity-audit-commands").split():
             names, _, pattern = word.lower().partition("=")
             matches = matcher((word[len(names) + 1 :] if pattern else "*").encode())
-            self.audited_commands.update(dict.fromkeys(commands_named_by(names), matches))
+            for name in commands_named_by(names):
+                self.audited_commands.setdefault(name, []).append(matches)
 
     @property
     def rejects_commands(self) -> bool:
@@ -186,10 +187,17 @@ class AuditTrail:
 
     def _text_if_selected(self, command: Command, args: list[bytes]) -> str | None:
         name = name_of(command, args)
-        if (matches := self.audited_commands.get(name)) is None:
+        if (patterns := self.audited_commands.get(name)) is None:
             return None
         keys = keys_of(command, args) if arity_fits(command, len(args)) else []
-        return " ".join([name, *map(_printable, keys)]) if not keys or any(map(matches, keys)) else None
+        if keys and not any(matches(key) for key in keys for matches in patterns):
+            return None
+        text = " ".join([name, *map(_printable, keys)])
+        if len(text) <= MAX_TEXT_LENGTH:
+            return text
+        # The record will be cut, and must still show why it was selected.
+        selected_first = sorted(keys, key=lambda key: not any(matches(key) for matches in patterns))
+        return " ".join([name, *map(_printable, selected_first[:MAX_TEXT_LENGTH])])
 
     def record_admin_command(
         self, connection: Connection, info: CommandInfo, args: list[bytes]
