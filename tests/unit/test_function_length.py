@@ -19,7 +19,7 @@ EXCEPTIONS = {
     "cli/backup.py:start": 78,
     "cli/chaos.py:chaos": 156,
     "cli/chaos.py:_Run.execute": 94,
-    "cli/check.py:check": 82,
+    "cli/check.py:check": 81,
     "cli/diff.py:diff": 83,
     "cli/explore.py:explore": 126,
     "cli/import_data.py:import_": 109,

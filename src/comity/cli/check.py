@@ -37,6 +37,15 @@ def _consistency_model_names() -> list[str]:
     return list(KNOWN_MODELS)
 
 
+_FailedCas = Annotated[
+    str | None, typer.Option(help="Meaning of a failed cas: compare-failed or did-not-happen.")
+]
+_CasError = Annotated[
+    str | None,
+    typer.Option(help="With compare-failed: omit or keep a cas whose error is not precondition-failed."),
+]
+
+
 def check(
     files: Annotated[
         list[Path], typer.Argument(help="History files in any supported format, or - for standard input.")
@@ -61,9 +70,8 @@ def check(
         str | None,
         typer.Option(help="Meaning of a nil read: initial (the initial value) or wildcard (any value)."),
     ] = None,
-    failed_cas: Annotated[
-        str | None, typer.Option(help="Meaning of a failed cas: compare-failed or did-not-happen.")
-    ] = None,
+    failed_cas: _FailedCas = None,
+    cas_error: _CasError = None,
     seconds: Annotated[float, duration_option("Time limit per file, or per partition with --by-key.")] = 60.0,
     memory: Annotated[int, size_option("Memory limit in MiB.", "MiB", least=1)] = 1024,
     states: Annotated[int, typer.Option(min=1, help="Maximum number of cached search states.")] = 5_000_000,
@@ -112,7 +120,7 @@ def check(
             backend = backend_at(backend, address)
         except ValueError as error:
             raise typer.Exit(_report_unusable(files[0], str(error), as_json)) from None
-    options = {"initial": initial, "nil_read": nil_read, "failed_cas": failed_cas}
+    options = {"initial": initial, "nil_read": nil_read, "failed_cas": failed_cas, "cas_error": cas_error}
     limits = Limits(time_ns=int(seconds * 1e9), memory_bytes=memory << 20, states=states)
     request = _CheckOptions(
         data_type, model, format_name, options, limits, jobs, backend, html, svg, progress
@@ -128,7 +136,7 @@ class _CheckOptions(NamedTuple):
     models: list[str] | None
     format_name: str | None
     options: dict[str, str | None]
-    """The unparsed values of --initial, --nil-read and --failed-cas."""
+    """The unparsed values of --initial, --nil-read, --failed-cas and --cas-error."""
     limits: Limits
     jobs: int
     backend: str
@@ -146,7 +154,9 @@ def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json
     from comity.checkers import CheckerError
     from comity.checkers.inputs import Interpreter
 
-    interpreter = Interpreter(request.options["failed_cas"])
+    if (cas_error := request.options["cas_error"]) not in (None, "omit", "keep"):
+        return _report_unusable(file, f"--cas-error must be omit or keep, not {cas_error!r}", as_json)
+    interpreter = Interpreter(request.options["failed_cas"], cas_error)
     try:
         needed = _file_size(file) * MEMORY_FACTOR * (GZIP_RATIO if file.suffix == ".gz" else 1)
         if by_key is None and needed > request.limits.memory_bytes:
@@ -206,7 +216,7 @@ def _assumptions(
     given = {name for name, value in options.items() if value is not None}
     semantics = _semantics(reading, request.options)
     return [
-        *conventions(reading.format, analysis.data_type, semantics, given, interpreter.guesses),
+        *conventions(reading.format, analysis.data_type, semantics, given, interpreter),
         *bounds(reading.history, analysis, request.limits),
     ]
 

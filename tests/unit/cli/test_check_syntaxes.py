@@ -121,6 +121,7 @@ def choices(data_type):
         "initial": ["null", '{"0": 9, "1": 0}' if data_type == "bank" else "0"],
         "nil_read": ["initial", "wildcard"],
         "failed_cas": ["did-not-happen", "compare-failed"],
+        "cas_error": ["omit", "keep"],
     }
 
 
@@ -182,9 +183,9 @@ def test_guesses_about_events_are_reported(run, by_key):
         {"type": "invoke", "f": "cas", "value": ["x", [0, 1]]},
         {"type": "fail", "f": "cas", "error": "closed"},
     ]
-    report = run(edn(events), by_key=by_key, failed_cas="compare-failed")
+    report = run(edn(events), by_key=by_key, failed_cas="compare-failed", cas_error="omit")
     assert report["status"] == "valid"
-    assert assumed(report).keys() >= {"missing_process", "missing_invoke", "keys_in_values", "omitted_cas"}
+    assert assumed(report).keys() >= {"missing_process", "missing_invoke", "keys_in_values", "cas_error"}
     assert ("by_key" in assumed(report)) == by_key
     assert run(edn(events), by_key=by_key)["operations"] == 2
 
@@ -226,4 +227,35 @@ def test_failed_comparison_is_checked_in_each_spelling_of_its_error(run, error, 
     events = in_sequence(("write", 1, 1), ("cas", [1, 2], [1, 2]))
     events[-1] |= {"type": "fail", "error": error}
     for name, text in spellings(events):
-        assert run(text, format_name=name, failed_cas="compare-failed")["status"] == status, name
+        assert (
+            run(text, format_name=name, failed_cas="compare-failed", cas_error="omit")["status"] == status
+        ), name
+
+
+@pytest.mark.parametrize("given", [None, "omit", "keep"])
+def test_cas_with_another_error_is_omitted_by_default_only_in_logs(run, given):
+    events = in_sequence(("write", 1, 1), ("cas", [1, 2], [1, 2]))
+    events[-1] |= {"type": "fail", "error": "mismatch"}
+    for name, text in spellings(events):
+        report = run(text, format_name=name, failed_cas="compare-failed", cas_error=given)
+        value = given or ("omit" if name == "jepsen-log" else "keep")
+        assert report["status"] == ("valid" if value == "omit" else "violation"), name
+        expected = {"value": value, "source": "given" if given else "guessed", "option": "--cas-error"}
+        assert assumed(report)["cas_error"].items() >= expected.items()
+
+
+def test_unknown_cas_error_convention_is_rejected(run):
+    assert "--cas-error must be omit or keep" in run(edn(LOST_WRITE), cas_error="drop")["error"]
+
+
+def test_json_without_process_prints_its_guess(run):
+    for text in (json.dumps(LOST_WRITE), "\n".join(map(json.dumps, LOST_WRITE))):
+        report = run(text.replace("process", "client"), as_json=False)
+        assert "guessed: each operation without a process is its own session" in report
+
+
+@pytest.mark.parametrize("error", ["1e999", '{"code": [-1e999]}'])
+def test_json_error_may_hold_a_number_out_of_range(run, error):
+    for name, text in spellings([event | {"error": 777} for event in LOST_WRITE]):
+        if name.startswith("json"):
+            assert run(text.replace("777", error))["status"] == "violation"

@@ -16,7 +16,6 @@ GUESSES = {
     "missing_f": "an event without f is a transaction",
     "missing_process": "each operation without a process is its own session, and the newest completes first",
     "missing_invoke": "an operation without an invocation began just before it completed",
-    "omitted_cas": "a cas that failed with an error other than precondition-failed is left out",
     "keys_in_values": "each value is a [key value] pair, because no event has a key",
 }
 """What may be guessed about a file's events, by name."""
@@ -50,25 +49,31 @@ def plain_names(fields: Mapping[Any, Any]) -> dict[str, Any]:
 class Interpreter:
     """Interprets one file, and remembers what it had to guess.
 
-    `failed_cas` is the caller's meaning of a failed cas, if it has chosen one.
+    `failed_cas` and `cas_error` override the format's conventions.
     """
 
-    def __init__(self, failed_cas: str | None = None) -> None:
+    def __init__(self, failed_cas: str | None = None, cas_error: str | None = None) -> None:
         self.guesses: set[str] = set()
         """The keys of `GUESSES` that have applied so far."""
+        self.applied_cas_error: str | None = None
+        """The `cas_error` convention, once it has applied to an operation."""
         self._failed_cas = failed_cas
+        self._cas_error = cas_error
         self._unnamed_count = 0
         self._pending_unnamed: list[str] = []
         """The names invented for invocations without a process that have not completed."""
 
     def events(
-        self, records: Records, default_failed_cas: str, allows_ambiguity: bool
+        self, records: Records, default_failed_cas: str, default_cas_error: str, allows_ambiguity: bool
     ) -> Iterator[tuple[int, Event]]:
         """Yield (line number, event). The other arguments are those of the `Format`."""
         records = self._fill_in(records, allows_ambiguity)
-        if (self._failed_cas or default_failed_cas) == "compare-failed":
+        failures_observe = (self._failed_cas or default_failed_cas) == "compare-failed"
+        if failures_observe and (self._cas_error or default_cas_error) == "omit":
             records = self._without_rejected_cas(records)
         for line, each in records:
+            if failures_observe and _is_cas_with_other_error(each):
+                self.applied_cas_error = "keep"
             assert each.process is not None
             assert each.f is not None
             yield line, Event(each.process, each.type, each.f, each.key, each.value, each.time)
@@ -117,9 +122,9 @@ class Interpreter:
             invocation = pending_cas.pop(fields.process, None)
             if fields.f == "cas" and fields.type is EventType.INVOKE:
                 pending_cas[fields.process] = position
-            if invocation is not None and _failed_before_comparing(fields):
+            if invocation is not None and _is_cas_with_other_error(fields):
                 omitted.add(invocation)
-                self.guesses.add("omitted_cas")
+                self.applied_cas_error = "omit"
             else:
                 held.append((position, line, fields))
             while held and pending_cas.get(held[0][2].process) != held[0][0]:
@@ -131,7 +136,7 @@ class Interpreter:
         yield from ((line, fields) for position, line, fields in held if position not in omitted)
 
 
-def _failed_before_comparing(fields: Fields) -> bool:
+def _is_cas_with_other_error(fields: Fields) -> bool:
     return (
         fields.type is EventType.FAIL
         and fields.f == "cas"

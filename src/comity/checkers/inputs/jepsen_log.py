@@ -98,5 +98,6 @@ JEPSEN_LOG = Format(
     recognises=_recognises,
     parse=_parse,
     semantics=Semantics(failed_cas="compare-failed"),
+    cas_error="omit",
     reuse=True,
 )

@@ -25,12 +25,10 @@ def _decode(text: bytes) -> Fields:
     """Decode an event. If its type is an EDN keyword such as ":invoke", the names lose their colons."""
     try:
         return _decoder.decode(text)
-    except msgspec.ValidationError:
-        fields = msgspec.json.decode(text)
-        if not isinstance(fields, dict):
-            raise
+    except (msgspec.ValidationError, UnicodeDecodeError):
         # A converter that keeps the colons of values may keep those of the field names too.
-        fields = plain_names(fields)
+        raw = plain_names(msgspec.json.decode(text, type=dict[str, msgspec.Raw]))
+    fields = {name: _decode_field(name, raw[name]) for name in Fields.__struct_fields__ if name in raw}
     for name in ("type", "f", "process"):
         if isinstance(fields.get(name), str):
             fields[name] = fields[name].removeprefix(":")
@@ -41,6 +39,16 @@ def _decode(text: bytes) -> Fields:
     if fields.get("f") == "transfer" and isinstance(fields.get("value"), dict):
         fields["value"] = plain_names(fields["value"])
     return msgspec.convert(fields, Fields)
+
+
+def _decode_field(name: str, raw: msgspec.Raw) -> Any:
+    """Decode one field. Only the text of an error matters, so it may hold a number such as 1e999."""
+    try:
+        return msgspec.json.decode(raw)
+    except (msgspec.ValidationError, UnicodeDecodeError):
+        if name != "error":
+            raise
+        return bytes(raw).decode(errors="replace")
 
 
 def parse_fields(text: bytes) -> Fields | None:

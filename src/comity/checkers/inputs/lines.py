@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import BinaryIO
+from typing import BinaryIO, Literal
 
 import msgspec
 
@@ -29,6 +29,8 @@ class Format(msgspec.Struct, frozen=True, kw_only=True):
     """
     semantics: Semantics = Semantics()
     """The format's conventions for initial values, nil reads and failed cas operations."""
+    cas_error: Literal["omit", "keep"] = "keep"
+    """What "compare-failed" does with a cas that failed with an error other than precondition-failed."""
     reuse: bool = False
     """True if a process may continue after an indeterminate operation."""
     allows_ambiguity: bool = False
@@ -37,7 +39,9 @@ class Format(msgspec.Struct, frozen=True, kw_only=True):
     def events(self, stream: BinaryIO, interpreter: Interpreter | None = None) -> Iterator[tuple[int, Event]]:
         """Parse and interpret a stream, and yield (1-based line number, event)."""
         interpreter = interpreter or Interpreter()
-        return interpreter.events(self.parse(stream), self.semantics.failed_cas, self.allows_ambiguity)
+        return interpreter.events(
+            self.parse(stream), self.semantics.failed_cas, self.cas_error, self.allows_ambiguity
+        )
 
 
 def split_lines(stream: BinaryIO) -> Iterator[tuple[int, bytes]]:

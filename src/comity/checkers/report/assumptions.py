@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from comity.checkers.analysis import Analysis
 from comity.checkers.datatypes import OPTIONS_BY_TYPE
 from comity.checkers.history import History, Table, thaw
-from comity.checkers.inputs.interpreter import GUESSES
+from comity.checkers.inputs.interpreter import GUESSES, Interpreter
 from comity.checkers.registers import QUIESCENCE_EVENTS
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Status
@@ -19,8 +19,10 @@ _MEANINGS = {
     "wildcard": "a read of nil matches any value, so it cannot reveal a lost write",
     "did-not-happen": "a failed cas observed nothing",
     "compare-failed": "a failed cas found another value",
+    "omit": "a cas that failed with an error other than precondition-failed is left out",
+    "keep": "a failed cas counts as a comparison, whatever its error",
 }
-"""What each value of `nil_read` and `failed_cas` means."""
+"""What each value of `nil_read`, `failed_cas` and `cas_error` means."""
 
 
 class Assumption(NamedTuple):
@@ -39,9 +41,9 @@ class Assumption(NamedTuple):
 
 
 def conventions(
-    format_name: str, data_type: str, semantics: Semantics, given: Collection[str], guesses: Collection[str]
+    format_name: str, data_type: str, semantics: Semantics, given: Collection[str], interpreter: Interpreter
 ) -> Iterator[Assumption]:
-    """Yield how a history was read. `given` names the user's options, and `guesses` the interpreter's."""
+    """Yield how a history was read. `given` names the user's options."""
     settings = {
         "format": (format_name, f"the format is {format_name}"),
         "type": (data_type, f"the data type is {data_type}"),
@@ -49,12 +51,16 @@ def conventions(
         "nil_read": (semantics.nil_read, _MEANINGS[semantics.nil_read]),
         "failed_cas": (semantics.failed_cas, _MEANINGS[semantics.failed_cas]),
     }
-    for name in ("format", "type", *OPTIONS_BY_TYPE.get(data_type, ())):
+    names = ["format", "type", *OPTIONS_BY_TYPE.get(data_type, ())]
+    if cas_error := interpreter.applied_cas_error:
+        settings["cas_error"] = (cas_error, _MEANINGS[cas_error])
+        names.append("cas_error")
+    for name in names:
         value, meaning = settings[name]
         option = "--" + name.replace("_", "-")
         yield Assumption(name, value, "given" if name in given else "guessed", meaning, option)
     for name, meaning in GUESSES.items():
-        if name in guesses:
+        if name in interpreter.guesses:
             yield Assumption(name, True, "guessed", meaning, None)
 
 
