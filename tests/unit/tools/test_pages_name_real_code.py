@@ -22,7 +22,7 @@ FOREIGN = {
     *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION"),
     *("enable_ipv6", "tls_config", "basic_auth", "ComityClocksDiffer"),
     *("visibility_timeout", "pg_signal_backend"),
-    *("REPOSITORY_URL", "APP_PASSWORD", "MONITOR_PASSWORD"),
+    *("REPOSITORY_URL", "APP_PASSWORD", "MONITOR_PASSWORD", "WITH_REVERSE"),
     *("Ki", "Mi", "Gi", "Ti", "TiB", "_s"),
 }
 """Names in the configuration of other programs, placeholders, and units."""
@@ -63,7 +63,7 @@ def unknown_names(text: str, known: frozenset[str]) -> list[str]:
     ]
     for language, block in FENCED.findall(text):
         used = CONSTANT_ARGUMENT.findall(block) if language == "python" else []
-        unknown += [name for name in used if name not in constants() and f"{name} = " not in text]
+        unknown += [name for name in used if name not in constants() | FOREIGN and f"{name} = " not in text]
     return unknown
 
 
