@@ -45,7 +45,7 @@ def test_each_pipelined_command_is_looked_up_at_most_once(commands: list[tuple[s
     cluster.run(50)
     assert cluster.received(node, connection)
     sent = Counter(command[0].encode() for command in commands)
-    # The statistics of a mixed pipeline look up each distinct name twice more, however often it occurs.
-    for_statistics = Counter(dict.fromkeys(sent, 2 if len(commands) > len(sent) > 1 else 0))
+    # Each of two requests counts and times a mixed pipeline by name, however often the name occurs.
+    for_statistics = Counter(dict.fromkeys(sent, 4 if len(commands) > len(sent) > 1 else 0))
     assert lookups.seen <= sent + for_statistics
     assert lookups.seen.total() > 0
