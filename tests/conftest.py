@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 import sys
 from functools import cache
 from pathlib import Path
@@ -54,11 +55,13 @@ def _is_in(folders: tuple[Path, ...], path: Path) -> bool:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep `make test` from importing the files of the slow folders that have no smoke test."""
-    is_slow_file = collection_path.match("test_*.py") and _is_in(SLOW_FOLDERS, collection_path)
-    if is_slow_file and config.getoption("markexpr") == "not slow and not soak":
-        return b"smoke" not in collection_path.read_bytes() or None
-    return None
+    """Keep `make test` from importing files that have only slow tests."""
+    if not collection_path.match("test_*.py") or config.getoption("markexpr") != "not slow and not soak":
+        return None
+    source = collection_path.read_bytes()
+    if _is_in(SLOW_FOLDERS, collection_path):
+        return b"smoke" not in source or None
+    return bool(re.search(rb"^pytestmark = .*mark\.(slow|soak)\b", source, re.MULTILINE)) or None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
