@@ -124,6 +124,7 @@ from comity.node.status.history.keeper import HistoryKeeper
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.local import LocalStatus
 from comity.node.status.readiness import Readiness
+from comity.node.status.stranded_clients import StrandedClients
 from comity.node.status.trace_collector import TraceCollector
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
@@ -342,7 +343,7 @@ class Components:
         common, control, databases = self._common_arguments, self.metadata_group, self.databases
         order, lease = ReplyOrder(*common), self.catalogue_lease
         nested = NestedNodeCommands(*common, upcalls.local_reply, self.pubsub.count_receivers)
-        stage = *common, order, Retries(self.context, order, lease, self.recorder)
+        stage = *common, order, Retries(self.context, order, lease, self.recorder, upcalls.refuse_script)
         committer = GroupCommitter(*stage, nested)
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
         claims = Claims(self.context, self.peers, statuses.hold_for_transactions)
@@ -456,6 +457,7 @@ class Components:
         )
         self.trace_collector = TraceCollector(context, peers.up)
         self.history = HistoryKeeper(context, self.cluster_status)
+        stranded = StrandedClients(context, self.router, self.readiness, self.clients)
         self.alerts = AlertManager(
             context,
             control,
@@ -465,7 +467,7 @@ class Components:
             unavailable,
             hooks.send_alert,
             local.is_open,
-            (self.history.tick, FullShardNotices(context, self.router, peers, self.disk).tick),
+            (self.history.tick, FullShardNotices(context, self.router, peers, self.disk).tick, stranded.tick),
         )
 
     def _build_sentinel(self, locator: NodeLocator) -> PortRoles:
@@ -750,6 +752,9 @@ class _Upcalls:
 
     def attempt_across_groups(self, request: ClientRequest, keys: list[bytes], is_retry: bool) -> None:
         self._node.cross_shard.attempt(request, keys, is_retry)
+
+    def refuse_script(self, connection: Connection) -> None:
+        self._node.worker_grace.refuse_script(connection)
 
     def create_database(self, database: int, done: Callable[[bytes], None]) -> None:
         self._node.database_creator.create(database, done)

@@ -17,6 +17,7 @@ FORMATS = ("auto", "json", "console")
 WARNINGS = frozenset(
     {
         "client closed: it does not take its answers",
+        "clients closed: the node is cut off",
         "a replica has voted twice",
         "audit log cannot be written",
         "disk full, reserve in use",

@@ -32,6 +32,7 @@ MESSAGES = {
     "charter in force": "Activated a charter version",
     "client closed: it does not take its answers": "Disconnected a client that is not reading its replies",
     "client closed: malformed request": "Disconnected a client after a protocol error",
+    "clients closed: the node is cut off": "Disconnected clients, because this node cannot reach a majority",
     "clock adjusted": "Adjusted the clock offset to match the cluster",
     "command failed": "Could not apply a replicated command",
     "compaction failed and will be retried": "Compaction failed; retrying later",

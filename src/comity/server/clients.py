@@ -154,6 +154,8 @@ class ClientPort:
         """The input that has been collected but not yet passed to the node, by connection ID."""
         self._next_connection_id = 1
         self._listeners: list[Listener] = []
+        self.tcp_listeners: list[Listener] = []
+        """Those of `_listeners` that `stop_listening` has yet to close."""
         self.tls: Tls | None = None
         self._keepalive_s = 0
         driver.host.context.settings.watch(self._update_keepalive)
@@ -206,6 +208,7 @@ class ClientPort:
             tls is not None and tls.optional,
         )
         self._listeners.append(listener)
+        self.tcp_listeners.append(listener)
         return listener.port
 
     def _close_revoked(self) -> None:
@@ -438,6 +441,16 @@ class ClientPort:
                         duplicate.shutdown(socket.SHUT_RDWR)
         for listener in self._listeners:
             listener.reject_waiting()
+
+    def stop_listening(self) -> None:
+        """Refuse new TCP connections, so that load balancers and clients try another node."""
+        listeners, self.tcp_listeners, driver = self.tcp_listeners, [], self.driver
+        for listener in listeners:
+            listener.stop_listening()
+        opening = [task for each in listeners for task in each.opening_connections]
+        asyncio.gather(*opening, return_exceptions=True).add_done_callback(
+            lambda _: driver.deliver(driver.host.client_drain.on_last_connection)
+        )
 
     async def shut_down(self) -> None:
         """Close the port and every client."""

@@ -127,6 +127,8 @@ class AsyncioDriver(HostLoop):
         # Send frames first, so that the followers write to disk in parallel with this node.
         if turn.frames:
             self.peers.send(turn.frames)
+        if self.host.context.closes_clients and self.clients.tcp_listeners:
+            self.clients.stop_listening()
         if turn.replies:
             self.clients.write_all(turn.replies)
         if (
@@ -339,6 +341,7 @@ class AsyncioDriver(HostLoop):
 
     def stop(self, timeout_s: float = math.inf) -> None:
         """Begin a graceful stop that should fit into `timeout_s`; `ended` is set when it is done."""
+        self.host.client_drain.expects_connections |= bool(self.clients.tcp_listeners)
         self.deliver(self.host.stop, int(min(MAX_GRACE_NS, WORKER_GRACE_SHARE * timeout_s * SECOND_NS)))
 
     async def close(self) -> None:

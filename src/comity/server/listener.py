@@ -205,8 +205,8 @@ class Listener:
             self.loop.remove_reader(listener)
         self._resume_timer = self.loop.call_later(pause_s, self._listen)
 
-    def _accept(self, listener: socket.socket) -> None:
-        for _ in range(ACCEPT_BATCH):
+    def _accept(self, listener: socket.socket, limit: int = ACCEPT_BATCH) -> None:
+        for _ in range(limit):
             if self._free_slots() <= len(self.opening_connections):
                 self._pause_accepting(FULL_PAUSE_S)
                 return
@@ -229,7 +229,7 @@ class Listener:
 
     def reject_waiting(self) -> None:
         """Close the TCP connections that wait to be accepted. This does not need the event loop."""
-        for listener in self.sockets if self.port else ():
+        for listener in self.sockets if self.sockets and self.port else ():
             with contextlib.suppress(OSError):
                 for _ in range(BACKLOG):
                     listener.accept()[0].close()
@@ -251,10 +251,19 @@ class Listener:
 
     def close(self) -> None:
         """Close the listening sockets and cancel pending handshakes."""
-        if self._resume_timer is not None:
-            self._resume_timer.cancel()
         for opening in list(self.opening_connections):
             opening.cancel()
+        self._close_sockets()
+
+    def stop_listening(self) -> None:
+        """Refuse new connections. Those that the kernel has already established are still opened."""
+        for listener in self.sockets:
+            self._accept(listener, BACKLOG)
+        self._close_sockets()
+
+    def _close_sockets(self) -> None:
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         while self.sockets:
             listener = self.sockets.pop()
             self.loop.remove_reader(listener)

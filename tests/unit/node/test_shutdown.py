@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.memory_client import Client, started
+from tests.support.memory_client import Client, TextClient, started
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
-from comity.node.clients.drain import DRAIN_TIMEOUT_NS
+from comity.node.clients.drain import DRAIN_TIMEOUT_NS, MAX_CONVERSATION_NS, QUIET_NS
 from comity.node.host import STOP_GRACE_NS
+
+QUIET_MS, CONVERSATION_MS = QUIET_NS // MILLISECOND_NS, MAX_CONVERSATION_NS // MILLISECOND_NS
 
 
 def test_shutdown_does_not_busy_loop_during_final_sync() -> None:
@@ -15,7 +17,7 @@ def test_shutdown_does_not_busy_loop_during_final_sync() -> None:
     cluster.elect()
     cluster.call(1, ("SET", "key", "value"))
     host = cluster.hosts[1]
-    host.stop()
+    host.stop(worker_grace_ns=0)
     jobs = host.turn().jobs
     assert jobs, "the final sync has started"
     host.set_time(cluster.now_ns + STOP_GRACE_NS + 1, cluster.wall_ms)
@@ -38,10 +40,10 @@ def test_shutdown_answers_pending_commands_and_closes_connections_without_errors
     host.client_input.on_data(busy, encode(("INCR", "n")) + encode(("PING",)) + encode(("INCR", "n")))
     host.stop()
     late = cluster.connect(follower)
-    cluster.send(follower, late, ("INCR", "n"))
-    cluster.run(100)
+    cluster.send(follower, late, ("INCR", "m"))
+    cluster.run(QUIET_MS + 100)
     replies = [cluster.received(follower, each) for each in (idle, busy, late)]
-    assert replies == [b"", b":1\r\n+PONG\r\n:2\r\n", b""]
+    assert replies == [b"", b":1\r\n+PONG\r\n:2\r\n", b":1\r\n"]
     assert all(each.closing for each in host.clients.connections.values())
     assert host.stopped
 
@@ -55,7 +57,7 @@ def test_incomplete_request_delays_shutdown_only_until_the_drain_timeout() -> No
     host.stop()
     cluster.turn(1)
     assert not host.context.drained
-    cluster.run(DRAIN_TIMEOUT_NS // MILLISECOND_NS + 1)
+    cluster.run(CONVERSATION_MS + DRAIN_TIMEOUT_NS // MILLISECOND_NS + 1)
     assert host.stopped
     host.client_input.on_data(connection, request[-3:])
     cluster.turn(1)
@@ -75,11 +77,60 @@ def test_client_that_is_never_idle_gets_a_reply_to_all_that_ran_and_no_error(sto
     for _ in range(40):
         host.client_input.on_data(busy, request[5:] + request[:5])
         cluster.turn(node)
-        cluster.run(20)
+        cluster.run(45)
     assert host.stopped
     ran = int(Client(cluster, node % 3 + 1)("GET n"))
     assert cluster.received(node, busy) == b"".join(b":%d\r\n" % (at + 1) for at in range(ran))
     assert cluster.received(node, blocked) == b""
+
+
+def test_conversation_goes_on_while_idle_clients_are_closed() -> None:
+    cluster = started(1)
+    idle, talking = TextClient(cluster, 1), TextClient(cluster, 1)
+    cluster.run(QUIET_MS)
+    assert talking("INCR n") == 1
+    cluster.hosts[1].stop()
+    assert idle.state.closing
+    for count in range(2, 6):
+        cluster.run(QUIET_MS - 50)
+        assert talking("INCR n") == count
+    cluster.run(QUIET_MS)
+    assert cluster.hosts[1].stopped
+
+
+def test_quiet_time_begins_at_a_slow_reply() -> None:
+    cluster = started(1)
+    client = Client(cluster)
+    client.send("XREAD BLOCK 400 STREAMS s $")
+    cluster.hosts[1].stop()
+    cluster.turn(1)
+    assert client.receive() == [None]
+    assert client("INCR n") == 1
+
+
+@pytest.mark.parametrize("sent", [1, 2, 3])
+def test_open_transaction_may_finish_after_the_time_for_conversations(sent: int) -> None:
+    cluster, commands = started(1), ["WATCH n", "MULTI", "INCR n", "EXEC"]
+    client = Client(cluster)
+    client.pipeline(*commands[:sent])
+    cluster.hosts[1].stop()
+    cluster.turn(1)
+    cluster.run(CONVERSATION_MS + 100)
+    assert client.pipeline(*commands[sent:])[-1:] == [[1]]
+    assert cluster.hosts[1].context.drained
+
+
+def test_drain_waits_for_a_connection_that_is_being_opened() -> None:
+    cluster = started(1)
+    cluster.hosts[1].client_drain.expects_connections = True
+    cluster.hosts[1].stop()
+    cluster.turn(1)
+    cluster.run(2 * QUIET_MS)
+    client = Client(cluster)
+    cluster.hosts[1].client_drain.on_last_connection()
+    assert client("INCR n") == 1
+    cluster.run(QUIET_MS)
+    assert cluster.hosts[1].stopped
 
 
 def test_proxied_command_waits_while_its_only_replica_restarts() -> None:

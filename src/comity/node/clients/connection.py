@@ -234,6 +234,8 @@ class Connection(msgspec.Struct, eq=False):
     """Whether this fork waits for the end of an outage itself, because its siblings may have written."""
     asks_for_errors: bool = False
     """Whether the client is comity's own, and handles the errors of an outage itself."""
+    trial_position: int = -1
+    """The value of `answered_commands` during which `is_on_trial` holds."""
 
     # -- replies
 
@@ -417,6 +419,7 @@ class Connection(msgspec.Struct, eq=False):
             or self.tracing.parent
             or self.recording
             or (self.maybe_executed and self.may_have_executed(self.queue[0]))
+            or self.is_on_trial
         )
 
     def may_lock(self, groups: Iterable[int] = ()) -> bool:
@@ -597,6 +600,15 @@ class Connection(msgspec.Struct, eq=False):
     def ask_for_errors(self) -> None:
         """Exempt the connection from `comity-outage wait`."""
         self.asks_for_errors = True
+
+    def begin_trial(self) -> None:
+        """Set `is_on_trial` for the next command. No earlier one may be unanswered."""
+        self.trial_position = self.answered_commands
+
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether the first unanswered command is a script that must not take a job. See `WorkerGrace`."""
+        return self.trial_position == self.answered_commands
 
     def hang_up(self) -> None:
         """Close without another reply, because the client would take it for that of an earlier command."""

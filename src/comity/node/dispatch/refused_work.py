@@ -75,6 +75,13 @@ class RefusedWork:
         self.withheld[connection] = waiting if size <= MAX_WITHHELD_BYTES else None
         return []
 
+    def refuse_queued(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        """Like `refuse`, for commands that were taken from the queue, and so precede any withheld input."""
+        if (later := self.withheld.get(connection, [])) is None:
+            return []
+        self.withheld.pop(connection, None)
+        return self.refuse(connection, commands + later)
+
     def make_way(self, connection: Connection, commands: list[list[bytes]]) -> None:
         """Reject a pop that blocked before the stop, if it would hold up a record among new commands."""
         if connection.number in self.blocking.waiters and self._gives_way(

@@ -4,6 +4,10 @@ A worker records a job some time after it got it, often on another connection, o
 cannot recognize that record, so it waits until its last job is `GRACE_NS` old. Only the client's own node
 withholds work: a proxied pop runs, because its worker records the job through the node that sent it.
 `RefusedWork` decides what the client sees.
+
+One script may enqueue, fetch and acknowledge, as Dramatiq's does. So a script that arrives alone is put on
+trial: it runs, and is discarded and refused if it takes a job. Any other is judged by its text, because the
+rest of a pipeline cannot be taken back, and a proxied script runs on a node that is not stopping.
 """
 
 from __future__ import annotations
@@ -30,6 +34,10 @@ MAX_GRACE_NS = 4 * SECOND_NS
 NOTED_COMMANDS = WORK_COMMANDS | {b"CLIENT", b"COMITY.AT"}
 """Until the node stops, only input with one of these has to pass `WorkerGrace.admit`."""
 _WORK_INFOS = {name: CommandInfo(TABLE[name]) for name in WORK_COMMANDS}
+
+
+class _WorkScript(list[bytes]):
+    """A script command that has failed its trial."""
 
 
 @dataclass(eq=False)
@@ -82,6 +90,9 @@ class WorkerGrace:
         return commands
 
     def _admit_while_stopping(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        if self._is_lone_script(connection, commands):
+            connection.begin_trial()
+            return commands
         has_time = self.context.now_ns < self._input_limit_ns and not self.context.closes_clients
         may_finish = has_time and connection in self._mid_request
         takes_work = self._takes_work(connection, commands)
@@ -95,6 +106,21 @@ class WorkerGrace:
             self._owed[connection] = connection.position + len(connection.queue) + len(commands)
         self._refused.make_way(connection, commands)
         return commands
+
+    def _is_lone_script(self, connection: Connection, commands: list[list[bytes]]) -> bool:
+        """Return whether the input is one script, and the client has sent nothing else that is unanswered."""
+        info = self.clients.command_index.find(commands[0][0]) if len(commands) == 1 else None
+        has_more = connection.queue or connection.input.partial_bytes or connection.input.unparsed
+        if info is None or has_more or connection.outstanding or connection.held_commands:
+            return False
+        is_part = connection.multi.commands is not None or connection in self._mid_request
+        return info.runs_script and not is_part and connection not in self._refused.withheld
+
+    def refuse_script(self, connection: Connection) -> None:
+        """Refuse the script that has failed its trial and is back in the queue, with what has followed it."""
+        if connection.queue:
+            script, *later = connection.take_all()
+            connection.put_back(self._refused.refuse_queued(connection, [_WorkScript(script), *later]))
 
     def tick(self) -> None:
         """Update `deadline_ns`."""
@@ -127,6 +153,8 @@ class WorkerGrace:
         return False
 
     def _is_work_command(self, args: list[bytes]) -> bool:
+        if isinstance(args, _WorkScript):
+            return True
         words = nested_command(args) or args
         return words[0].upper() in WORK_COMMANDS or (len(words) > 2 and self.script_takes_work(words))
 

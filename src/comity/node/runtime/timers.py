@@ -33,6 +33,7 @@ class TimerId(IntEnum):
     KEY_SUBSCRIPTIONS = auto()
     BLOCKED_CLIENTS = auto()
     DELIVERY_WATCH = auto()
+    STRANDED_CLIENTS = auto()
     WAITS = auto()
     CLIENT_PAUSE = auto()
     IDLE_CLIENTS = auto()

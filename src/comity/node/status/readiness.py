@@ -160,9 +160,19 @@ class Readiness:
         """
         return self._accepts_clients() and not self._obstacle(self._shards_of(name), writes=True)
 
+    def leads_keyspace(self, name: str) -> bool:
+        """Return whether this node `can_serve_keyspace`, and leads at least one of its shards."""
+        return self.can_serve_keyspace(name) and any(
+            isinstance(group, LocalReplica) and group.is_leader for group in self._shards_of(name)
+        )
+
     def can_serve_shard(self, group: GroupHandle) -> bool:
         """Return whether this node can serve one group."""
         return self._accepts_clients() and not self._group_obstacle(group, writes=True)
+
+    def can_run(self, group: GroupHandle, writes: bool, level: str) -> bool:
+        """Return whether a group serves writes, or reads, here at a level. "" means its own."""
+        return not self._group_obstacle(group, writes, level)
 
     def _accepts_clients(self) -> bool:
         reconciler = self.reconciler
@@ -205,21 +215,21 @@ class Readiness:
                 return obstacle
         return ""
 
-    def _group_obstacle(self, group: GroupHandle, writes: bool) -> str:
+    def _group_obstacle(self, group: GroupHandle, writes: bool, level: str = "") -> str:
         if group.closed_reason or not (group.number or self.router.ready):
             return (group.closed_reason or LOADING_ERROR).partition(" ")[2]
-        if obstacle := self._replica_obstacle(group, writes):
+        if obstacle := self._replica_obstacle(group, writes, level or group.level):
             return obstacle
         if self.access.lease_expired and not group.guarantees.partition_available:
             return "permissions cannot be checked without a majority of the nodes"
         return ""
 
-    def _replica_obstacle(self, group: GroupHandle, writes: bool) -> str:
-        place, _ = _requirement(group, writes)
+    def _replica_obstacle(self, group: GroupHandle, writes: bool, level: str) -> str:
+        place, _ = _requirement(group, writes, level)
         if isinstance(group, GroupProxy):
             if place == PRIMARY and not self.peers.is_in_service(group.preferred_leader):
                 return _LEADER_UNREACHABLE
-            return self._missing_quorum(group, group.replica_nodes, writes)
+            return self._missing_quorum(group, group.replica_nodes, writes, level)
         if not isinstance(group, LocalReplica):
             return "the node has no replica"
         if place == ANYWHERE and group.has_log and not (group.leader or group.is_damaged):
@@ -234,13 +244,13 @@ class Readiness:
             return ""
         if group.leader and not self.peers.is_in_service(group.leader):
             return _LEADER_UNREACHABLE
-        obstacle = self._missing_quorum(group, group.view.nodes, writes)
+        obstacle = self._missing_quorum(group, group.view.nodes, writes, level)
         if group.keyed and group.view.outgoing:
-            return obstacle or self._missing_quorum(group, group.view.outgoing, writes)
+            return obstacle or self._missing_quorum(group, group.view.outgoing, writes, level)
         return obstacle
 
-    def _missing_quorum(self, group: GroupHandle, nodes: Sequence[int], writes: bool) -> str:
-        place, quorum = _requirement(group, writes)
+    def _missing_quorum(self, group: GroupHandle, nodes: Sequence[int], writes: bool, level: str) -> str:
+        place, quorum = _requirement(group, writes, level)
         non_holders = max(0, len(nodes) - group.guarantees.replication_factor)
         needed = max(1, min(quorum, len(nodes)))
         if place == QUORUM:  # The nodes that do not store a key cannot answer for it.
@@ -271,15 +281,15 @@ def _check_maxmemory(shards: Sequence[GroupHandle]) -> Availability | None:
     )
 
 
-def _requirement(group: GroupHandle, writes: bool) -> tuple[str, int]:
-    """Return where a group promises reads, or writes, at its level, and how many replicas they need."""
+def _requirement(group: GroupHandle, writes: bool, level: str) -> tuple[str, int]:
+    """Return where a group promises reads, or writes, at a level, and how many replicas they need."""
     promise = group.guarantees.promise
-    if promise is None or group.level not in promise.levels:
+    if promise is None or level not in promise.levels:
         return MAJORITY, group.guarantees.write_quorum
-    service = promise.at(group.level)
+    service = promise.at(level)
     if not writes:
         # A log's read lease, and the write-back of a quorum read, need the same replicas as a write.
-        is_like_write = service.reads == MAJORITY or (service.reads == QUORUM and group.level != EVENTUAL)
+        is_like_write = service.reads == MAJORITY or (service.reads == QUORUM and level != EVENTUAL)
         return service.reads, max(service.read_quorum, service.write_quorum if is_like_write else 0)
-    reads_first = not group.has_log and group.level == LINEARIZABLE
+    reads_first = not group.has_log and level == LINEARIZABLE
     return service.writes, max(service.write_quorum, service.read_quorum if reads_first else 0)

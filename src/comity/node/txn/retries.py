@@ -6,6 +6,7 @@
     a key that it read is changed or locked it is executed or prepared again, until the request deadline
     a replica failed to answer a read       likewise
     it could not run on a view              it is routed again, to another path
+    it takes a job at a stopping node       `WorkerGrace` refuses it
     a watched key has changed               EXEC replies null
     any other error                         the client gets it
 
@@ -32,6 +33,7 @@ from comity.node.runtime.errors import (
     MOVED,
     NO_QUORUM,
     OVERLOADED,
+    TAKES_WORK,
     TIMEOUT_PREFIXES,
 )
 from comity.node.txn.reply.order import ReplyOrder
@@ -115,10 +117,11 @@ class Retries:
     order: ReplyOrder
     lease: CatalogueLease
     recorder: DestructiveRecorder
+    refuse_script: Callable[[Connection], None]
 
     def fail(self, txn: Transaction, reason: bytes) -> None:
-        """End an attempt that had no effect. `reason` is an error for the client, one of `MISROUTED`, or
-        `CHANGED` for a watched key.
+        """End an attempt that had no effect. `reason` is an error for the client, one of `MISROUTED`,
+        `TAKES_WORK`, or `CHANGED` for a watched key.
         """
         connection = txn.request.connection
         txn.discard_run()
@@ -128,6 +131,10 @@ class Retries:
             self.order.send(txn, HELD)
         elif reason in MISROUTED:
             self.order.requeue(txn)
+        elif reason == TAKES_WORK:
+            self.order.accept(txn)
+            self.order.requeue(txn, park=False)
+            self.refuse_script(connection)
         else:
             self.order.send(txn, resp.null_array(connection.protocol) if reason == CHANGED else reason)
 

@@ -13,6 +13,11 @@ from comity.store.command_table import TABLE
 GRACE_MS = GRACE_NS // MILLISECOND_NS
 SCRIPT = "return(redis.call('RPop',KEYS[1]))"
 LIBRARY = f"#!lua name=jobs\nredis.register_function('take', function(KEYS) {SCRIPT} end)"
+BROKER = """redis.call('INCR', KEYS[2])
+if ARGV[1] then redis.call('LPUSH', KEYS[1], 1) return 7 end
+return redis.pcall('RPOP', KEYS[1])"""
+"""Counts its calls. It enqueues if it has an argument, and otherwise fetches."""
+CALL_BROKER = f"EVALSHA {sha1(BROKER.encode()).hexdigest()} 2"
 POPS = [
     *("rpop l", "BRPOP l 0", "MULTI; RPOP l; EXEC", "MULTI; BRPOP l 0; EXEC", "INCR n; RPOP l"),
     *(f"EVAL {SCRIPT} 1 l", f"EVALSHA {sha1(SCRIPT.encode()).hexdigest()} 1 l", "FCALL take 1 l"),
@@ -33,7 +38,7 @@ class Node:
         self.number, self.elsewhere = leader % 3 + 1, Client(cluster, leader)
         self.host = cluster.hosts[self.number]
         self.elsewhere("LPUSH l" + " job" * 20)
-        cluster.call(self.number, ("SCRIPT", "LOAD", SCRIPT))
+        cluster.call(self.number, ("SCRIPT", "LOAD", SCRIPT), ("SCRIPT", "LOAD", BROKER))
         cluster.call(self.number, ("FUNCTION", "LOAD", LIBRARY))
 
     def send(self, text, connection=None):
@@ -115,7 +120,7 @@ def test_pop_that_gets_no_answer_delays_the_close_only_until_the_limit(limit_ns)
     node.host.stop(limit_ns)
     node.reply(worker, limit_ns // MILLISECOND_NS - 50)
     assert not node.host.context.closes_clients
-    node.cluster.run(700)
+    node.cluster.run(700 + node.host.client_drain.conversation_ns // MILLISECOND_NS)
     assert node.host.stopped
 
 
@@ -184,6 +189,42 @@ def test_pipeline_that_begins_to_run_during_the_grace_is_answered_whole():
         node.host.client_input.on_data(worker, part)
     assert early + node.reply(worker, GRACE_MS - 200) == b":1\r\n$3\r\njob\r\n"
     assert not node.host.context.closes_clients
+
+
+@pytest.mark.parametrize("greeting", ["PING", OWN_GREETING, "HELLO 3", "CONFIG SET comity-outage wait"])
+@pytest.mark.parametrize("counter", ["calls", "other:calls"])
+def test_lone_script_runs_unless_it_takes_a_job(greeting, counter):
+    node = Node()
+    assert node.elsewhere("KEYSPACE CREATE other") == b"OK"
+    node.reply(worker := node.send(f"{greeting}; RPOP l"), 800)
+    node.host.stop()
+    assert node.reply(node.send(f"{CALL_BROKER} l {counter} enqueue", worker), 200) == b":7\r\n"
+    assert node.reply(node.send(f"{CALL_BROKER} empty {counter}", worker)) in (b"$-1\r\n", b"_\r\n")
+    node.send(f"{CALL_BROKER} l {counter}", worker)
+    replies = node.reply(node.send(f"INCR {counter}", worker), 2 * GRACE_MS)
+    assert replies == (2 * STOPPING if greeting == OWN_GREETING else b"")
+    assert node.host.stopped
+    assert [node.elsewhere("LLEN l"), node.elsewhere(f"GET {counter}")] == [20, b"2"]
+
+
+@pytest.mark.parametrize("loops", [0, 3_000_000])
+def test_lone_script_that_computes_the_name_of_its_pop_takes_no_job(loops):
+    node, worker = stopping_node(OWN_GREETING)
+    script = f"for i = 1, {loops} do end return redis.call('r' .. 'pop', KEYS[1])"
+    node.cluster.send(node.number, worker, ("EVAL", script, 1, "l"))
+    assert node.reply(worker, 500) == STOPPING
+    assert node.elsewhere("LLEN l") == 19
+
+
+@pytest.mark.parametrize("text", ["PING; {} l n 1", "MULTI; {} l n 1; EXEC", "{} far:l far:n 1"])
+def test_script_that_is_proxied_or_not_alone_is_judged_by_its_text(text):
+    node = Node()
+    assert node.elsewhere(f"KEYSPACE CREATE far REPLICAS 1 NODES {node.elsewhere.node}") == b"OK"
+    node.reply(worker := node.send("RPOP l"), 800)
+    node.host.stop()
+    assert node.reply(node.send("EVAL return(7) 1 far:l", worker), 200) == b":7\r\n"
+    assert node.reply(node.send(text.format(CALL_BROKER), worker), 2 * GRACE_MS) == b""
+    assert node.elsewhere("EXISTS n far:n") == 0
 
 
 def test_second_stop_changes_nothing():

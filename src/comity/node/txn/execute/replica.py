@@ -26,7 +26,7 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, NOT_CAUGHT_UP, OVERLOADED
+from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, NOT_CAUGHT_UP, OVERLOADED, TAKES_WORK
 from comity.node.runtime.request_memory import Use
 from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
@@ -52,8 +52,8 @@ MAX_PIPELINING_NS = 150 * MILLISECOND_NS
 """The time after which no further pipelined script joins a batch, unless a round trip takes longer."""
 HOLD_DELAY_NS = 20 * MILLISECOND_NS
 """How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
-DIVERSIONS = (NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA)
-"""The reasons for which a run is discarded, and `_divert` arranges another."""
+DIVERSIONS = (NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA, TAKES_WORK)
+"""The reasons for which a run is discarded, and `_divert` decides what follows."""
 
 _conflicts = attrgetter("conflicts")
 
@@ -355,7 +355,7 @@ class ReplicaExecutor(Stage):
 
     def _divert(self, group: GroupHandle, txn: Transaction, reason: bytes) -> None:
         """Run a transaction again on fetched keys, or here once this node has caught up with the metadata
-        group or with the transaction's own group, as `reason` demands.
+        group or with the transaction's own group, as `reason` demands. After `TAKES_WORK` it does not run.
         """
         again = self._restarter(group, txn)
 
@@ -366,7 +366,9 @@ class ReplicaExecutor(Stage):
                 txn.is_replica_current = True
                 again()
 
-        if reason == NEEDS_CATALOGUE:
+        if reason == TAKES_WORK:
+            self.retries.fail(txn, reason)
+        elif reason == NEEDS_CATALOGUE:
             self.retries.catch_up(txn, again)
         elif reason == NEEDS_CURRENT_REPLICA:
             # Unlike a linearizable read, an empty entry works in every replication mode.

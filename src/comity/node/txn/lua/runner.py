@@ -30,13 +30,14 @@ from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.peers import Peers
+from comity.node.runtime.errors import TAKES_WORK
 from comity.node.txn.lua.cache import ScriptCache
 from comity.node.txn.lua.cold_keys import with_preparation
 from comity.node.txn.lua.databases import (
     NEEDS_CATALOGUE,
 )
 from comity.node.txn.lua.functions import FunctionLibraries
-from comity.node.txn.lua.long_scripts import LongScripts, new_interpreter
+from comity.node.txn.lua.long_scripts import LongScript, LongScripts, new_interpreter
 from comity.node.txn.lua.memory import OomCheck, declares_growth
 from comity.node.txn.lua.script_run import ScriptRun
 from comity.node.txn.lua.usage import call_with_usage
@@ -61,7 +62,7 @@ from comity.store.scripts.lua import (
     flags_of,
 )
 from comity.store.scripts.overlay import LACKS_DATA, OUTGROWN, Overlay
-from comity.store.work_commands import names_work_command
+from comity.store.work_commands import WORK_COMMANDS, has_found_work, names_work_command
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 QUEUED_COMMAND_WORK = 2000
@@ -99,6 +100,7 @@ class ScriptRunner(Commands):
 
     def __post_init__(self) -> None:
         self.lua = new_interpreter(self.context, SHORT_SCRIPT_LIMITS)
+        self._gate = self.admission.access.gate
         self.cache = ScriptCache(self.context, self.peers, self.lua)
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.context.settings.watch(self._configure)
@@ -258,7 +260,7 @@ class ScriptRunner(Commands):
         lua = self.lua if long_script is None or long_script.lua is None else long_script.lua
         lua.is_permitted, lua.overlay = run.is_permitted, overlay
         end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
-        run_command = self._wrap_call(run)
+        run_command = self._wrap_call(run, long_script)
         after_run = None
         if program.is_function and long_script is None:  # A long one has its own copy of the library.
             if overlay.is_scouting:
@@ -287,10 +289,9 @@ class ScriptRunner(Commands):
             overlay.undos.append(undo)
         return reply
 
-    def _wrap_call(self, run: ScriptRun) -> Call:
+    def _wrap_call(self, run: ScriptRun, long_script: LongScript | None) -> Call:
         """Return `run.call` with the fast path and the checks that this run needs."""
         group, connection, overlay = run.group, run.connection, run.overlay
-        long_script = self.long_scripts.current
         run_command: Call = run.call
         if overlay.underlying.has_all_keys:
             owns_key = run.owns_key if run.checks_owner else None
@@ -301,8 +302,11 @@ class ScriptRunner(Commands):
                     run_command = partial(call_with_usage, run_command, group.access_tracker, overlay)
                 if long_script is not None:
                     run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
-        gate = self.admission.access.gate
-        if (gate.state.since or connection.login.follower) and (reason := gate.reason(connection)):
+        if self.context.stopping and connection.is_on_trial:
+            run_command = partial(_call_on_trial, run_command, run)
+        if (self._gate.state.since or connection.login.follower) and (
+            reason := self._gate.reason(connection)
+        ):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
         is_observed = connection.subscriber.tracking is not None or self.clients.watches_commands
         if run.is_restricted or is_observed:
@@ -402,6 +406,16 @@ def _call_or_stop(call: Call, overlay: Overlay, words: list[bytes]) -> Reply:
             overlay.abort_reason = overlay.abort_reason or LACKS_DATA
     if overlay.abort_reason:
         raise ScriptError(overlay.abort_reason[1:-2])
+    return reply
+
+
+def _call_on_trial(call: Call, run: ScriptRun, words: list[bytes]) -> Reply:
+    """Run a script's command. If it takes a job, have the run discarded."""
+    if words[0].upper() not in WORK_COMMANDS:
+        return call(words)
+    reply = run.call(words)  # The fast path would not encode it.
+    if has_found_work(reply):
+        run.overlay.abort_reason = run.overlay.abort_reason or TAKES_WORK
     return reply
 
 

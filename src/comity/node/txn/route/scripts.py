@@ -12,7 +12,7 @@ from comity.node.clients.connection import REROUTED
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
-from comity.node.runtime.errors import MOVED
+from comity.node.runtime.errors import MOVED, TAKES_WORK
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.runner import ScriptRunner
@@ -38,7 +38,8 @@ class ScriptRouter(Stage):
         """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
         connection, info, args = request.connection, request.info, request.commands[0]
         if self.runner.awaits_lease(args):
-            if connection.address and self.runner.takes_work(args):  # A stop may begin during the wait.
+            # A stop may begin during the wait.
+            if connection.address and self.runner.takes_work(args) and not connection.is_on_trial:
                 self.context.work_taken_ns = self.context.now_ns
             self.runner.lease.defer(connection, info, args, partial(self._start, request), is_required=True)
         elif self.runner.lacks_script(args) and self.runner.peers.up:
@@ -76,6 +77,8 @@ class ScriptRouter(Stage):
             txn.footprint = frozenset([connection.number, *call.keys] if call.keys else ())
             txn.request.size = sum(map(len, args))
             return self.speculator.begin(txn, group)
+        elif self.context.stopping and connection.is_on_trial and self.runner.takes_work(args):
+            return TAKES_WORK  # Another node would not discard the run.
         else:
             self._proxy(txn.request, group, args, call.program)
         return None
