@@ -46,6 +46,7 @@ from comity.simulator.mutants.shortcuts import MUTANTS
 from comity.simulator.rounds.plan import PROTOCOLS
 from comity.simulator.runtime.process import Process
 from comity.simulator.settings import decode_case, encode_case
+from comity.store.commands import transactions
 from comity.store.persistence.snapshots import SnapshotReceiver
 from comity.store.state.write_back_cache import WriteBackCache
 
@@ -124,6 +125,7 @@ SHORTCUTS = {
     "direct transaction that times out": Shortcut(
         "crowd", Retries, "after_direct_exec", lambda *call: call[3] == [INDETERMINATE]
     ),
+    "transaction that is answered from its receipt": Shortcut("crowd", transactions, "earlier_replies"),
     "rotation of scripts": Shortcut("crowd", Rotation, "on_waited", lambda *_, in_vain: not in_vain),
     "retry that takes its pipeline along": Shortcut(
         "crowd", ReplicaExecutor, "_take_pipelined", lambda taken, _, __, before: taken and before.conflicts

@@ -79,8 +79,8 @@ SINGLE_BYTES, SINGLE_ARGUMENTS = 8 << 10, 32
 """The limits on a request that `parse_single` accepts."""
 _SINGLE_LINES = 2 * SINGLE_ARGUMENTS + 1
 _MULTI_SPELLINGS = (b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$5\r\nmulti\r\n")
-_EXEC_SPELLINGS = (b"*1\r\n$4\r\nEXEC\r\n", b"*1\r\n$4\r\nexec\r\n")
-_QUEUED_PART = slice(len(_MULTI_SPELLINGS[0]), -len(_EXEC_SPELLINGS[0]))
+_EXEC_SPELLINGS = (b"\r\n$4\r\nEXEC\r\n", b"\r\n$4\r\nexec\r\n")
+_AFTER_MULTI = slice(len(_MULTI_SPELLINGS[0]), None)
 _STRING_LINES = slice(2, None, 2)
 _pack: Callable[[Any], bytes] = hiredis.pack_command  # Its stub allows only tuples of one item.
 
@@ -223,13 +223,13 @@ class RequestParser:
         return commands
 
     def parse_transaction(self, data: bytes) -> list[list[bytes]]:
-        """Return the commands between MULTI and EXEC if small `data` starts and ends with those two, and may
+        """Return the commands after MULTI if small `data` starts with that, ends like the word EXEC, and may
         bypass `feed`. Otherwise return an empty list. The parser's state does not change.
         """
         commands: list[list[bytes]] = []
         is_whole = data.startswith(_MULTI_SPELLINGS) and data.endswith(_EXEC_SPELLINGS)
-        if is_whole and len(data) <= SINGLE_BYTES and not self._buffer and (queued := data[_QUEUED_PART]):
-            self._parse_fast(queued, commands)
+        if is_whole and len(data) <= SINGLE_BYTES and not self._buffer:
+            self._parse_fast(data[_AFTER_MULTI], commands)
         return commands
 
     def leading_arguments(self, count: int) -> list[bytes]:

@@ -21,7 +21,7 @@ format what is new in it
 13     external backends describe their rows, which can be attached; receipts for each process;
        cached rows; requests to pause writes to a key; sentinels probe their peers;
        notices of full shards; a restarted backup continues its run
-14     nothing yet
+14     a client's CLIENT ONCE transactions share a session, and need no two-phase commit in one shard
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -148,6 +148,8 @@ WITH_PAUSE_REQUESTS = 13
 WITH_MERGED_FLUSHES = 13
 WITH_FULL_SHARD_NOTICES = 13
 WITH_CONTINUED_BACKUPS = 13
+
+WITH_TRANSACTION_SESSIONS = 14
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -66,7 +66,7 @@ def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Dispa
         min_args = abs(command.arity)
         max_args = min_args if command.arity > 0 else _UNBOUNDED
         if name == b"EXEC":
-            min_args = max_args = 3  # the internal form
+            min_args, max_args = 3, 4  # the internal form
         changes = "write" in command.flags or name in (b"EXEC", b"CLIENT")
         for spelling in (name, name.lower(), name.capitalize()):
             found[spelling] = (command.apply, min_args, max_args, changes)

@@ -37,6 +37,8 @@ class Multi(msgspec.Struct, eq=False):
     """The database and keys of a WATCH that has not succeeded. EXEC aborts unless a repetition of it does."""
     has_view_failed: bool = False
     """Whether EXEC was put back because it could not run on a view. This outlasts `discard`."""
+    direct_exec: list[bytes] = []
+    """The EXEC of the latest transaction that has skipped the queue, with its CLIENT ONCE if it has one."""
 
     def on_rejected(self) -> None:
         """Make EXEC abort, if the command that was just rejected belongs to a transaction."""

@@ -42,6 +42,7 @@ def may_skip_queueing(connection: Connection) -> bool:
 def skip_queueing(
     connection: Connection,
     commands: Sequence[tuple[CommandInfo, list[bytes]]],
+    last: list[bytes],
     replies: bytes,
     now_ns: int,
     size: int,
@@ -54,6 +55,7 @@ def skip_queueing(
     connection.answered_commands += 1 + len(commands)
     connection.output.append(replies)
     connection.executing_commands, connection.runs_alone = commands, True
+    connection.multi.direct_exec = last
 
 
 # -- the transitions of many connections, without a call for each

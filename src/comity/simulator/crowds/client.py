@@ -80,7 +80,8 @@ class TransactionClient(CrowdClient):
         if operation.kind not in ledger.KINDS:
             super()._start(operation)
             return
-        commands = ledger.commands_of(operation, operation.key.replace(CLIENT_KEYS, STORED_KEYS))
+        forbidden_key = operation.key.replace(CLIENT_KEYS, STORED_KEYS)
+        commands = ledger.commands_of(operation, forbidden_key, len(self.started_operations))
         encoded = [encode_command(*words) for words in commands]
         self._pairs.on_sent(operation)
         self.send(request := Request(operation, self.cluster.new_history_process(), encoded))
@@ -95,6 +96,16 @@ class TransactionClient(CrowdClient):
             request = Request(operation, self.cluster.new_history_process(), [command])
             request.context = earlier.operation
             self.send(request)
+
+    def _can_retry(self, request: Request) -> bool:
+        return request.operation.kind == ledger.RETRIED and request.attempt == 1
+
+    def _on_complete(self, request: Request) -> None:
+        if self._can_retry(request):
+            self.queued_operations.appendleft(request.operation)
+            self.retries[id(request.operation)] = request
+        else:
+            super()._on_complete(request)
 
     def _errors(self, request: Request) -> list[str]:
         """Leave out the errors that a transaction is meant to cause. It has failed only if EXEC has."""
@@ -111,7 +122,7 @@ class TransactionClient(CrowdClient):
         operation = request.operation
         if operation.kind in ledger.KINDS and outcome == "ok":
             self._pairs.on_committed(operation, request.replies)
-        elif operation.kind in ledger.KINDS and outcome == "fail":
+        elif operation.kind in ledger.KINDS and outcome == "fail" and request.attempt == 1:
             self._pairs.on_refused(operation)
         elif operation.kind == _FOLLOWING_READ and outcome == "ok":
             self._pairs.on_read(request.context, str(request.replies[0] or ""))

@@ -21,11 +21,13 @@ that the client's user may not run.
 """
 SCRIPTS = DECLARED, UNDECLARED = "script", "script with undeclared keys"
 """Further kinds. The second declares only a key of its client, which leads it to the pair's shard."""
-KINDS = frozenset({WHOLE, FAILING, DENIED, *SCRIPTS})
+RETRIED = "retried transaction"
+"""A kind that ends with CLIENT ONCE. Its client ignores the first reply, and sends it again."""
+KINDS = frozenset({WHOLE, RETRIED, FAILING, DENIED, *SCRIPTS})
 _SCRIPT = "return {redis.call('APPEND', ARGV[1], ARGV[3]), redis.call('APPEND', ARGV[2], ARGV[3])}"
 
 
-def commands_of(operation: Operation, forbidden_key: str) -> list[Words]:
+def commands_of(operation: Operation, forbidden_key: str, sequence: int) -> list[Words]:
     """Return the commands of a transaction. `Operation.key` names the pair, and has a hash tag."""
     first, second = strings_of(operation.key)
     if operation.kind in SCRIPTS:
@@ -36,7 +38,8 @@ def commands_of(operation: Operation, forbidden_key: str) -> list[Words]:
         DENIED: [("SET", forbidden_key, operation.value)],
     }
     writes = [("APPEND", key, operation.value) for key in (first, second)]
-    return [("MULTI",), writes[0], *between.get(operation.kind, ()), writes[1], ("EXEC",)]
+    once = ("CLIENT", "ONCE", f"c{operation.client}", sequence) if operation.kind == RETRIED else ()
+    return [("MULTI",), writes[0], *between.get(operation.kind, ()), writes[1], (*once, "EXEC")]
 
 
 def strings_of(pair: str) -> tuple[str, str]:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from comity.replica import SeededRng
 from comity.simulator.crowds.client import CLIENT_KEYS
-from comity.simulator.crowds.ledger import DENIED, FAILING, WHOLE
+from comity.simulator.crowds.ledger import DENIED, FAILING, RETRIED, WHOLE
 from comity.simulator.settings import Case, Client, Fault, Operation
 from comity.units import MILLISECOND_NS
 
@@ -53,11 +53,12 @@ def with_transactions(case: Case) -> Case:
     operations: list[Operation] = []
     for turn in range(TRANSACTIONS):
         for client in clients[:CLIENTS]:
+            usual = RETRIED if client is clients[1] else WHOLE
             operations.append(
                 Operation(
                     at_ms=start_ms,
                     client=client.number,
-                    kind=stream.pick((WHOLE, WHOLE, WHOLE, FAILING, DENIED if client.user else WHOLE)),
+                    kind=stream.pick((usual, usual, usual, FAILING, DENIED if client.user else usual)),
                     key=f"{CLIENT_KEYS}{{pair{stream.below(2)}}}",
                     value=f"t{len(operations)},",
                     amount=stream.pick((0, 0, 0, *FOLLOWING_US)),

@@ -26,6 +26,7 @@ from comity.node.txn.route.direct import DirectTransactions
 from comity.replica import NodeId
 from comity.simulator.mutants.mutation import Mutant, always, patched_attributes
 from comity.store.bulk import loading
+from comity.store.commands import transactions
 from comity.store.state.context import CommandContext
 
 mutant = partial(Mutant, crowd=True)
@@ -97,6 +98,14 @@ def reroute_first_command(self: Retries, connection: Connection, replies: list[b
     return _after_direct_exec(self, connection, replies)
 
 
+def reroute_without_request_id(
+    self: Retries, connection: Connection, replies: list[bytes]
+) -> list[bytes] | None:
+    """End the second attempt of every transaction with a plain EXEC."""
+    connection.multi.direct_exec = [b"EXEC"]
+    return _after_direct_exec(self, connection, replies)
+
+
 def reroute_after_timeout(self: Retries, connection: Connection, replies: list[bytes]) -> list[bytes] | None:
     """Treat a transaction with an unknown outcome as misrouted."""
     return _after_direct_exec(self, connection, [HELD] if replies == [INDETERMINATE] else replies)
@@ -163,6 +172,18 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a transaction that has skipped the queue is routed again, although it may have committed",
         rule="only an attempt that certainly had no effect is repeated",
         replacements=((Retries, "after_direct_exec", reroute_after_timeout),),
+    ),
+    mutant(
+        name="direct-exec-loses-request-id",
+        wrong="a transaction that has skipped the queue loses its CLIENT ONCE when it is routed again",
+        rule="a retry with the same request ID takes effect at most once",
+        replacements=((Retries, "after_direct_exec", reroute_without_request_id),),
+    ),
+    mutant(
+        name="batched-exec-keeps-no-receipt",
+        wrong="a transaction with CLIENT ONCE in one shard is not recorded, so its retry runs again",
+        rule="a retry with the same request ID takes effect at most once",
+        replacements=((transactions, "record_replies", always(None)),),
     ),
     mutant(
         name="split-batch-repeats-scripts",

@@ -15,7 +15,7 @@ from comity.formats.resp import OK
 from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import MALFORMED
-from comity.store.commands.once_parts import earlier_replies, encode_part, record_replies
+from comity.store.commands.once_parts import WHOLE, OncePart, earlier_replies, record_replies
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
@@ -23,8 +23,6 @@ from comity.store.sessions.receipts import ANY_SCOPE, Receipt
 from comity.store.state.context import CommandContext
 
 RECEIPT = b"COMITY.RECEIPT"
-_WHOLE_TRANSACTION = [-1]
-"""The `OncePart.places` of the reply to EXEC itself."""
 
 
 class RequestId(NamedTuple):
@@ -45,37 +43,44 @@ def encode_receipt(request: RequestId, protocol: int, reply: bytes) -> list[byte
     return [RECEIPT, _encode(request), b"%d" % protocol, reply]
 
 
-def _request_of(args: list[bytes]) -> RequestId:
+def decode_request_id(encoded: bytes) -> RequestId:
+    """Decode an argument of COMITY.RECEIPT or EXEC. Raise `CommandError` if it is malformed."""
     try:
-        return _decode_id(args[1])
+        return _decode_id(encoded)
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
 
 
 def is_undecided(ctx: CommandContext, receipt: list[bytes]) -> bool:
     """Return whether another attempt of a receipt's request is prepared in this group."""
-    return any(vote.effects and vote.effects[-1][:2] == receipt[:2] for vote in ctx.txns.votes.values())
+    last_effects = [vote.effects[-1] for vote in ctx.txns.votes.values() if vote.effects]
+    return any(each[0] == RECEIPT and _identity(each) == _identity(receipt) for each in last_effects)
+
+
+def _identity(receipt: list[bytes]) -> RequestId:
+    """Return what all attempts share. Those of a transaction have a scope only from format 14 on."""
+    return decode_request_id(receipt[1])._replace(scope=ANY_SCOPE)
 
 
 def earlier_reply(ctx: CommandContext, receipt: list[bytes]) -> bytes | None:
     """Return the reply to a receipt's request if it was executed before, or None if it is new. Raise
     `CommandError` if it must not be executed and its reply is not known.
     """
-    client, digest, sequence, scope = _request_of(receipt)
+    client, digest, sequence, scope = decode_request_id(receipt[1])
     if not sequence:
-        replies = earlier_replies(ctx, client, encode_part(digest, _WHOLE_TRANSACTION))
-        return None if replies is None else replies[0]
+        replies = earlier_replies(ctx, client, OncePart(digest, [WHOLE], scope))
+        return replies[0] if isinstance(replies, list) else replies
     protocol, reply = ctx.clients.find_request(client, sequence, scope, digest, ctx.now_ms) or (0, None)
     return reply if reply is None or protocol == ctx.protocol else translate_nulls(reply, ctx.protocol)
 
 
 def store_receipt(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.RECEIPT request protocol reply: store the reply to a committed request."""
-    (client, digest, sequence, scope), protocol = _request_of(args), integer(args[2])
+    (client, digest, sequence, scope), protocol = decode_request_id(args[1]), integer(args[2])
     if sequence:
         ctx.clients.record(client, Receipt(sequence, scope, digest, protocol, args[3]), ctx.now_ms)
     else:
-        record_replies(ctx, client, protocol, _encode(args[3:]), encode_part(digest, _WHOLE_TRANSACTION))
+        record_replies(ctx, client, protocol, args[3:], OncePart(digest, [WHOLE], scope))
     return OK
 
 

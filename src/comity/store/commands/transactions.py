@@ -2,7 +2,7 @@
 
 EXEC is logged as [EXEC, watches, commands], the last two in msgpack. Each watch is [key, version, last
 deletion], from `StateMachine.versions`. Each command is a list of arguments, or the bytes of a reply that the
-node has already computed (such as for PING).
+node has already computed (such as for PING). From format 14 on, the `RequestId` of CLIENT ONCE may follow.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import msgspec
 from comity.formats.resp import OK, array, bulk
 from comity.formats.versions import FIRST, WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS, WITH_WHOLE_REQUESTS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
+from comity.store.commands.once_parts import WHOLE, OncePart, earlier_replies, record_replies
+from comity.store.commands.once_receipts import RequestId, decode_request_id
 from comity.store.commands.transaction_bound import limit_rejection
 from comity.store.compat.arguments import INTEGER_MAX, arity_error, integer
 from comity.store.compat.replies import translate_nulls
@@ -24,6 +26,7 @@ from comity.store.state.context import CommandContext
 
 MALFORMED = b"ERR malformed transaction"
 _ABORTED = b"-EXECABORT Transaction discarded because of: "
+_LEADER_BEHIND = b"TRYAGAIN the leader has not learned of the upgrade yet: nothing was done; try again"
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_watches = msgspec.msgpack.Decoder(list[tuple[bytes, int, int]]).decode
@@ -31,10 +34,13 @@ _decode_commands = msgspec.msgpack.Decoder(list[list[bytes] | bytes]).decode
 
 
 def encode_exec(
-    watches: Sequence[tuple[bytes, int, int]], commands: Sequence[Sequence[bytes] | bytes]
+    watches: Sequence[tuple[bytes, int, int]],
+    commands: Sequence[Sequence[bytes] | bytes],
+    once: RequestId | None = None,
 ) -> list[bytes]:
     """Return the logged form of EXEC for a transaction."""
-    return [b"EXEC", _encode(watches), _encode(commands)]
+    logged = [b"EXEC", _encode(watches), _encode(commands)]
+    return logged if once is None else [*logged, _encode(once)]
 
 
 def decode_exec(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
@@ -58,7 +64,7 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
     An error does not stop the others.
     """
     if len(args) != 3:
-        raise CommandError(MALFORMED)
+        return _exec_once(ctx, args)
     try:
         watches, commands = _decode_watches(args[1]), _decode_commands(args[2])
     except msgspec.MsgspecError:
@@ -76,6 +82,34 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         return array([given if isinstance(given, bytes) else ctx.execute(ctx, given) for given in commands])
     finally:
         ctx.inside_transaction = False
+
+
+def _exec_once(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Execute a transaction that has a request ID, or replay its reply. A leader that has not yet learned of
+    the upgrade logs it in a format before 14.
+    """
+    if len(args) != 4 or ctx.has_fixed_format:
+        raise arity_error(b"exec")
+    if ctx.format < WITH_WHOLE_REQUESTS:  # Not every replica would build the reply.
+        raise CommandError(_LEADER_BEHIND)
+    name, digest, _, scope = decode_request_id(args[3])
+    try:
+        commands = _decode_commands(args[2])
+    except msgspec.MsgspecError:
+        raise CommandError(MALFORMED) from None
+    places = [place for place, given in enumerate(commands) if not isinstance(given, bytes)]
+    earlier = earlier_replies(ctx, name, OncePart(digest, places, scope))
+    if isinstance(earlier, bytes):
+        return earlier
+    if earlier is not None:
+        replies = iter(earlier)
+        return array([given if isinstance(given, bytes) else next(replies) for given in commands])
+    reply = exec_(ctx, args[:3])
+    if reply.startswith(_ABORTED):
+        return b"-" + reply.removeprefix(_ABORTED)  # As across shards.
+    if reply != ctx.null_array:
+        record_replies(ctx, name, ctx.protocol, [reply], OncePart(digest, [WHOLE], scope))
+    return reply
 
 
 def _exec_within_budgets(ctx: CommandContext, commands: list[list[bytes] | bytes]) -> bytes:

@@ -17,14 +17,19 @@ from comity.formats.versions import (
     WITH_ENTRY_FORMATS,
     WITH_GROUP_LOCKS,
     WITH_RUN_FORMATS,
+    WITH_TRANSACTION_SESSIONS,
     WITH_WHOLE_REQUESTS,
 )
 from comity.store.command import command
 from comity.store.commands import once_receipts
 from comity.store.commands.migration import MOVED
-from comity.store.commands.once_parts import earlier_replies, record_replies
+from comity.store.commands.once_parts import (
+    decode_part,
+    earlier_replies,
+    record_replies,
+    replies_without_digest,
+)
 from comity.store.compat.arguments import integer
-from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
 from comity.store.scripts.effects import Read, are_current, execute_as_of, format_checks
 from comity.store.state.context import CommandContext
@@ -198,11 +203,8 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     if commands and isinstance(commands[-1], list) and commands[-1][:1] == [once_receipts.RECEIPT]:
         receipt, commands = commands[-1], commands[:-1]
     vote = txns.votes.get(name)
-    if vote is not None:  # A duplicate prepare. The keys are locked, so a rerun gives the same replies.
-        if once and (known := _stored_replies(ctx, once)):
-            return known
-        again = _speculate_again(ctx, commands, vote)
-        return _work_limit_error(again) or bulk(_encode(again))  # The coordinator retries after that error.
+    if vote is not None:
+        return _repeat_vote(ctx, vote, once, commands)
     outcome = txns.outcomes.get(name)
     if outcome is not None:
         return txns.replies.get(name, COMMITTED) if outcome.committed else REFUSED
@@ -257,6 +259,18 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     return replies
 
 
+def _repeat_vote(
+    ctx: CommandContext, vote: PreparedTxn, once: list[bytes], commands: Sequence[list[bytes] | bytes]
+) -> bytes:
+    """Answer a duplicate prepare. The keys are locked, so a rerun gives the same replies."""
+    # The client's session may have moved on since, which must not turn a vote for writes into a no.
+    is_first_run = vote.effects and ctx.format >= WITH_TRANSACTION_SESSIONS
+    if once and not is_first_run and (known := _stored_replies(ctx, once)):
+        return known
+    again = _speculate_again(ctx, commands, vote)
+    return _work_limit_error(again) or bulk(_encode(again))  # The coordinator retries after that error.
+
+
 def _work_limit_error(replies: list[bytes]) -> bytes:
     return next(filter(_is_work_limit_error, replies), b"")
 
@@ -307,28 +321,25 @@ def _whole_group_commands(commands: Sequence[list[bytes] | bytes]) -> frozenset[
 
 
 def _stored_replies(ctx: CommandContext, once: list[bytes]) -> bytes:
-    """Return the stored replies of a retried request, a no vote if they are lost, or empty bytes if it is
-    new.
+    """Return the stored replies of a retried request, or empty bytes if it is new. Return a no vote if they
+    are lost, or if this group has the whole reply.
     """
     try:
         if len(once) > 1:
-            replies = earlier_replies(ctx, once[0], once[1])
-            return b"" if replies is None else bulk(_encode(replies))
-        kept = ctx.clients.find(once[0], 1, ctx.now_ms)
+            replies = earlier_replies(ctx, once[0], decode_part(once[1]))
+        else:
+            replies = replies_without_digest(ctx, once[0])
     except CommandError as error:
         return CLIENT_ERROR + error.text + b"\r\n"
-    if kept is None or kept[1] is None:
-        return b""
-    protocol, answers = kept[0], _decode_replies(kept[1])
-    if protocol != ctx.protocol:
-        answers = [translate_nulls(answer, ctx.protocol) for answer in answers]
-    return bulk(_encode(answers))
+    if isinstance(replies, bytes):
+        return REPLAY + replies
+    return b"" if replies is None else bulk(_encode(replies))
 
 
 def store_replies(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.KEEP name protocol answers [part]: store the replies of a committed exactly-once transaction."""
     if len(args) > 4:
-        record_replies(ctx, args[1], integer(args[2]), args[3], args[4])
+        record_replies(ctx, args[1], integer(args[2]), _decode_replies(args[3]), decode_part(args[4]))
     else:
         ctx.clients.store_reply(args[1], 1, integer(args[2]), args[3], ctx.now_ms)
     return OK

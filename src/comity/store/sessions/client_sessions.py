@@ -93,6 +93,9 @@ class SessionTable:
 
     __slots__ = ("changed_clients", "channels", "expired", "limits", "lru_clock", "reply_bytes", "rows")
 
+    evicts_clients = True
+    """Whether the number of rows is limited."""
+
     def __init__(self, limits: ReplicatedLimits, forgotten: ExpiredSessions) -> None:
         self.limits = limits
         self.expired = forgotten
@@ -133,6 +136,10 @@ class SessionTable:
         if sequence <= row.last_sequence - self.limits.client_answers:
             raise CommandError(BELOW_WINDOW)
         return None
+
+    def knows(self, client: bytes, now_ms: int) -> bool:
+        """Return whether a client has a session or a tombstone. Only a log entry may call this."""
+        return self.rows.get(client) is not None or self.expired.contains(client, now_ms)
 
     def receipts(self, client: bytes) -> Receipts | None:
         """Return a client's records of executed requests, or None if it has none that carry a

@@ -42,9 +42,14 @@ of these sequences is applied to every scope.
 """
 INHERITED_WINDOWS = 2
 """A client may keep this many times as many inherited receipts as receipts of its own."""
+TRANSACTION_MARK = b"T"
+"""Follows the digest in a transaction's receipt, whose reply maps positions of commands to their replies.
+Several groups may each hold some of them. Since format 14.
+"""
 
 _Key = TypeVar("_Key")
 _encode = msgspec.msgpack.Encoder().encode
+_decode_by_position = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 def digest_of(request: object) -> bytes:
@@ -70,6 +75,10 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     protocol: int
     reply: bytes | None
+
+    def replies_by_position(self) -> dict[int, bytes]:
+        """Return the replies that a transaction's receipt still has."""
+        return {} if self.reply is None else _decode_by_position(self.reply)
 
 
 class StoredReceipts(msgspec.Struct, array_like=True, gc=False):
@@ -156,13 +165,28 @@ class Receipts:
         for scope, floor in other.floors.items():
             self._raise_floor(scope, floor)
         for receipt in (*other.inherited, *other.own):
-            if self.find(receipt.sequence, receipt.scope, receipt.digest) is None:
+            if (held := self.find(receipt.sequence, receipt.scope, receipt.digest)) is None:
                 self.inherited_receipts[receipt.sequence, receipt.digest] = receipt
                 self.reply_bytes += len(receipt.reply or b"")
+            elif receipt.digest[DIGEST_BYTES:] == TRANSACTION_MARK and receipt.reply != held.reply:
+                self._join(held, receipt)
         if (excess := len(self.inherited_receipts) - INHERITED_WINDOWS * window) > 0:
             self._evict_inherited(excess)
         if self.reply_bytes > max_bytes:
             self.drop_replies(max_bytes)
+
+    def _join(self, held: Receipt, other: Receipt) -> None:
+        """Add another group's replies to the receipt of the same transaction."""
+        replies = held.replies_by_position()
+        if replies and other.protocol != held.protocol:
+            return  # The other group has only watched keys for a retry.
+        reply = _encode(other.replies_by_position() | replies)
+        joined = msgspec.structs.replace(held, protocol=other.protocol, reply=reply)
+        self.reply_bytes += len(reply) - len(held.reply or b"")
+        if self.own_receipts.get((held.sequence, held.scope)) is held:
+            self.own_receipts[held.sequence, held.scope] = joined
+        else:
+            self.inherited_receipts[held.sequence, held.digest] = joined
 
     def _evict_inherited(self, count: int) -> None:
         """Evict `count` receipts that came from other groups, each time the lowest sequence number of the

@@ -33,9 +33,9 @@ def chunk(*commands):
     return b"".join(encode(each.split() if isinstance(each, str) else each) for each in commands)
 
 
-def is_direct(client, *commands):
+def is_direct(client, *commands, last="EXEC"):
     """Send a transaction, and return whether it has skipped the queue."""
-    client.send("MULTI", *commands, "EXEC")
+    client.send("MULTI", *commands, last)
     return client.cluster.hosts[client.node].clients.connections[client.connection].is_plain
 
 
@@ -53,9 +53,10 @@ def run_clients(seed, keyspaces, node):
     def some(templates):
         return rng.choice(templates).format(rng.choice(keys), rng.choice(keys))
 
-    for _ in range(120):
+    for step in range(120):
         queued = [some(OTHERS if rng.random() < 0.1 else DIRECT) for _ in range(rng.choice((0, 1, 1, 2, 3)))]
-        data, client = chunk("MULTI", *queued, "exec"), rng.choice(clients)
+        last = "exec" if step % 3 else f"CLIENT ONCE me {step} EXEC"
+        data, client = chunk("MULTI", *queued, last), rng.choice(clients)
         for part in rng.choice(
             ([data], [data], [data, data], [data[:20], data[20:]], [chunk(some(BETWEEN))])
         ):
@@ -118,6 +119,23 @@ def test_transaction_needs_every_permission(rule):
     assert client(f"ACL SETUSER app on >secret ~* &* +@all {rule}") == client("AUTH app secret") == OK
     assert not is_direct(client, "GET a", "INCR b", "PUBLISH c x")
     assert any("NOPERM" in str(reply) for reply in client.receive(5))
+
+
+@pytest.mark.parametrize("rule", ["+@all", "-exec", "-client|once"])
+def test_request_id_needs_the_same_permissions_on_both_paths(rule):
+    client = Client(started(1))
+    assert client(f"ACL SETUSER app on >secret ~* +@all {rule}") == client("AUTH app secret") == OK
+    queued = [client(each) for each in ("MULTI", "INCR a", "CLIENT ONCE me 1 EXEC")]
+    assert is_direct(client, "INCR b", last="CLIENT ONCE me 2 EXEC") == (queued[-1] == [1])
+    assert client.receive(3) == queued
+
+
+@pytest.mark.parametrize("last", ["SET k EXEC", "RPUSH ONCE me 1 EXEC", [b"x\r\n$4\r\nEXEC"]])
+def test_command_that_only_ends_like_exec_commits_nothing(last):
+    client = Client(started(1))
+    assert client("SET k 0") == OK
+    assert client.pipeline("MULTI", "INCR k", last)[:2] == [OK, QUEUED]
+    assert client.pipeline("DISCARD", "GET k") == [OK, b"0"]
 
 
 @pytest.mark.parametrize("key", [b"k", b""])
@@ -194,7 +212,7 @@ def test_transaction_is_parsed_as_by_the_parser_or_not_at_all():
             data[rng.randrange(len(data))] = rng.choice(b"ab+$*1\r\n")
         if queued := parser.parse_transaction(bytes(data)):
             accepted += 1
-            assert parser.feed(bytes(data)) == [[b"MULTI"], *queued, [b"EXEC"]]
+            assert parser.feed(bytes(data)) == [[b"MULTI"], *queued]
         assert parser.accepts_single
     assert accepted > 300
 

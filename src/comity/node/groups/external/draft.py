@@ -28,6 +28,7 @@ from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Abilities, pla
 from comity.protocols.engine.execution import Snapshot
 from comity.store.command_table import names_with_flag
 from comity.store.commands.excerpts import FETCH
+from comity.store.commands.once_parts import SESSION_SUFFIX
 from comity.store.commands.two_phase import VERSIONS
 from comity.store.engines.layout import ABSENT, HASH_BYTES, Cell
 from comity.store.engines.memory import MemoryEngine
@@ -136,6 +137,8 @@ class _Sessions(SessionTable):
     """A table that evicts no client, because the backend's rows expire instead."""
 
     __slots__ = ()
+
+    evicts_clients = False
 
     def __init__(self, empty: SessionTable, read: Callable[[bytes], None]) -> None:
         limits = replace(empty.limits, clients=sys.maxsize, clients_answer_bytes=sys.maxsize)
@@ -302,7 +305,8 @@ class Draft(RegisterContext):
             raise self._on_damage("a part of the collection is missing or malformed") from None
 
     def _read_client(self, client: bytes) -> None:
-        value = self.read(place_of(client, CLIENTS))
+        # Only the groups that the keys have come from write sessions of transactions.
+        value = None if client.endswith(SESSION_SUFFIX) else self.read(place_of(client, CLIENTS))
         if client in self._clients_read:
             return
         self._clients_read.add(client)

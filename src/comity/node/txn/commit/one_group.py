@@ -25,6 +25,7 @@ from comity.node.txn.commit.clock import ScriptClock
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import ResolvedCommands, Transaction
+from comity.store.commands.once_receipts import RequestId
 from comity.store.commands.transactions import encode_exec
 from comity.store.payloads.batches import TicketRecord
 from comity.store.scripts.effects import Read, encode_effects, with_format_check
@@ -104,7 +105,9 @@ class GroupCommitter(Stage):
     def __post_init__(self) -> None:
         self.clock = ScriptClock(self.context)
 
-    def commit_exec(self, txn: Transaction, group: GroupHandle, commands: ResolvedCommands) -> None:
+    def commit_exec(
+        self, txn: Transaction, group: GroupHandle, commands: ResolvedCommands, once: RequestId | None
+    ) -> None:
         """Commit a MULTI without scripts, whose commands the group executes. The group may be remote."""
         connection, queued = txn.request.connection, txn.multi[0] if txn.multi else ()
 
@@ -112,7 +115,8 @@ class GroupCommitter(Stage):
             track_reads(connection, (args for _, args in queued))
             return reply
 
-        self.retries.submit(txn, group, encode_exec([read for _, read in txn.watches], commands), on_reply)
+        logged = encode_exec([read for _, read in txn.watches], commands, once)
+        self.retries.submit(txn, group, logged, on_reply)
 
     def propose(
         self,

@@ -43,7 +43,9 @@ class ReplyOrder(Commands):
 
     def adopt(self, connection: Connection) -> Transaction:
         """Return the state of an outstanding EXEC that began with `skip_queueing`."""
-        txn = self.open(connection, self.admission.command_index.by_name[b"EXEC"], [b"EXEC"])
+        txn = self.open(
+            connection, self.admission.command_index.by_name[b"EXEC"], connection.multi.direct_exec
+        )
         txn.multi, txn.is_outstanding = ([*connection.executing_commands], {}), True
         set_exec_checkpoint(connection, txn.command)
         return txn

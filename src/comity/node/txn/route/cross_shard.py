@@ -23,13 +23,14 @@ from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Part, Parts
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.participants import cross_shard_rejection, unsupported_error
+from comity.node.txn.route.request_ids import request_id_of
 from comity.node.txn.stage import Stage
-from comity.node.txn.transaction import Backlog, DatabaseKey, ResolvedCommands, Transaction
+from comity.node.txn.transaction import Backlog, DatabaseKey, Transaction
 from comity.node.txn.validate.lock_free import LockFreeReads
 from comity.store.command_table import keys_of
 from comity.store.commands import two_phase
 from comity.store.commands.databases import names_database
-from comity.store.commands.once_parts import encode_part
+from comity.store.commands.once_parts import OncePart, encode_part
 from comity.store.commands.once_receipts import RequestId
 from comity.store.scripts.database_overlay import parse_transfer
 from comity.store.scripts.overlay import Overlay
@@ -39,11 +40,6 @@ from comity.store.state.context import NOT_ALLOWED_IN_ONCE
 ONCE_ACROSS_DATABASES = (
     b"-CROSSSLOT a command that names a database cannot be used with CLIENT ONCE: nothing was done\r\n"
 )
-
-
-def digest_of_transaction(commands: ResolvedCommands) -> bytes:
-    """Return what identifies a retry. Replies that the node knows, such as that of TIME, may differ."""
-    return digest_of([None if isinstance(args, bytes) else [args[0].upper(), *args[1:]] for args in commands])
 
 
 def _execute_command(info: CommandInfo, args: list[bytes], overlay: Overlay) -> bytes:
@@ -157,12 +153,12 @@ class CrossShardRouter(Stage):
         join: Callable[[list[bytes]], bytes],
         adds: bool,
         only_reads: bool = False,
-        once: bytes = b"",
+        is_once: bool = False,
     ) -> bytes | None:
         """Have the groups execute their own commands, atomically. Return the error if they cannot start.
 
         Each element of `commands` is a command with its group, or a reply that is already known. `adds` says
-        whether any command adds data. A non-empty `once` is the request ID that makes retries idempotent.
+        whether any command adds data. `is_once` says that `txn.command` is CLIENT ONCE with EXEC.
         If `txn.reply` is known already, the groups' replies are not needed.
         """
         parts, size = Parts(), 0
@@ -185,14 +181,14 @@ class CrossShardRouter(Stage):
         room = self.context.bounds.waiting_bytes + self.context.request_limits.extra_bytes
         if self._backlog.size_bytes + size > room:
             return OVERLOADED
-        if once:
-            self._add_request_id(parts.values(), commands, once)
+        if is_once:
+            self._add_request_id(parts.values(), commands, txn.command)
         parts.add_receipt(self.router, txn)
         txn.request.size = size
         self._backlog.add(txn)
         self.order.accept(txn)
         plan = CommitPlan(txn, parts, replies, join, self.context.catalogue_version)
-        plan.unbatched = bool(once or txn.once or txn.watches)
+        plan.unbatched = bool(is_once or txn.once or txn.watches)
         (self.lock_free if only_reads else self.coordinator).begin(plan)
         return None
 
@@ -200,13 +196,15 @@ class CrossShardRouter(Stage):
         self,
         parts: Iterable[Part],
         commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
-        once: bytes,
+        last: list[bytes],
     ) -> None:
         """Prefix each participant's commands with the CLIENT ONCE request ID, so that a retry is
         recognized.
         """
         resolved = [each if isinstance(each, bytes) else each[1] for each in commands]
-        digest = digest_of_transaction(resolved) if self.context.format >= WITH_ENTRY_FORMATS else None
+        name, digest, _, scope = request_id_of(last, resolved, self.context.format)
         for part in parts:
-            identity = [] if digest is None else [encode_part(digest, part.reply_positions)]
-            part.commands.insert(0, [two_phase.ONCE, once, *identity])
+            prefix = [two_phase.ONCE, name]
+            if self.context.format >= WITH_ENTRY_FORMATS:
+                prefix.append(encode_part(OncePart(digest, part.reply_positions, scope)))
+            part.commands.insert(0, prefix)

@@ -3,6 +3,7 @@
 The connection ends up as if it had queued the commands, and as if `GroupCommitter.commit_exec` had submitted
 them. Only the replies to MULTI and to the queued commands stay in its output, and leave with that of EXEC.
 The transaction may also publish messages, which `NestedNodeCommands` does after the commit as usual.
+Its EXEC may be inside CLIENT ONCE.
 
 This path never rejects a transaction and never makes one wait. It declines before it has changed anything.
 """
@@ -17,10 +18,13 @@ from itertools import compress, repeat
 from operator import attrgetter, itemgetter
 
 from comity.formats import resp
+from comity.formats.versions import WITH_TRANSACTION_SESSIONS
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.clients.own_traffic import note_request_id
 from comity.node.clients.plain import may_skip_queueing, skip_queueing
 from comity.node.clients.request import ClientRequest
+from comity.node.dispatch.admission import is_exec_once, request_id_error
 from comity.node.dispatch.direct import Declined
 from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
 from comity.node.groups.base import GroupHandle
@@ -29,6 +33,7 @@ from comity.node.txn.participants import one_group_rejection
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.reply.order import QUEUED
 from comity.node.txn.route.multi import ARGUMENT_OVERHEAD_BYTES
+from comity.node.txn.route.request_ids import request_id_of
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import QueuedCommands
 from comity.replica import LINEARIZABLE
@@ -39,8 +44,9 @@ _Alike = tuple[int, int, tuple[bytes, ...], tuple[int, ...]]
 """What transactions share if they are checked together: the database, the RESP version, and the name and the
 argument count of each command.
 """
-_Arrival = tuple[Connection, list[list[bytes]], int]
-"""The commands of a transaction, with its connection and its size in bytes."""
+_Arrival = tuple[Connection, list[list[bytes]], int, list[bytes]]
+"""A transaction's connection, its queued commands, its size in bytes, and its last command."""
+_PLAIN_EXECS = ([b"EXEC"], [b"exec"])
 _name, _size, _is_direct = itemgetter(0), itemgetter(2), attrgetter("is_direct")
 _single_command = itemgetter(1)
 _label = attrgetter("label")
@@ -68,21 +74,32 @@ class DirectTransactions(Stage):
             if (
                 connection is None
                 or not (commands := connection.input.parser.parse_transaction(data := chunks[number]))
+                or not ((last := commands.pop()) in _PLAIN_EXECS or self._admits_once(last))
+                or not commands
                 or not may_skip_queueing(connection)
             ):
                 declined.append((number, args))
                 continue
             names, lengths = tuple(map(_name, commands)), tuple(map(len, commands))
             alike = sorts[connection.database, connection.protocol, names, lengths]
-            alike.append((connection, commands, len(data)))
+            alike.append((connection, commands, len(data), last))
         for arrivals in sorts.values():
             infos = self._admitted_commands(arrivals)
             for group, alike in self._by_group(infos, arrivals) if infos else [(None, arrivals)]:
                 if group is not None and self._admits(group, infos, len(alike)):
                     self._submit_alike(group, infos, alike, declined)
                 else:
-                    declined += [(connection.number, None) for connection, _, _ in alike]
+                    declined += [(connection.number, None) for connection, *_ in alike]
         return declined
+
+    def _admits_once(self, last: list[bytes]) -> bool:
+        """Return whether a command is a valid CLIENT ONCE with EXEC, which a group can log."""
+        return (
+            self.context.format >= WITH_TRANSACTION_SESSIONS
+            and last[0].upper() == b"CLIENT"
+            and is_exec_once(last)
+            and request_id_error(last[2], last[3]) is None
+        )
 
     def _admitted_commands(self, arrivals: list[_Arrival]) -> list[CommandInfo]:
         """Return the metadata of the commands if all could be queued, and publish or need only a group."""
@@ -142,20 +159,28 @@ class DirectTransactions(Stage):
         if not WORK_LABELS.isdisjoint(map(_label, infos)):
             self.context.work_taken_ns = now_ns
         publishes, requests = not all(map(_is_direct, infos)), []
-        for connection, commands, size in arrivals:
+        for connection, commands, size, last in arrivals:
             queued = [*zip(infos, commands, strict=True)]
             if (
                 connection.login.needs_acl_check
-                and not all(map(is_permitted, repeat(connection), steps, ([b"MULTI"], *commands, [b"EXEC"])))
+                and not (
+                    all(map(is_permitted, repeat(connection), steps, ([b"MULTI"], *commands)))
+                    and is_permitted(connection, by_name[last[0].upper()], last)
+                )
             ) or (may_need_room and not self._forecast.transaction_may_bypass(connection, queued)):
                 declined.append((connection.number, None))
                 continue
-            skip_queueing(connection, queued, replies, now_ns, size)
+            skip_queueing(connection, queued, last, replies, now_ns, size)
             resolved: Sequence[list[bytes] | bytes] = commands
             if publishes:
                 self.node_commands.run_after_commit(connection, queued)
                 resolved = [args if info.is_direct else resp.OK for info, args in queued]
-            logged, finish = [encode_exec((), resolved)], partial(on_reply, connection)
+            once = None
+            if len(last) > 1:
+                once = request_id_of(last, resolved, self.context.format)
+                if not connection.asks_for_errors:
+                    note_request_id(connection, last)
+            logged, finish = [encode_exec((), resolved, once)], partial(on_reply, connection)
             requests.append(
                 ClientRequest(connection, group, exec_, LOG, LINEARIZABLE, logged, now_ns, size, 1, finish)
             )

@@ -12,6 +12,7 @@ from comity.formats import resp
 from comity.formats.versions import (
     WITH_CROSS_SHARD_RECEIPTS,
     WITH_GROUP_LOCKS,
+    WITH_TRANSACTION_SESSIONS,
     WITH_TRANSACTIONS,
     WITH_VALIDATED_LISTINGS,
 )
@@ -35,12 +36,12 @@ from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import group_of_queued, groups_of_keyless_commands, one_group_rejection
 from comity.node.txn.reply.node_commands import NestedNodeCommands, runs_after_commit
-from comity.node.txn.route.cross_shard import CrossShardRouter, digest_of_transaction
+from comity.node.txn.route.cross_shard import CrossShardRouter
+from comity.node.txn.route.request_ids import request_id_of
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import QueuedCommands, ResolvedCommands, Transaction
 from comity.node.txn.validate.read_sets import has_swapped_watches
 from comity.store.command_table import keys_of
-from comity.store.commands.once_receipts import RequestId
 from comity.store.commands.two_phase import CHANGED
 from comity.store.machine.access_tracker import asks_for_usage
 from comity.store.scripts.database_overlay import DatabaseOverlay
@@ -199,16 +200,18 @@ class ExecRouter(Stage):
         is_elsewhere = group is router.multi_group_placeholder or (
             has_scripts and (isinstance(group, RemoteGroup) or group.is_external)
         )
-        # CLIENT ONCE always uses two-phase commit, even within one group.
-        spans_groups = (is_once or is_elsewhere) and self.context.format >= WITH_TRANSACTIONS
+        needs_votes = is_once and not self._can_log_once(group, commands)
+        spans_groups = (needs_votes or is_elsewhere) and self.context.format >= WITH_TRANSACTIONS
+        # CLIENT ONCE gets the same errors in one group as across several.
+        discarded = b"-" if is_once else DISCARDED_BECAUSE
         if not spans_groups and (
-            rejection := FORMAT_TOO_OLD if is_once else self._rejection(group, commands)
+            rejection := FORMAT_TOO_OLD if needs_votes else self._rejection(group, commands, discarded)
         ):
             return rejection
         if not all(starmap(router.still_owns, watched)):
             return CHANGED  # The key has migrated, so its versions are not comparable.
         if not spans_groups and any(starmap(self.adds_data, commands)) and (error := group.oom_rejection()):
-            return DISCARDED_BECAUSE + error[1:]
+            return discarded + error[1:]
         if (resolved := self._resolve(connection, commands)) is None:
             return too_large_error(self.context)
         if spans_groups:
@@ -218,7 +221,8 @@ class ExecRouter(Stage):
                 txn, commands, databases, resolved, groups if len(placed) == len(commands) else []
             )
         if not (has_scripts or _needs_tracker(group, commands)):
-            self.committer.commit_exec(txn, group, resolved)
+            once = request_id_of(txn.command, resolved, self.context.format) if is_once else None
+            self.committer.commit_exec(txn, group, resolved, once)
             return None
         if not isinstance(group, LocalReplica):
             return SCRIPTS_NEED_REPLICA
@@ -226,12 +230,26 @@ class ExecRouter(Stage):
         txn.request.size = sum([len(word) for given in resolved for word in given if isinstance(word, bytes)])
         return self.speculator.begin(txn, group)
 
-    def _rejection(self, group: GroupHandle, commands: QueuedCommands) -> bytes | None:
+    def _can_log_once(self, group: GroupHandle, commands: QueuedCommands) -> bool:
+        """Return whether a transaction with CLIENT ONCE can be one command of `group`. Its commands must name
+        their keys, and give the same replies on every replica.
+        """
+        return (
+            self.context.format >= WITH_TRANSACTION_SESSIONS
+            and group.has_transactions
+            and group not in self.router.byzantine_replicas.values()
+            and not any(
+                info.runs_script or info.all_shards or info.is_range_command or info.name == "object"
+                for info, _ in commands
+            )
+        )
+
+    def _rejection(self, group: GroupHandle, commands: QueuedCommands, discarded: bytes) -> bytes | None:
         removes = bool(self.admission.disk.problems) and transaction_only_removes(
             args for _, args in commands
         )
         error = one_group_rejection(self, group, write=True, removes=removes)
-        return DISCARDED_BECAUSE + error[1:] if error and error.startswith(b"-BUSY ") else error
+        return discarded + error[1:] if error and error.startswith(b"-BUSY ") else error
 
     def _route_across_groups(
         self,
@@ -245,7 +263,7 @@ class ExecRouter(Stage):
         has the group of each command, or is empty.
         """
         router, connection = self.router, txn.request.connection
-        once = b"\0".join(txn.command[2:4])
+        once = len(txn.command) > 1
         whole_groups = groups_of_keyless_commands(self, commands, databases, resolved)
         if whole_groups and self.context.format < WITH_GROUP_LOCKS:
             return ALL_KEYS_UNSUPPORTED
@@ -283,7 +301,7 @@ class ExecRouter(Stage):
             ]
             if once:
                 first_key = keys[0] if keys else (database, b"")
-                txn.once = RequestId(once, digest_of_transaction(resolved)), first_key
+                txn.once = request_id_of(txn.command, resolved, self.context.format), first_key
             txn.request.size = sum([sum(map(len, args)) for _, args in commands])
             txn.execute = partial(self._run_on_overlay, connection, databases, resolved)
             begin = partial(self.cross_shard.fetcher.begin, txn, connection.database, keys)
