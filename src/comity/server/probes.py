@@ -9,6 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl
 
+from comity.formats.keyspace_names import is_database_keyspace
+from comity.keyspaces.catalogue import DEFAULT
 from comity.server.http import Request, Response, error_response, text_response
 
 if TYPE_CHECKING:
@@ -40,9 +42,16 @@ def answer_probe(host: Host, request: Request) -> Response | None:
             ready = host.readiness.takes_writes()
         case [("keyspace", name), ("writes", "" | "1" | "true")] if name:
             ready = host.readiness.takes_writes(name)
+        case [("leader", "" | "1" | "true")]:
+            ready = host.readiness.leads_keyspace(DEFAULT)
+        case [("keyspace", name), ("leader", "" | "1" | "true")]:
+            if name != DEFAULT and not is_database_keyspace(name):
+                # Another leader than that of `default` would reveal that the name exists.
+                return error_response(400, "with leader, the keyspace must be default or a database (:db1)")
+            ready = host.readiness.leads_keyspace(name)
         case _:
             # Ignoring a misspelled parameter would silently turn the check into a weaker one.
             return error_response(
-                400, "the parameters are keyspace=NAME and writes, and each may appear once"
+                400, "the parameters are keyspace=NAME and either writes or leader, and each may appear once"
             )
     return OK if ready else NOT_READY

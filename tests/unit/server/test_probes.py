@@ -59,6 +59,7 @@ def test_keyspace_is_ready_exactly_when_it_accepts_writes(mode: str, with_users:
     expected = 200 if mode == "gossip" else 503
     assert status(cluster, 1, "/readyz?keyspace=carts") == status(cluster, 1, "/readyz") == expected
     assert status(cluster, 1, "/readyz?keyspace=default") == 503
+    assert status(cluster, 1, "/readyz?leader") == 503
     assert status(cluster, 1, "/livez") == 200
     assert not cluster.hosts[1].health()[0]
 
@@ -107,6 +108,38 @@ def test_node_that_starts_without_a_majority_is_ready_once_it_stops_waiting_for_
     assert status(cluster, 1, "/readyz?keyspace=default") == 503
 
 
+def passing(cluster: Cluster, query: str) -> set[int]:
+    return {node for node in cluster.hosts if status(cluster, node, f"/readyz?{query}") == 200}
+
+
+def test_only_the_leader_passes_the_leader_check_until_it_stops() -> None:
+    cluster = cluster_with()
+    first = cluster.hosts[1].router.default.leader
+    for query in ("leader", "leader=true", "leader&keyspace=default", "keyspace=:db7&leader"):
+        assert passing(cluster, query) == {first}
+    cluster.hosts[first].stop()
+    assert not passing(cluster, "leader")
+    cluster.run(2000)
+    assert passing(cluster, "leader") == {cluster.hosts[first % 3 + 1].router.default.leader} != {first}
+
+
+@pytest.mark.slow
+def test_leader_check_follows_each_database() -> None:
+    cluster = cluster_with()
+    for node in cluster.hosts:
+        words = f"KEYSPACE ALTER :db{node} REPLICAS 1 NODES {node}".split()
+        assert cluster.call(1, tuple(words), within_ms=5000) == b"+OK\r\n"
+        cluster.run(3000)
+        assert passing(cluster, f"keyspace=:db{node}&leader") == {node}
+
+
+def test_leader_check_does_not_reveal_whether_a_keyspace_exists() -> None:
+    cluster = cluster_with("KEYSPACE CREATE carts")
+    (response,) = {probe(cluster, 1, f"/readyz?keyspace={name}&leader") for name in ("carts", "missing", "")}
+    assert response is not None
+    assert response.status == 400
+
+
 def test_stopping_node_is_not_ready() -> None:
     cluster = cluster_with()
     cluster.hosts[1].stop()
@@ -115,7 +148,14 @@ def test_stopping_node_is_not_ready() -> None:
 
 def test_invalid_probe_is_rejected() -> None:
     cluster = cluster_with()
-    for query in ("keyspace=", "keyspace", "keyspaces=a", "keyspace=a&keyspace=b"):
+    for query in (
+        "keyspace=",
+        "keyspace",
+        "keyspaces=a",
+        "keyspace=a&keyspace=b",
+        "leader=0",
+        "leader&writes",
+    ):
         assert status(cluster, 1, f"/readyz?{query}") == 400
     assert status(cluster, 1, "/livez", "POST") == status(cluster, 1, "/readyz", "POST") == 405
     assert probe(cluster, 1, "/livez/../status") is None
