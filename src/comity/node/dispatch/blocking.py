@@ -11,6 +11,7 @@ A change wakes clients for each data type and consumer group that they wait for:
 local replica can count those, and otherwise one. Each client that succeeds wakes up to two more. This serves
 many clients quickly with few wasted attempts. Reads consume nothing, so a change wakes all blocked readers.
 Only an attempt that finds nothing ends such a chain. A client that leaves otherwise wakes the next ones.
+While jobs are scarce, `pop_turns` delays a wake-up so that the clients of other nodes get their share.
 
 A null reply promises that an attempt was executed and found nothing. Until one has been, the command outlasts
 a short timeout, and it ends with an error like any other command that cannot be executed. So does a client
@@ -37,6 +38,7 @@ from comity.node.dispatch.busy_queues import MAX_DEFERRAL_NS, Arrivals, Handoffs
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.lost_pops import LostPop
 from comity.node.dispatch.peeks import Peek
+from comity.node.dispatch.pop_turns import PopTurns, Queue
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.waiters import (
     NULL_REPLIES,
@@ -44,6 +46,7 @@ from comity.node.dispatch.waiters import (
     POLL_MIN_NS,
     Waiter,
     WaitKey,
+    available_pops,
     awaited_keys,
     claims_idle_entries,
     data_checks,
@@ -142,6 +145,7 @@ class BlockedClients(Commands):
         self.subscriptions = KeySubscriptions(self.context, self.router, self.peers, self)
         self.arrivals = Arrivals(self._is_behind_others, self._block_if_empty, self._resume)
         self._handoffs = Handoffs(self._next_in_line, self._retry)
+        self.turns = PopTurns(self.context)
 
     # -- attempts
 
@@ -149,7 +153,8 @@ class BlockedClients(Commands):
         """Make the first attempt of a blocking command."""
         args = request.commands[0]
         self._arrivals += 1
-        waiter = Waiter(request, args, arrival=self._arrivals, wait_class=wait_class_of(request.info, args))
+        wait_class = wait_class_of(request.info.command, args)
+        waiter = Waiter(request, args, arrival=self._arrivals, wait_class=wait_class)
         if request.info.kind == READ and (ends := last_ids_command(args)):
             self._submit(waiter, self._route(waiter), ends, partial(self._on_last_ids, waiter))
         elif not (self._idle and self._defer(waiter)):
@@ -224,6 +229,8 @@ class BlockedClients(Commands):
 
     def _execute(self, waiter: Waiter, filled: bytes | None = None) -> None:
         """Submit a waiter's command. `filled` is the first of its keys that is believed to exist."""
+        if self.turns.yielded:
+            self._retry_earlier_clients(waiter)
         group, request = self._route(waiter), waiter.request
         if (
             self._spans_groups(group)
@@ -271,6 +278,7 @@ class BlockedClients(Commands):
     ) -> list[bytes] | None:
         """Pass a pop's reply to `finish`, unless the pop is repeated or a lost reply can be recovered."""
         request = waiter.request
+        self.turns.on_pop_answered(waiter)
         if replies[0] == FENCED:
             return self._continue_with(self._attempt, waiter)
         if replies[0] != INDETERMINATE or not (request.pop_ticket and request.awaits_outcome(self.context)):
@@ -503,7 +511,8 @@ class BlockedClients(Commands):
         """Return up to `count` idle clients of a list whose pops can join a batch in arrival order. They
         must not overtake a client with an attempt in flight either, because that may find nothing.
         """
-        if (queue := self._idle.get(wait_key, {}).get(b"list ")) is None:
+        queue = self._idle.get(wait_key, {}).get(b"list ")
+        if queue is None or count <= self.turns.nodes_ahead((wait_key, b"list ")):
             return []
         idle = queue.first(min(count, MAX_WOKEN_CONSUMERS))
         chosen = []
@@ -520,6 +529,42 @@ class BlockedClients(Commands):
                 break
             chosen.append(waiter)
         return chosen
+
+    # -- turns
+
+    def _share_of(self, queue: Queue, first: Waiter, count: int) -> int:
+        """Return how many of `count` idle clients to wake. If they all yield, arrange to wake them later."""
+        if (ahead := self.turns.nodes_ahead(queue)) and (pops := self._available_pops(queue, first)):
+            if pops > ahead:
+                count = min(count, pops - ahead)
+            elif first.found_nothing and self.turns.try_yield(queue, first.deadline_ns):
+                self.timer.advance(self.turns.yielded.lowest_rank)
+                return 0
+        self.turns.yielded.discard(queue)
+        return count
+
+    def _available_pops(self, queue: Queue, waiter: Waiter) -> int:
+        (number, key), _ = queue
+        return available_pops(self.router.serving_handle(number), key, waiter)
+
+    def _stop_yielding(self, queue: Queue) -> list[Waiter]:
+        """Stop waiting for other nodes, and return the idle clients for which they have left jobs."""
+        wait_key, wait_class = queue
+        self.turns.yielded.discard(queue)
+        idle = self._idle.get(wait_key, {}).get(wait_class)
+        if not (idle and (pops := self._available_pops(queue, idle.first(1)[0]))):
+            return []
+        self.turns.skip_ahead(queue)
+        return idle.first(min(pops, MAX_WOKEN_CONSUMERS))
+
+    def _retry_earlier_clients(self, waiter: Waiter) -> None:
+        """Keep a waiter's pop from overtaking clients that have yielded. It will wake the later ones."""
+        self._end_idling(waiter)
+        for wait_key in waiter.keys:
+            if (queue := (wait_key, waiter.wait_class)) in self.turns.yielded:
+                for other in self._stop_yielding(queue):
+                    if other.arrival < waiter.arrival:
+                        self._retry(other)
 
     # -- XREAD with the ID $
 
@@ -657,9 +702,7 @@ class BlockedClients(Commands):
             self._timeouts.discard(waiter)
             self._polls.discard(waiter)
         if not self.waiters:
-            self.timer.set(
-                min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank, self.arrivals.due_ns)
-            )
+            self._set_timer()
         elif waiter.owes_wake and not waiter.in_flight:
             waiter.owes_wake = False
             for wait_key in waiter.keys:
@@ -759,8 +802,10 @@ class BlockedClients(Commands):
     def on_key_changed(self, number: int, key: bytes, exists: bool, is_recent: bool) -> None:
         """Wake the first clients of a key. Only those of a consumer group care about its deletion."""
         wait_key, group = (number, key), self.router.serving_handle(number)
-        if wait_key in self._idle and isinstance(group, LogReplica) and self.joins_transactions(group):
-            self._handoffs.on_key_changed(group)
+        if wait_key in self._idle and isinstance(group, LogReplica):
+            self.turns.observe(group)
+            if self.joins_transactions(group):
+                self._handoffs.on_key_changed(group)
         if exists or wait_key in self._consumer_counts:
             self._last_changes[wait_key] = self._changes = self._changes + 1
             if is_recent:
@@ -800,9 +845,10 @@ class BlockedClients(Commands):
         waiters = self._idle.get(wait_key, {}).get(wait_class)
         if not waiters:
             return
-        are_readers, protocol = waiters.first(1)[0].request.info.kind == READ, 0
+        (first,) = waiters.first(1)
+        are_readers, protocol = first.request.info.kind == READ, 0
         count = len(waiters) if are_readers else self._consumers_to_wake(wait_key, wait_class, is_passed_on)
-        for waiter in waiters.first(count):
+        for waiter in waiters.first(self._share_of((wait_key, wait_class), first, count)):
             if not are_readers and waiter.request.protocol < protocol:
                 break  # Its batch would leave first. The earlier clients pass their wake-ups on.
             protocol = waiter.request.protocol
@@ -854,6 +900,9 @@ class BlockedClients(Commands):
         now_ns = self.context.now_ns
         for waiter in self._awaited_pops.up_to(now_ns):
             self._release_others(waiter)
+        for queue in self.turns.yielded.up_to(now_ns):
+            if self._stop_yielding(queue):
+                self._wake(*queue, is_passed_on=False)
         for times in (self._timeouts, self._polls):
             for waiter in times.up_to(now_ns):
                 times.discard(waiter)
@@ -867,5 +916,8 @@ class BlockedClients(Commands):
             self._lost_pops.discard(pop)
             pop.settle()
         self.arrivals.tick(now_ns)
-        schedules = self._timeouts, self._polls, self._awaited_pops, self._lost_pops
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        schedules = self._timeouts, self._polls, self._awaited_pops, self._lost_pops, self.turns.yielded
         self.timer.set(min(self.arrivals.due_ns, *[each.lowest_rank for each in schedules]))

@@ -9,7 +9,6 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import SUPPORTED
-from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LogReplicaBase
@@ -22,10 +21,12 @@ from comity.store.scripts.fetched_keys import FetchedKeys
 from comity.store.types.blocking import parse_timeout_ms, parse_timeout_seconds
 from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.streams.read_options import option_value, streams_position
-from comity.store.values.value import Value
+from comity.store.types.streams.state import UNKNOWN_READ_COUNT, metadata_of
+from comity.store.values.value import STREAM, Value
 from comity.units import MILLISECOND_NS
 
 MAX_REMEMBERED_POP_BYTES = 1024
+MAX_COUNT_DIGITS = 20
 _POPPED_KINDS = {
     f"{name} ".encode(): each.kind
     for name, each in TYPE_BY_GROUP.items()
@@ -140,12 +141,12 @@ def pop_of_first_key(command: Command, args: list[bytes]) -> list[bytes] | None:
     return [*args[:2], args[-1]]
 
 
-def wait_class_of(info: CommandInfo, args: list[bytes]) -> bytes:
+def wait_class_of(command: Command, args: list[bytes]) -> bytes:
     """Return a command's data type and consumer group. Waiters queue separately for each, so that none waits
     behind clients that cannot use the new data.
     """
-    group = b"group " + args[2] if info.name == "xreadgroup" else b""
-    return info.command.group.encode() + b" " + group
+    group = b"group " + args[2] if args[0].upper() == b"XREADGROUP" else b""
+    return command.group.encode() + b" " + group
 
 
 def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
@@ -210,3 +211,26 @@ def poppable_elements(group: GroupHandle, key: bytes, wait_class: bytes) -> int:
     kind = _POPPED_KINDS.get(wait_class)
     cell = group.machine.context.cell(key) if kind and isinstance(group, LogReplicaBase) else None
     return len(cell[0].trees[0]) if cell and type(cell[0]) is Value and cell[0].kind is kind else 0
+
+
+def available_pops(group: GroupHandle, key: bytes, waiter: Waiter) -> int:
+    """Estimate how often a waiter's command could take jobs from a key of a local replica."""
+    args, info = waiter.args, waiter.request.info
+    if info.name == "xreadgroup":
+        jobs, count = _undelivered_entries(group, key, args[2]), option_value(args, b"COUNT") or b""
+    else:
+        jobs = poppable_elements(group, key, waiter.wait_class)
+        count = args[-1] if info.command.numkeys_at and args[-1].isdigit() else b"1"
+    limit = int(count[:MAX_COUNT_DIGITS]) if count.isdigit() else 0
+    return -(-jobs // limit) if limit else min(jobs, 1)
+
+
+def _undelivered_entries(group: GroupHandle, key: bytes, name: bytes) -> int:
+    """Estimate the lag of a consumer group. It is 0 only if there is nothing to deliver."""
+    cell = group.machine.context.cell(key) if isinstance(group, LogReplicaBase) else None
+    if not (cell and type(cell[0]) is Value and cell[0].kind is STREAM):
+        return 0
+    stream = metadata_of(cell[0])
+    if (readers := stream.groups.get(name)) is None or readers.last >= stream.last:
+        return 0
+    return 1 if readers.read == UNKNOWN_READ_COUNT else max(1, stream.added - readers.read)

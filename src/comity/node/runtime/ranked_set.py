@@ -27,6 +27,9 @@ class RankedSet(Generic[T]):
     def __len__(self) -> int:
         return len(self._entries)
 
+    def __contains__(self, item: T) -> bool:
+        return item in self._places
+
     @property
     def lowest_rank(self) -> int:
         """The rank of the first item, or `NEVER` if there is none."""

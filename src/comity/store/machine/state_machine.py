@@ -171,6 +171,8 @@ class StateMachine:
         self._long_reads: list[LongRead] = []
         self.on_validation: Callable[[int, list[Read], bool], None] | None = None
         """Receives the origin and the reads of each COMITY.EFFECTS, and whether they were current."""
+        self.on_ticketed_batch: Callable[[Batch, list[bytes]], None] | None = None
+        """Receives each executed batch that has tickets, as blocking pops do, and its commands' replies."""
         self.on_marker: Callable[[int], None] | None = None
         """Receives the `Proposal.marker` of an entry that has just been applied."""
         self.decode_batch: Callable[[memoryview], Batch] = decode_batch
@@ -461,6 +463,8 @@ class StateMachine:
                 if batch.ticket_records:
                     execute = partial(execute_with_tickets, batch)
                     self._execute_with_prepares(context, commands, replies, execute)
+                    if self.on_ticketed_batch is not None:
+                        self.on_ticketed_batch(batch, replies[len(keys) :])
                 elif count >= MIN_COMPACT_COMMANDS and set_all_expiring(context, commands):
                     replies += [OK] * len(commands)
                 elif PREPARE in map(_name_of, filter(None, commands)):

@@ -6,44 +6,16 @@ import random
 from collections import deque
 
 import pytest
+from tests.support.distant_cluster import LanCluster
 from tests.support.memory_client import OK, Client
-from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
-
-
-class DistantCluster(Cluster):
-    """A started cluster whose frames take half a millisecond, so that commands overlap."""
-
-    frames = None
-
-    def __init__(self):
-        super().__init__()
-        self.elect()
-        self.run(100)
-        self.frames = []
-
-    def turned(self, node, turn):
-        if self.frames is not None:
-            self.frames += [(node, *frame) for frame in turn.frames]
-            turn.frames = []
-
-    def run(self, milliseconds):
-        for _ in range(milliseconds):
-            super().run(1)
-            for _ in range(2 if self.frames else 0):
-                frames, self.frames = self.frames, []
-                for node, peer, envelopes in frames:
-                    if (node, peer) not in self.cut:
-                        self.hosts[peer].set_time(self.now_ns, self.wall_ms)
-                        self.hosts[peer].peer_input.on_frame(node, envelopes)
-                        self.turn(peer)
 
 
 class Queue:
     """A follower with idle workers, and one that has just been `served`."""
 
     def __init__(self, *commands):
-        self.cluster = cluster = DistantCluster()
+        self.cluster = cluster = LanCluster()
         self.leader = cluster.elect()
         self.node = self.leader % 3 + 1
         self.host, self.producer = cluster.hosts[self.node], Client(cluster, self.node)
@@ -179,7 +151,7 @@ def replies_to(cluster, client):
 @pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2])
 def test_returning_workers_are_served_in_arrival_order(node):
-    cluster, rng, taken = DistantCluster(), random.Random(node), 0
+    cluster, rng, taken = LanCluster(), random.Random(node), 0
     line, producer = deque(Client(cluster, node) for _ in range(12)), Client(cluster, node)
     for worker in line:
         worker.send("BLPOP jobs 0")
@@ -198,7 +170,7 @@ def test_returning_workers_are_served_in_arrival_order(node):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["SHARDS 4", "REPLICATION chain", "REPLICATION primary-backup", "cut"])
 def test_busy_workers_get_each_job_once_while_their_keyspace_changes(change):
-    cluster, rng = DistantCluster(), random.Random(change)
+    cluster, rng = LanCluster(), random.Random(change)
     assert Client(cluster)("KEYSPACE CREATE q") == OK
     workers, taken = [Client(cluster, 1 + at % 3) for at in range(18)], []
     producers = [Client(cluster, node) for node in cluster.hosts]
