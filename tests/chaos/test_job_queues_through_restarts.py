@@ -1,7 +1,8 @@
 """Celery, RQ and BullMQ, with their default settings, while their own node or gateway restarts gracefully.
 
-Jobs keep arriving during a restart, from producers at a node that stays up. The full form also has producers
-that connect as the workers do. `pytest -rP` prints the counts.
+The workers have one fixed address, and the jobs are short, so that many are popped close to a restart. Jobs
+keep arriving from producers at a node that stays up, and from others that connect as the workers do.
+`pytest -rP` prints the counts. `test_recipe.py` covers longer jobs, HAProxy and Sentinel.
 """
 
 import subprocess
@@ -10,24 +11,19 @@ from collections import Counter
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from tests.support.job_queues import PATIENCE_S, JobQueues, gateway_to
+from tests.support.job_queues import PATIENCE_S, SupervisedQueues, gateway_to
 
 from comity.chaos.cluster import Cluster
 from comity.chaos.network import Loopback
 
 POPS = {"celery": "brpop", "rq": "blmove", "bullmq": "bzpopmin"}
 """The command in which a worker of each library waits for a job."""
-SETUPS = ("address", "gateway", "sentinel")
+JOBS, RESTARTS, WORKERS = 1000, 10, 3
 BACKLOG = 8
 JOB_S = 0.01
 
 
-class SupervisedQueues(JobQueues):
-    """Restarts a worker that exits, as systemd would, so that the test can count the exits."""
-
-    def check_worker(self, worker):
-        worker.start()
-
+class CountedQueues(SupervisedQueues):
     def counts(self, library):
         sent, ran = (
             Counter({job: times for (owner, job), times in self.jobs(state).items() if owner == library})
@@ -37,7 +33,7 @@ class SupervisedQueues(JobQueues):
             "acknowledged": len(sent),
             "lost": len(sent - ran),
             "doubled": ran.total() - len(ran),
-            "exits": sum(worker.starts - 1 for worker in self.workers if worker.name.startswith(library)),
+            "exits": self.exits(library),
         }
 
 
@@ -57,12 +53,12 @@ def gateway(cluster):
         yield node
 
 
-def url_of(node, scheme="redis"):
-    return f"{scheme}://{node.endpoint.redis_address}"
+def url_of(node):
+    return f"redis://{node.endpoint.redis_address}"
 
 
 def idle_workers(nodes):
-    """Return the node at which a worker of each library waits. With Sentinel, it may be a former leader."""
+    """Return the node at which a worker of each library waits."""
     with nodes[0].client(PATIENCE_S) as client:  # The list covers the whole cluster.
         blocked = {each["cmd"]: each["laddr"] for each in client.client_list() if "b" in each["flags"]}
     by_address = {node.endpoint.redis_address: node for node in nodes}
@@ -97,29 +93,21 @@ def unfinished(node):
         }
 
 
-@pytest.mark.parametrize(
-    ("setup", "jobs", "restarts", "producers", "workers"),
-    [
-        pytest.param("address", 1, 1, 1, 1, id="short"),
-        *(pytest.param(setup, 1000, 10, 2, 3, id=setup, marks=pytest.mark.soak) for setup in SETUPS),
-    ],
-)
-def test_graceful_restarts_of_the_workers_node_lose_no_job(
-    cluster, gateway, tmp_path, setup, jobs, restarts, producers, workers
-):
+@pytest.mark.soak
+@pytest.mark.parametrize("setup", ["address", "gateway"])
+def test_graceful_restarts_of_the_workers_node_lose_no_job(cluster, gateway, tmp_path, setup):
     url, bystander = {
         "address": (url_of(cluster.node(1)), gateway),
         "gateway": (url_of(gateway), cluster.node(1)),
-        "sentinel": (";".join(url_of(node, "sentinel") for node in cluster.nodes), gateway),
     }[setup]
-    nodes, producer_urls = [*cluster.nodes, gateway], [url_of(bystander), url][:producers]
+    nodes, producer_urls = [*cluster.nodes, gateway], [url_of(bystander), url]
     restarted = Counter(dict.fromkeys(POPS, 0))
-    with closing(SupervisedQueues(tmp_path, POPS, producer_urls, [url] * workers, BACKLOG, JOB_S)) as queues:
-        while restarted[library := min(POPS, key=restarted.get)] < restarts:
+    with closing(CountedQueues(tmp_path, POPS, producer_urls, [url] * WORKERS, BACKLOG, JOB_S)) as queues:
+        while restarted[library := min(POPS, key=restarted.get)] < RESTARTS:
             homes = queues.wait("the workers are idle", lambda: idle_workers(nodes))
             queues.start_producers()
             done = min(queues.counts(each)["acknowledged"] for each in POPS)
-            queues.run_more(max(3, (restarted[library] + 1) * jobs // restarts - done))
+            queues.run_more(max(3, (restarted[library] + 1) * JOBS // RESTARTS - done))
             node = homes[library]
             assert node.endpoint.redis_address in url
             restart(node, queues)
@@ -136,5 +124,5 @@ def test_graceful_restarts_of_the_workers_node_lose_no_job(
         print(setup, library, f"restarts={restarted[library]}", *(f"{key}={found[key]}" for key in found))
     assert any(name.startswith("celery-worker") for name in queues.complaints()), "no worker was disconnected"
     for found in counts.values():
-        assert found.pop("acknowledged") >= jobs
+        assert found.pop("acknowledged") >= JOBS
         assert not any(found.values()), counts

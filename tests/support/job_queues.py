@@ -1,4 +1,4 @@
-"""Runs the producers and workers of real job queues, with default settings, and follows their jobs."""
+"""Runs the producers and workers of real job queues, and follows their jobs."""
 
 import re
 import shutil
@@ -57,12 +57,18 @@ def gateway_to(cluster):
 class JobQueues:
     """For each library, a producer or a worker for each of the URLs. See `steady_flow.py`."""
 
-    def __init__(self, directory, libraries, producer_urls, worker_urls, backlog=0, job_s=0):
-        self.directory, self.libraries, self.backlog, self.job_s = directory, libraries, backlog, job_s
+    def __init__(self, directory, libraries, producer_urls, worker_urls, backlog=0, job_s=0, pause_s=None):
+        """`job_s` is the duration of every job, or a tuple of durations."""
+        self.directory, self.libraries = directory, libraries
+        self._settings = {
+            "BACKLOG": str(backlog),
+            "JOB_S": " ".join(map(str, job_s)) if isinstance(job_s, tuple) else str(job_s),
+            "PAUSE_S": str(pause_s or (0.05 if backlog else 0.3)),
+        }
         self.workers, self.producers = [], []
         for library in libraries:
-            (directory / f"{library}.sent").touch()
-            (directory / f"{library}.ran").touch()
+            for state in ("sent", "ran", "refused"):
+                (directory / f"{library}.{state}").touch()
             self._add(library, producer_urls, worker_urls)
         for worker in self.workers:
             worker.start()
@@ -73,6 +79,11 @@ class JobQueues:
             (self.directory / "node_modules").symlink_to(bullmq_folder() / "node_modules")
             script = shutil.copy(PROGRAMS / "steady_jobs.mjs", self.directory)
             producer, worker = ["node", script, "produce"], ["node", script, "work"]
+        elif library == "sidekiq":
+            if shutil.which("sidekiq") is None:
+                pytest.skip("needs `apt-get install ruby-sidekiq`")
+            script = PROGRAMS / "steady_sidekiq.rb"
+            producer, worker = ["ruby", script], ["sidekiq", "-r", script]
         else:
             module, _, words = PYTHON_LIBRARIES[library]
             producer = [sys.executable, "-c", f"import {module}; {module}.produce('{library}')"]
@@ -85,7 +96,7 @@ class JobQueues:
 
     def process(self, library, role, url, command):
         name = f"{library}-{role}"
-        environment = {"NAME": name, "REDIS_URL": url, "BACKLOG": str(self.backlog), "JOB_S": str(self.job_s)}
+        environment = {"NAME": name, "REDIS_URL": url, **self._settings}
         if library in PYTHON_LIBRARIES:
             environment["PYTHONPATH"] = python_path(library)
         log = self.directory / f"{name}.log"
@@ -98,12 +109,15 @@ class JobQueues:
     def check_worker(self, worker):
         worker.expect_running()
 
+    def check_processes(self):
+        for worker in self.workers:
+            self.check_worker(worker)
+        for producer in self.producers:
+            assert not producer.exit_code, producer.tail()
+
     def wait(self, what, condition):
         def holds():
-            for worker in self.workers:
-                self.check_worker(worker)
-            for producer in self.producers:
-                assert not producer.exit_code, producer.tail()
+            self.check_processes()
             return condition()
 
         try:
@@ -116,7 +130,7 @@ class JobQueues:
         for node in nodes:
             self.wait(f"{node.name} is healthy", lambda node=node: node.expect_running() or node.healthy())
 
-    def _pause_only(self, libraries):
+    def pause_only(self, libraries):
         for library in self.libraries:
             file = self.directory / f"{library}.pause"
             if library in libraries:
@@ -125,7 +139,7 @@ class JobQueues:
                 file.unlink(missing_ok=True)
 
     def start_producers(self):
-        self._pause_only(())
+        self.pause_only(())
         for producer in self.producers:
             producer.start()
 
@@ -135,19 +149,19 @@ class JobQueues:
 
         def have_run():
             new = Counter(library for library, _ in self.jobs("ran") - before)
-            self._pause_only(done := [library for library in self.libraries if new[library] >= count])
+            self.pause_only(done := [library for library in self.libraries if new[library] >= count])
             return len(done) == len(self.libraries)
 
         self.wait(f"{count} more jobs of each library", have_run)
         sent = self.jobs("sent")
-        self._pause_only(())
+        self.pause_only(())
         self.wait("new jobs", lambda: {each for each, _ in self.jobs("sent") - sent} == set(self.libraries))
 
     def pause_producers(self):
         confirmations = [self.directory / f"{each.name}.paused" for each in self.producers]
         for file in confirmations:
             file.unlink(missing_ok=True)
-        self._pause_only(self.libraries)
+        self.pause_only(self.libraries)
         self.wait("the producers pause", lambda: all(file.exists() for file in confirmations))
 
     def drain(self):
@@ -162,8 +176,22 @@ class JobQueues:
             if (found := COMPLAINT.search(text))
         }
 
-    def close(self):
+    def terminate(self):
         for process in (*self.workers, *self.producers):
-            process.terminate()
+            if process.should_run:  # A second signal would make a worker abandon its children.
+                process.terminate()
+
+    def close(self):
+        self.terminate()
         for process in (*self.workers, *self.producers):
             process.wait_or_kill(15)
+
+
+class SupervisedQueues(JobQueues):
+    """Restarts a worker that exits, as systemd would, so that the test can count the exits."""
+
+    def check_worker(self, worker):
+        worker.start()
+
+    def exits(self, library):
+        return sum(worker.starts - 1 for worker in self.workers if worker.name.startswith(library))

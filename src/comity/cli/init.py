@@ -97,6 +97,9 @@ next steps:
   {listed}
   export COMITY_CA={authority} COMITY_URL='rediss://{ADMIN}:{password}@{address}'
   comity status
+  comity config set comity-outage wait
+
+connect applications through HAProxy or Sentinel; see comity manual operating/deployment
 
 to start from a backup, {install_first}run this on node {first} before any node starts:
   comity restore URL --config FILE

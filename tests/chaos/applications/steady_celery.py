@@ -1,17 +1,17 @@
 """A steady flow of Celery jobs. `steady_flow.py` describes the files and settings."""
 
 from celery import Celery
-from steady_flow import BACKLOG, SENTINELS, URL, run_job, send_jobs
+from steady_flow import BACKLOG, URL, USES_SENTINEL, run_job, send_jobs
 
-app = Celery("steady_celery", broker=URL, backend=URL)
-if SENTINELS:
-    options = {"master_name": "mymaster"}
-    app.conf.update(broker_transport_options=options, result_backend_transport_options=options)
+if USES_SENTINEL:
+    app = Celery("steady_celery", config_source="celeryconfig")
+else:
+    app = Celery("steady_celery", broker=URL, backend=URL)
 task = app.task(run_job)
 
 
 def send(job):
-    result = task.delay("celery", job)
+    result = task.apply_async(("celery", job), task_id=job)
     if not BACKLOG:
         assert result.get() == job
 

@@ -3,24 +3,24 @@
 The IDs of the acknowledged jobs go to the file LIBRARY.sent, and those of the runs to LIBRARY.ran. While the
 file LIBRARY.pause exists, the producer sends nothing, and confirms that with the file NAME.paused.
 
-A job takes JOB_S seconds. With BACKLOG set, up to that many jobs wait, and the producer outlives errors.
+The producer waits PAUSE_S seconds after each job. Jobs take the numbers of seconds in JOB_S by turns. With
+BACKLOG set, up to that many jobs wait, and the producer outlives errors, which it records in LIBRARY.refused.
 The file NAME.unlimited lifts that limit.
-REDIS_URL may list sentinels as Celery does: `sentinel://host:port;sentinel://host:port`.
+If REDIS_URL is `sentinel`, the programs load the manual's settings from the working directory.
 """
 
+import itertools
 import os
-import re
 import time
 import traceback
 from pathlib import Path
-from uuid import uuid4
 
 NAME = os.environ["NAME"]
 URL = os.environ["REDIS_URL"]
 BACKLOG = int(os.environ["BACKLOG"])
-JOB_S = float(os.environ["JOB_S"])
-PAUSE_S = 0.05 if BACKLOG else 0.3
-SENTINELS = [(host, int(port)) for host, port in re.findall(r"sentinel://([^:]+):(\d+)", URL)]
+DURATIONS_S = [float(each) for each in os.environ["JOB_S"].split()]
+PAUSE_S = float(os.environ["PAUSE_S"])
+USES_SENTINEL = URL == "sentinel"
 
 
 def recorded(name):
@@ -33,12 +33,13 @@ def record(name, job):
 
 
 def run_job(library, job):
-    time.sleep(JOB_S)
+    time.sleep(DURATIONS_S[int(job.rpartition("-")[2]) % len(DURATIONS_S)])
     record(f"{library}.ran", job)
     return job
 
 
 def send_jobs(library, send):
+    numbers = itertools.count()
     while True:
         while Path(f"{library}.pause").exists():
             Path(f"{NAME}.paused").touch()
@@ -48,12 +49,13 @@ def send_jobs(library, send):
             time.sleep(0.05)
             continue
         try:
-            send(job := uuid4().hex)
+            send(job := f"{os.getpid()}-{next(numbers)}")
         except Exception:
             if not BACKLOG:
                 raise
             traceback.print_exc(limit=0, chain=False)
-            time.sleep(0.3)
+            record(f"{library}.refused", job)
+            time.sleep(max(0.3, PAUSE_S))
         else:
             record(f"{library}.sent", job)
             time.sleep(PAUSE_S)

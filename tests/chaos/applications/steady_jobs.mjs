@@ -1,20 +1,18 @@
 // A steady flow of BullMQ jobs, as steady_flow.py describes it. Usage: node steady_jobs.mjs work|produce
-import { randomUUID } from "node:crypto";
 import { appendFileSync, existsSync, readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "bullmq";
 
 const url = process.env.REDIS_URL;
-const sentinels = [...url.matchAll(/sentinel:\/\/([^:]+):(\d+)/g)].map(([, host, port]) => ({ host, port: Number(port) }));
-const connection = sentinels.length ? { sentinels, name: "mymaster" } : { url };
+const connection = url === "sentinel" ? (await import("./connection.mjs")).connection : { url };
 const backlog = Number(process.env.BACKLOG);
-const jobMs = 1000 * process.env.JOB_S;
-const pauseMs = backlog ? 50 : 300;
+const durationsS = process.env.JOB_S.split(" ");
+const pauseMs = 1000 * process.env.PAUSE_S;
 const report = (...details) => console.error("ERROR", ...details);
 const count = (name) => readFileSync(name, "utf8").split("\n").length;
 
 async function run(job) {
-  await sleep(jobMs);
+  await sleep(1000 * durationsS[job.data.id.split("-")[1] % durationsS.length]);
   appendFileSync("bullmq.ran", `${job.data.id}\n`);
 }
 
@@ -23,6 +21,7 @@ if (process.argv[2] === "work") {
   for (const event of ["error", "failed", "stalled"]) worker.on(event, report);
 } else {
   const queue = new Queue("steady", { connection }).on("error", report);
+  let number = 0;
   while (true) {
     while (existsSync("bullmq.pause")) {
       appendFileSync(`${process.env.NAME}.paused`, "");
@@ -33,13 +32,14 @@ if (process.argv[2] === "work") {
       await sleep(50);
       continue;
     }
+    const id = `${process.pid}-${number++}`;
     try {
-      const id = randomUUID();
-      await queue.add("record", { id });
+      await queue.add("record", { id }, { jobId: id });
       appendFileSync("bullmq.sent", `${id}\n`);
     } catch (error) {
       if (!backlog) throw error;
       report(error.message);
+      appendFileSync("bullmq.refused", `${id}\n`);
     }
     await sleep(pauseMs);
   }

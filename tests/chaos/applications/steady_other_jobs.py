@@ -5,10 +5,16 @@ from functools import partial
 import dramatiq
 from dramatiq.brokers.redis import RedisBroker
 from huey import RedisHuey
-from steady_flow import URL, run_job, send_jobs
+from steady_flow import URL, USES_SENTINEL, run_job, send_jobs
 
-dramatiq.set_broker(RedisBroker(url=URL))
-huey = RedisHuey("steady", url=URL)
+if USES_SENTINEL:
+    from redis_settings import connection
+
+    dramatiq.set_broker(RedisBroker(client=connection))
+    huey = RedisHuey("steady", connection_pool=connection.connection_pool)
+else:
+    dramatiq.set_broker(RedisBroker(url=URL))
+    huey = RedisHuey("steady", url=URL)
 SENDERS = {"dramatiq": dramatiq.actor(run_job).send, "huey": huey.task()(run_job)}
 
 

@@ -2,15 +2,16 @@
 
 import redis
 from rq import Queue
-from steady_flow import SENTINELS, URL, send_jobs
+from steady_flow import URL, USES_SENTINEL, send_jobs
 
-if SENTINELS:
-    SENTINEL = {"INSTANCES": SENTINELS, "MASTER_NAME": "mymaster"}
-    queue = Queue(connection=redis.Sentinel(SENTINELS).master_for("mymaster"))
+if USES_SENTINEL:
+    from redis_settings import SENTINEL, connection  # noqa: F401 - the worker reads it
+
+    queue = Queue(connection=connection)
 else:
     REDIS_URL = URL
     queue = Queue(connection=redis.Redis.from_url(URL))
 
 
 def produce(library):
-    send_jobs(library, lambda job: queue.enqueue("steady_flow.run_job", library, job))
+    send_jobs(library, lambda job: queue.enqueue("steady_flow.run_job", library, job, job_id=job))

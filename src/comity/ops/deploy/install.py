@@ -67,7 +67,9 @@ def plan_install(
     stopped = [node for node in nodes if not facts[node].node.is_active]
     plan = Plan(
         f"the cluster works; see comity status\nstore a copy of {deployment.path} in a safe place: it has "
-        "the keys to the data and the backup"
+        "the keys to the data and the backup\n"
+        "so that applications survive restarts and outages, run comity config set comity-outage wait,\n"
+        "and connect them through HAProxy or Sentinel; see comity manual operating/deployment"
     )
     plan.warnings += filter(None, [tolerance_warning(len(by_host(nodes)), deployment.per_host)])
     if exists and blank:
