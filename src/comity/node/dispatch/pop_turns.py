@@ -82,7 +82,7 @@ class PopTurns:
             self._on_job_taken(((number, key), wait_class), node)
 
     def _on_job_taken(self, queue: Queue, node: int) -> None:
-        order = self.orders[queue] = self.orders.pop(queue, None) or _Order()
+        order = self.orders[queue] = self.orders.pop(queue) if queue in self.orders else _Order()
         if node in order.nodes:  # Those ahead of it have let their turns pass. Their next pops add them.
             del order.nodes[: order.nodes.index(node) + 1]
         order.nodes.append(node)
