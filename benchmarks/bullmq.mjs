@@ -1,12 +1,14 @@
 // Adds jobs to a new BullMQ queue while workers process them. Each line of input is a number of jobs, and is
 // answered with their time and latencies as JSON.
 // Usage: node bullmq.mjs QUEUE PRODUCER_URL[,...] WORKER_URL[,...]
+// The environment variable CLIENT_FACTOR multiplies the numbers of workers and producers.
 import { createInterface } from "node:readline";
 import { Queue, Worker } from "bullmq";
 
-const WORKERS = 4;
+const CLIENT_FACTOR = Number(process.env.CLIENT_FACTOR ?? 1);
+const WORKERS = 4 * CLIENT_FACTOR;
 const CONCURRENCY = 16;
-const ADDS_IN_FLIGHT = 64;
+const ADDS_IN_FLIGHT = 64 * CLIENT_FACTOR;
 const TIMEOUT_MS = 120_000;
 
 const name = process.argv[2];

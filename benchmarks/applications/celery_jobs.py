@@ -12,7 +12,9 @@ from celery import Celery
 
 from benchmarks.applications.rounds import serve_rounds
 
-URL = f"{os.environ['REDIS_URL']}?ssl_cert_reqs=required"
+URL = os.environ["REDIS_URL"]
+if URL.startswith("rediss:"):
+    URL += "?ssl_cert_reqs=required"
 TIMEOUT_S = 60
 
 app = Celery("jobs", broker=URL, backend=URL)

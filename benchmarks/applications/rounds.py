@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import os
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-THREADS = 4
+THREADS = 4 * int(os.environ.get("CLIENT_FACTOR", "1"))
 
 
 def serve_rounds(operation: Callable[[int], None]) -> None:
