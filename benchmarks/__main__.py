@@ -78,6 +78,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--before", metavar="COMMIT", help="also measure another commit of this repository")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each workload per round")
+    parser.add_argument("--min-seconds", type=float, default=0, help="repeat a shorter round of throughput")
     parser.add_argument("--failovers", type=int, default=20)
     parser.add_argument("--keys", type=int, default=1_000_000, help="keys for startup, moves and joining")
     parser.add_argument("--quick", action="store_true", help="2 rounds of 1 s, 5 failovers, 100,000 keys")
@@ -115,7 +116,7 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     }
     rows = select(chosen.only, chosen.systems, before=bool(chosen.before))
     if rows:
-        throughput = Throughput(chosen.rounds, chosen.seconds, log)
+        throughput = Throughput(chosen.rounds, chosen.seconds, log, min_seconds=chosen.min_seconds)
         throughput.run(rows, list(SYSTEMS))
         document["versions"] = throughput.versions
         document["skipped"] = throughput.skipped

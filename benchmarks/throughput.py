@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import statistics
 from collections import defaultdict
@@ -56,12 +57,14 @@ class Throughput:
         seconds: float,
         log: Callable[[str], None],
         systems: Mapping[str, Callable[[], System]] = SYSTEMS,
+        min_seconds: float = 0,
     ) -> None:
         self.cells: dict[tuple[str, str], Cell] = defaultdict(Cell)
         self.skipped: dict[str, str] = {}
         self.versions: dict[str, str] = {}
         self._rounds = rounds
         self._seconds = seconds
+        self._min_seconds = min_seconds
         self._log = log
         self._systems = systems
         self._rates: dict[tuple[str, str], float] = {}
@@ -143,6 +146,10 @@ class Throughput:
         place = (row.name, system.name)
         operations = row.operations or max(row.min_operations, int(self._rates[place] * self._seconds))
         load, cpu_s = self._load(system, row, operations)
+        while load.operations / load.per_second < self._min_seconds:
+            self._log("  that run was too short, and is repeated")
+            operations = math.ceil(1.25 * self._min_seconds * load.per_second)
+            load, cpu_s = self._load(system, row, operations)
         cell = self.cells[place]
         cell.loads.append(load)
         if system.pids():

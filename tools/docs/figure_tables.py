@@ -120,7 +120,17 @@ class Table(NamedTuple):
 
 
 _FOLDER, _FILE, _ROUNDS = "--output={}", "--json={}/result.json", "--rounds 7 --seconds 0.5"
+_LONG_ROUNDS = "--rounds 5 --min-seconds 5"
+"""Shorter rounds can miss flushes and compactions."""
 TABLES = {
+    "headline": Table(
+        f"benchmarks --only set64 get64 --systems comity etcd valkey kvrocks --seconds 6 {_LONG_ROUNDS}",
+        _FOLDER,
+        _throughput,
+    ),
+    "headline-jobs": Table(
+        f"benchmarks.applications --only 'Celery, 1 shard$' {_LONG_ROUNDS}", _FILE, _frameworks
+    ),
     "throughput": Table(
         f"benchmarks --only compare ycsb --systems comity etcd valkey kvrocks {_ROUNDS}", _FOLDER, _throughput
     ),

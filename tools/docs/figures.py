@@ -41,12 +41,12 @@ def _table(result: dict[str, Any]) -> str:
 
 
 def _headline(results: dict[str, Any]) -> str:
-    result = results["throughput"]
+    result = results["headline"]
     lines = [f"| Operations per second on one machine ({result['processor']}) | SET | GET |", "|---|--:|--:|"]
     for name, label in HEADLINE_SYSTEMS.items():
-        sets, gets, *_ = (text_of(row[2]) for row in result["rows"] if row[1] == name)
+        sets, gets = (text_of(row[2]) for row in result["rows"] if row[1] == name)
         lines.append(f"| {label} | {sets} | {gets} |")
-    celery = next(row for row in results["frameworks"]["rows"] if row[0] == "Celery, 1 shard")
+    _, celery = results["headline-jobs"]["rows"]
     ours, valkey = text_of(celery[1]), text_of(celery[3])
     lines += ["", f"With TLS, Celery runs {ours} jobs a second on comity, and {valkey} on Valkey."]
     return "\n".join(lines)

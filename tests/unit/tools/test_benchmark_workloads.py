@@ -137,3 +137,10 @@ def test_missing_program_without_a_conda_client_says_how_to_get_it(monkeypatch, 
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(NotInstalled, match="micromamba"):
         programs.conda_program("kvrocks", "kvrocks")
+
+
+def test_round_that_is_too_short_is_replaced_by_a_longer_one(monkeypatch):
+    monkeypatch.setattr(throughput.os, "sync", lambda: None)
+    run = throughput.Throughput(2, 3.0, print, {"a": partial(Recorder, "a", [])}, min_seconds=5)
+    run.run([Row("x", "", ("a",))], ["a"])
+    assert [load.operations / load.per_second >= 5 for load in run.cells["x", "a"].loads] == [True, True]
