@@ -286,6 +286,8 @@ class Connection(msgspec.Struct, eq=False):
     """The first argument of the last command that the node ran itself, if that command has subcommands."""
     last_served_ns: int = 0
     """When `output` was last sent, or a wait last ended."""
+    last_error_ns: int = -1
+    """When the client last got an error reply."""
     received_bytes: int = 0
     sent_bytes: int = 0
     answered_commands: int = 0
@@ -779,6 +781,10 @@ class Connection(msgspec.Struct, eq=False):
     def note_command(self, name: str) -> None:
         """Record the command that CLIENT LIST shows, and that an error is counted for."""
         self.last_command = name
+
+    def note_error(self, now_ns: int) -> None:
+        """Set `last_error_ns`."""
+        self.last_error_ns = now_ns
 
     def note_subcommand(self, name: bytes) -> None:
         """Record the subcommand that CLIENT LIST shows."""

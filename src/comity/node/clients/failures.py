@@ -29,6 +29,7 @@ class FailureLog:
         """Count an error reply. For `name`, see `describe_command`."""
         if connection.number < 0:
             return  # The node that the client is connected to counts a proxied command.
+        connection.note_error(self.context.now_ns)
         sender = sender_of(connection, args)
         if sender == HANDSHAKE or connection.is_own:
             self.handshake_errors[error_code(reply)] += 1

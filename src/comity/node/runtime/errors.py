@@ -22,7 +22,7 @@ LOADING_ERROR = "LOADING this node has not loaded the list of keyspaces yet"
 NOT_NEGOTIATED = resp.error("LOADING this new cluster has not chosen its format yet: nothing was done")
 LOADING_REPLIES = (LOADING, NOT_NEGOTIATED, resp.error(LOADING_ERROR))
 STOPPING = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
-TAKES_WORK = b"-TRYAGAIN the script takes a job at a stopping node: nothing was done\r\n"
+TAKES_WORK = b"-TRYAGAIN this node is stopping, and the script takes a job: nothing was done\r\n"
 """Why a run is discarded; see `WorkerGrace`. No client gets it."""
 MOVED = b"-TRYAGAIN this keyspace is not what it was: nothing was done; try again\r\n"
 """The reply to a proxied command whose keys the receiving replica does not serve. The sender routes it

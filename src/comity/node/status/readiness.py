@@ -284,6 +284,8 @@ def _check_maxmemory(shards: Sequence[GroupHandle]) -> Availability | None:
 def _requirement(group: GroupHandle, writes: bool, level: str) -> tuple[str, int]:
     """Return where a group promises reads, or writes, at a level, and how many replicas they need."""
     promise = group.guarantees.promise
+    if promise is None and group.has_log and level == EVENTUAL and not writes:
+        return ANYWHERE, 0
     if promise is None or level not in promise.levels:
         return MAJORITY, group.guarantees.write_quorum
     service = promise.at(level)

@@ -62,9 +62,12 @@ class StrandedClients:
         """Return whether this node has no vote. The clients of a gateway know no other address."""
         return self.context.node not in self.router.default.core.members.voters
 
+    def _hides_errors(self) -> bool:
+        return self.context.settings.text("comity-outage") == "wait"
+
     def _patience_ns(self) -> int:
         context = self.context
-        promised_ns = context.outage_limit_ns if context.settings.text("comity-outage") == "wait" else 0
+        promised_ns = context.outage_limit_ns if self._hides_errors() else 0
         return max(PATIENCE_NS + context.timeout_extension.ns, promised_ns)
 
     def _is_stranded(self, connection: Connection, serves: Callable[[int, int, bool, str], bool]) -> bool:
@@ -75,6 +78,8 @@ class StrandedClients:
             return True
         if needs_outage_errors(connection) or connection.role == SENTINEL:
             return False
+        if connection.last_error_ns < self.router.default.leader_changed_ns and not self._hides_errors():
+            return False  # The outage has not affected it yet.
         last = self.clients.command_index.find(connection.last_command.encode())
         writes = last is not None and last.may_change_data
         return not serves(connection.database, connection.group_id, writes, connection.session.level)

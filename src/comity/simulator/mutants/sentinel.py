@@ -6,6 +6,7 @@ from functools import partial
 
 from comity.node.commands.sentinel_masters import SentinelMasters
 from comity.node.control.sentinel_probes import SentinelProbes
+from comity.node.status.stranded_clients import StrandedClients
 from comity.simulator.mutants.mutation import Mutant, always
 
 mutant = partial(Mutant, sentinels=True, rule="a sentinel claims only what it has checked")
@@ -32,5 +33,17 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a sentinel announces every change of leader",
         rule="clients stay at a master that still serves",
         replacements=((SentinelMasters, "_still_serves", always(False)),),
+    ),
+    mutant(
+        name="cut-off-node-keeps-clients",
+        wrong="a node that stays cut off closes no connection",
+        rule="clients leave a node that cannot serve them",
+        replacements=((StrandedClients, "_is_stranded", always(False)),),
+    ),
+    mutant(
+        name="cut-off-gateway-drops-clients",
+        wrong="a gateway that stays cut off closes its connections",
+        rule="clients that have no other node keep their connections",
+        replacements=((StrandedClients, "_is_gateway", always(False)),),
     ),
 )

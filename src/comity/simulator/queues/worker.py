@@ -12,7 +12,16 @@ from comity.simulator.settings import QueueWorker
 from comity.units import MILLISECOND_NS
 
 POLL_NS = 200 * MILLISECOND_NS
+RECORD_SCRIPT = "return redis.call(ARGV[1] and 'sadd' or 'spop', KEYS[1], unpack(ARGV))"
+"""A worker that takes jobs with a script also records them with one that could pop, as Dramatiq does."""
 _JOB = re.compile(r"job-\d+")
+
+
+def _can_send(client: RequestClient) -> bool:
+    """Return whether a client is or can get connected. A server that closes its clients refuses new ones."""
+    host = client.cluster.processes[client.node].host
+    is_refused = host is None or (host.context.closes_clients and not client.connection)
+    return client.node_is_listening and not is_refused
 
 
 class Worker:
@@ -31,7 +40,7 @@ class Worker:
         """Keep asking for jobs until `quit`."""
         if self._has_quit:
             return
-        if self._taker.node_is_listening:
+        if _can_send(self._taker):
             commands = self.plan.take.replace("@", self.key).split(";")
             self._taker.send([Request(each.split(), self._on_taken) for each in commands])
         else:
@@ -60,11 +69,12 @@ class Worker:
             raise self._loss(jobs, "only a part of the pipeline was answered")
 
     def _record(self, jobs: list[str]) -> None:
-        if not self._recorder.node_is_listening:
-            raise self._loss(jobs, "the node stopped before the worker's record")
         if self.plan.connects_lazily:
             self._recorder.close()
-        self._recorder.send([Request(["SADD", f"{self.key}held", *jobs], partial(self._on_recorded, jobs))])
+        if not _can_send(self._recorder):
+            raise self._loss(jobs, "the node stopped before the worker's record")
+        command = ("EVAL", RECORD_SCRIPT, "1") if self.plan.take.startswith("EVAL") else ("SADD",)
+        self._recorder.send([Request([*command, f"{self.key}held", *jobs], partial(self._on_recorded, jobs))])
 
     def _on_recorded(self, jobs: list[str], outcome: str, reply: object) -> None:
         if outcome != "ok":

@@ -23,6 +23,8 @@ def sentinel_case(seed: int) -> Case:
     steps = stream.shuffled([*faults, "move", "move", "resubscribe"])
     if stream.chance(0.4):  # Nodes exchange heartbeats only once there is a second keyspace.
         steps.insert(0, "create")
+    if "cut master" in faults:
+        steps.append("strand")
     gateway = 6 if "silence minority" in faults else 4
     settings = Settings(gateways=(gateway,), fast_path=stream.pick((0.0, 1.0)), listeners=False)
     return Case(seed=seed, nodes=gateway, duration_ms=1000, settings=settings, sentinels=tuple(steps))

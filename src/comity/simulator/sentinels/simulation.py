@@ -11,6 +11,7 @@ from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.harness.operator import Operator
 from comity.simulator.harness.request_client import Request
 from comity.simulator.sentinels.client import SentinelClient, node_at
+from comity.simulator.sentinels.stranding import Stranding
 from comity.simulator.settings import Case, Fault
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import Result, Simulation
@@ -50,6 +51,8 @@ class SentinelSimulation(Simulation):
                     self._sentinels.popitem()[1].close()
             if step in ("move", "resubscribe"):
                 self._move_leader()
+            elif step == "strand":
+                Stranding(self.cluster).run(self._sentinels[1].master)
             elif step != "create":
                 self._take_away(*step.split())
             self._recover()

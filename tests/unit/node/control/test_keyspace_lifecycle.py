@@ -227,7 +227,7 @@ def test_stopping_chain_head_rejects_new_writes() -> None:
     # Mark the connection as in-process, because draining closes all others.
     host.clients.connections[connection].address = ""
     host.clients.connections[connection].ask_for_errors()
-    host.stop()
+    host.stop(worker_grace_ns=0)
     cluster.send(head, connection, ("SET", "k:a", 2))
     cluster.run(50)
     assert cluster.received(head, connection).startswith(b"-TRYAGAIN this node is stopping")

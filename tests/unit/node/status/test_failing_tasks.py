@@ -27,6 +27,7 @@ EVENTS_BY_ALERT = {
         *("disk full, reserve in use", "journal write failed", "state engine failed", "engine failed"),
         *("state engine cannot write, and is tried until it can", "keyspace failed to start"),
         *("keyspace has no leader", "quorum lost", "raft.no_quorum", "waiting clients interrupted"),
+        "clients closed: the node is cut off",
         "nothing heard of the control group: nobody's rights are honoured",
     ),
     "disk-stalled": ("disk stalled",),

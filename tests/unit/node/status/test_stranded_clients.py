@@ -29,31 +29,48 @@ def test_clients_are_closed_once_in_each_outage():
     cluster = started()
     client = client_after(cluster, "PING")
     for _ in range(2):
-        isolate(cluster, 14_000)
+        isolate(cluster, 0)
+        client.send("GET k")
+        cluster.run(14_000)
         assert not is_closed(client)
         cluster.run(4000)
         assert is_closed(client)
         client = client_after(cluster, "PING")
-        cluster.run(20_000)
+        assert client("GET k", 6000).startswith("CLUSTERDOWN")
+        cluster.run(15_000)
         cluster.cut = set()
         cluster.run(2000)
         assert client("SET k 1") == OK
 
 
-def test_only_clients_that_are_not_served_are_closed():
+@pytest.mark.parametrize(("outage", "wait_ms"), [("error", 18_000), ("wait", 68_000)])
+def test_only_clients_that_are_not_served_are_closed(outage, wait_ms):
     cluster = started()
+    assert Client(cluster)(f"CONFIG SET comity-outage {outage}") == OK
     assert Client(cluster)("KEYSPACE CREATE g REPLICATION gossip") == OK
     cluster.run(1000)
     weak, tool = "COMITY.CONSISTENCY eventual", f"CLIENT SETINFO LIB-NAME {TOOL_LIBRARY}"
     closed = ["SET k 1", "GET k; PING", "SUBSCRIBE c", f"{weak}; SET k 1", f"{OWN_GREETING}; SUBSCRIBE c"]
     spared = ["SET g:k 1", "GET g:k", f"{weak}; GET k", f"{tool}; SET k 1", f"{OWN_GREETING}; SET k 1"]
     clients = {text: client_after(cluster, text) for text in closed + spared}
-    isolate(cluster, 18_000)
+    isolate(cluster, 0)
+    for text, client in clients.items():
+        client.send(*text.split(";"))
+    cluster.run(wait_ms)
     assert [text for text, client in clients.items() if is_closed(client)] == closed
-    assert clients["SET g:k 1"]("SET g:k 2") == OK
+    assert clients["SET g:k 1"].replies() == ["OK"]
     clients["SET g:k 1"].send("SET k 2")
     cluster.run(11_000)
     assert is_closed(clients["SET g:k 1"])
+
+
+def test_idle_client_stays_until_a_command_has_failed():
+    cluster = started()
+    client = client_after(cluster, "SET k 1")
+    isolate(cluster, 25_000)
+    assert client("GET k", 6000).startswith("CLUSTERDOWN")
+    cluster.run(5000)
+    assert is_closed(client)
 
 
 def test_minute_of_outage_wait_comes_first():
