@@ -32,7 +32,6 @@ EXCEPTIONS = {
     "cli/up.py:up": 129,
     "cli/workbench.py:run": 90,
     "measure/results.py:summarise": 77,
-    "node/assemble.py:Components._build_control_and_status": 78,
     "node/assemble.py:Components._build_commands": 98,
     "node/assemble.py:Components._peer_handlers": 101,
     "node/commands/keyspaces.py:KeyspaceCommands._alter": 77,
