@@ -437,6 +437,7 @@ class Components:
             self.readiness,
         )
         self.health, self.status = local.health, local.status
+        unavailable = AvailabilityAlert(context, self.readiness)
         self.delivery_watch = DeliveryWatch(context, self.router, self.readiness)
         self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers, hooks.expects_backup)
         self.exports = Exports(context, self.backup, hooks.export_launcher)
@@ -456,9 +457,9 @@ class Components:
         )
         self.trace_collector = TraceCollector(context, peers.up)
         self.history = HistoryKeeper(context, self.cluster_status)
-        self._build_alerts(local, hooks)
+        self._build_alerts(local, unavailable, hooks)
 
-    def _build_alerts(self, local: LocalStatus, hooks: DriverHooks) -> None:
+    def _build_alerts(self, local: LocalStatus, unavailable: AvailabilityAlert, hooks: DriverHooks) -> None:
         context, control, peers = self.context, self.metadata_group, self.peers
         stranded = StrandedClients(context, self.router, self.readiness, self.clients)
         self.alerts = AlertManager(
@@ -467,7 +468,7 @@ class Components:
             self.cluster_status,
             self.stalls,
             self.access.gate,
-            AvailabilityAlert(context, self.readiness),
+            unavailable,
             hooks.send_alert,
             local.is_open,
             (self.history.tick, FullShardNotices(context, self.router, peers, self.disk).tick, stranded.tick),
