@@ -8,3 +8,6 @@ ASK_FOR_ERRORS = (b"CLIENT", b"SETINFO", b"COMITY-OUTAGE", b"error")
 """The command that exempts a connection from `comity-outage wait`. Older nodes reject it."""
 ALLOW_ANY_ORDER = (b"CLIENT", b"SETINFO", b"COMITY-ORDER", b"any")
 """The command that lets a connection's commands on different keys run in parallel. Older nodes reject it."""
+
+TRANSACTION_SESSION_SUFFIX = "~comity-txn"
+"""A client ID of CLIENT ONCE that ends with this asks for one session for all its transactions."""

@@ -15,15 +15,11 @@ from comity.client.errors import (
     is_rejection_by_node,
     reply_code,
 )
-from comity.client.request_ids import RequestIds
+from comity.client.request_ids import TRANSACTION_SCOPE, RequestIds
 from comity.client.topology import ClusterTopology
 
 MAX_DEDUPLICATED_WRITES = 64
 """The number of recent replies per client that a replication group keeps to deduplicate retries."""
-TRANSACTION_SCOPE = -1
-"""Used in place of a replication group's ID to pick the request ID of a transaction, which may span
-groups.
-"""
 UNKNOWN_CLIENT_ID = "this client id is not known"
 REQUEST_ID_REJECTIONS = (
     "CLIENT ",

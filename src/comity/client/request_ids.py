@@ -10,9 +10,15 @@ from __future__ import annotations
 import secrets
 import time
 
+from comity.version import TRANSACTION_SESSION_SUFFIX
+
 MAX_IDLE_S = 60.0
 """A client ID that has been idle this long is replaced, because servers expire idle client IDs."""
 ONCE = ("CLIENT", "ONCE")
+TRANSACTION_SCOPE = -1
+"""Used in place of a replication group's ID to pick the request ID of a transaction, which may span
+groups.
+"""
 
 RequestId = tuple[str, str, str, int]
 """The CLIENT ONCE arguments that precede a command."""
@@ -42,6 +48,8 @@ class RequestIds:
         name = self._client_id_by_group.get(group)
         if name is None or now_s - name.used_s > MAX_IDLE_S:
             name = self._client_id_by_group[group] = _ClientId()
+            if group == TRANSACTION_SCOPE:
+                name.text += TRANSACTION_SESSION_SUFFIX
         name.last += 1
         name.used_s = now_s
         return (*ONCE, name.text, name.last)

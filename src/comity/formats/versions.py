@@ -21,7 +21,7 @@ format what is new in it
 13     external backends describe their rows, which can be attached; receipts for each process;
        cached rows; requests to pause writes to a key; sentinels probe their peers;
        notices of full shards; a restarted backup continues its run
-14     a client's CLIENT ONCE transactions share a session, and need no two-phase commit in one shard
+14     CLIENT ONCE transactions can share a session, and need no two-phase commit in one shard
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster

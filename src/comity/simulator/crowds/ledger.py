@@ -14,6 +14,7 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.model.data import Data, Stored
 from comity.simulator.settings import Operation
 from comity.simulator.workloads.collections import Words
+from comity.version import TRANSACTION_SESSION_SUFFIX
 
 WHOLE, FAILING, DENIED = "transaction", "failing transaction", "denied transaction"
 """The operation kinds. Between its two writes, the second has a command that fails, and the third has one
@@ -38,7 +39,8 @@ def commands_of(operation: Operation, forbidden_key: str, sequence: int) -> list
         DENIED: [("SET", forbidden_key, operation.value)],
     }
     writes = [("APPEND", key, operation.value) for key in (first, second)]
-    once = ("CLIENT", "ONCE", f"c{operation.client}", sequence) if operation.kind == RETRIED else ()
+    client = f"c{operation.client}{TRANSACTION_SESSION_SUFFIX if sequence % 2 else ''}"
+    once = ("CLIENT", "ONCE", client, sequence) if operation.kind == RETRIED else ()
     return [("MULTI",), writes[0], *between.get(operation.kind, ()), writes[1], (*once, "EXEC")]
 
 

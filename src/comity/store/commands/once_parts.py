@@ -4,9 +4,9 @@ After a shard split or merge, or the creation of a keyspace, a retry may be divi
 differently from the first attempt. So the digest covers the whole transaction, and each reply is stored with
 the position of its command in it. This is used from cluster format 8 on.
 
-From format 14 on, the transactions of a client share one session. It is not that of the client's single
-commands, which may use the same sequence numbers. Before, each transaction had a row of its own. It still has
-in an external backend, whose rows are not limited, and which processes of earlier releases may share.
+From format 14 on, the transactions of a client share one session if its ID asks for that. It is not that of
+the client's single commands, which may use the same sequence numbers. Any other transaction has a row of its
+own. So has each in an external backend, whose rows are not limited, and which earlier releases may share.
 
 A retry is looked up in both places in every format, because nodes learn of an upgrade at different times.
 """
@@ -37,7 +37,7 @@ class OncePart(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
     places: list[int]
     scope: int = ANY_SCOPE
-    """The scope of the transaction's first key. `ANY_SCOPE` means that it was routed before format 14."""
+    """The scope of the transaction's first key. `ANY_SCOPE` means that it gets a row of its own."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -67,18 +67,20 @@ def earlier_replies(ctx: CommandContext, name: bytes, part: OncePart) -> list[by
     Raise `CommandError` if it must not be executed and its replies are not known.
     """
     clients, (session, sequence) = ctx.clients, _session_and_sequence(name)
-    digest, is_old = part.digest + TRANSACTION_MARK, part.scope == ANY_SCOPE
+    digest, has_own_row = part.digest + TRANSACTION_MARK, part.scope == ANY_SCOPE
     matching = [receipt for receipt in clients.receipts(name) or () if receipt.digest == part.digest]
     if (receipts := clients.receipts(session)) is not None:
-        if is_old:
+        if has_own_row:
             matching += [each for each in receipts if (each.sequence, each.digest) == (sequence, digest)]
         elif receipt := receipts.find(sequence, part.scope, digest):
             matching.append(receipt)
     if matching:
         return _replies_in(ctx, matching, part.places)
-    if (is_old or clients.knows(name, ctx.now_ms)) and (kept := _check_own_row(ctx, name, part)) is not None:
+    if (has_own_row or clients.knows(name, ctx.now_ms)) and (
+        kept := _check_own_row(ctx, name, part)
+    ) is not None:
         return kept
-    if not is_old or clients.knows(session, ctx.now_ms):
+    if not has_own_row or clients.knows(session, ctx.now_ms):
         clients.find_request(session, sequence, part.scope, digest, ctx.now_ms)  # Raises unless it is new.
     return None
 

@@ -36,7 +36,7 @@ RETRIES = (
     "this keyspace is not", "this node could not", "this node has much", "this node is catching",
     "timed out waiting for", "too many clients that", "too many commands are", "too many large replies",
     "too many logins are", "too many other metadata", "too many short-lived clients",
-    "… metadata changes are", "…: nothing was done;",
+    "… metadata changes are", "…: nothing was done;", "the leader has not learned",
 )  # fmt: skip
 """These concern one request or client, or end with the load or the change that causes them."""
 PASSING = ("INDETERMINATE", *(f"TRYAGAIN {text}" for text in RETRIES))

@@ -1,11 +1,18 @@
 """Transactions with CLIENT ONCE share log entries and a session, and a retry on any path runs once."""
 
 import pytest
+import redis
 from tests.support.memory_client import OK, Client, started
 from tests.support.settling import run_until_settled
 
+from comity.client.call import Call
+from comity.client.commands import CommandRouter
+from comity.client.request_ids import RequestIds
+from comity.client.topology import ClusterTopology
 from comity.formats.versions import SUPPORTED, WITH_TRANSACTION_SESSIONS, Formats
+from comity.store.limits import ReplicatedLimits, StoreLimits
 
+SHARED = "app~comity-txn"
 KEYS = [f"k:{number}" for number in range(6)]
 SHAPES = {
     "one key": ["PING", "INCR k:0"],
@@ -14,8 +21,8 @@ SHAPES = {
 }
 
 
-def transaction(client, sequence, *commands):
-    return client.pipeline("MULTI", *commands, f"CLIENT ONCE app {sequence} EXEC")[-1]
+def transaction(client, sequence, *commands, name=SHARED):
+    return client.pipeline("MULTI", *commands, f"CLIENT ONCE {name} {sequence} EXEC")[-1]
 
 
 def change(cluster, command):
@@ -54,11 +61,12 @@ def test_transactions_of_a_client_take_one_session_with_the_last_64_replies(comm
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("commands", SHAPES.values(), ids=SHAPES)
-def test_transaction_from_one_shard_is_replayed_after_a_split(commands):
+@pytest.mark.parametrize("name", ["app", SHARED])
+def test_transaction_from_one_shard_is_replayed_after_a_split(commands, name):
     client = Client(cluster := started(1))
-    first = transaction(client, 1, *commands)
+    first = transaction(client, 1, *commands, name=name)
     change(cluster, "KEYSPACE CREATE k SHARDS 3")
-    assert transaction(client, 1, *commands) == first
+    assert transaction(client, 1, *commands, name=name) == first
     assert client("GET k:0") == b"1"
 
 
@@ -73,11 +81,12 @@ def test_client_may_count_from_1_in_a_new_keyspace():
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("commands", SHAPES.values(), ids=SHAPES)
-def test_retry_across_finalize_runs_once(commands, shards):
+@pytest.mark.parametrize("name", ["app", SHARED])
+def test_retry_across_finalize_runs_once(name, commands, shards):
     cluster = started(1, formats=Formats(SUPPORTED.oldest, WITH_TRANSACTION_SESSIONS - 1))
     change(cluster, f"KEYSPACE CREATE k SHARDS {shards}")
-    first = transaction(Client(cluster), 1, *commands)
-    assert [*machine_of(cluster, b"k:0").context.clients.rows] == [b"app\x001"]
+    first = transaction(Client(cluster), 1, *commands, name=name)
+    assert [*machine_of(cluster, b"k:0").context.clients.rows] == [name.encode() + b"\x001"]
     cluster.formats = SUPPORTED
     cluster.kill(1)
     cluster.start(1)
@@ -85,7 +94,7 @@ def test_retry_across_finalize_runs_once(commands, shards):
     cluster.run(200)
     client = Client(cluster)
     assert client("COMITY.FINALIZE") == SUPPORTED.newest
-    assert transaction(client, 1, *commands) == first
+    assert transaction(client, 1, *commands, name=name) == first
     assert client("GET k:0") == b"1"
 
 
@@ -104,3 +113,47 @@ def test_reply_that_is_too_large_to_keep_displaces_no_other():
     assert transaction(client, 2, "INCR n", "GET big")[0] == 2
     assert transaction(client, 2, "INCR n", "GET big").startswith("INDETERMINATE")
     assert transaction(client, 1, "INCR n") == [1]
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("commands", SHAPES.values(), ids=SHAPES)
+def test_python_client_takes_a_new_id_after_its_session_is_evicted(commands):
+    client = Client(cluster := started(1, limits=StoreLimits(replicated=ReplicatedLimits(clients=1))))
+    change(cluster, "KEYSPACE CREATE k SHARDS 2")
+    members, ids = ClusterTopology([("127.0.0.1", 1)], "round-robin", ""), RequestIds()
+    router = CommandRouter(members, "", str.encode)
+    for expected_attempts in (1, 2):
+        call = Call([router.request(tuple(each.split())) for each in commands], transaction=True)
+        call.has_request_ids = True  # The router has not loaded the command table.
+        for _ in range(expected_attempts):
+            assert not call.replies
+            *queued, last = client.pipeline(*([*map(str, each)] for each in call.commands_to_send(ids)))
+            call.on_replies(
+                [*queued, redis.ResponseError(last) if isinstance(last, str) else last], ids, members
+            )
+        assert isinstance(call.replies[-1], list)
+        assert client(f"CLIENT ONCE other{expected_attempts} 1 INCRBY k:0 0") == expected_attempts
+
+
+def test_session_without_a_trace_continues_at_any_sequence():
+    assert transaction(Client(started(1)), 500, "INCR n") == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["app", SHARED])
+def test_keyspace_that_loses_a_transaction_loses_its_receipt_too(name):
+    cluster = started()
+    change(cluster, "KEYSPACE CREATE k REPLICATION primary-backup OPTION mode async REPLICAS 2 NODES 2,3")
+    client = Client(cluster)
+    assert "can lose acknowledged writes" in transaction(client, 9, "INCR k:n", "INCR n", name=name)
+    assert transaction(client, 1, "INCR k:n", name=name) == [1]
+    cluster.run(200)
+    primary = cluster.hosts[2].router.tables[0].route_key(b"k:n").leader
+    cluster.cut = {(2, 3), (3, 2)}
+    assert transaction(Client(cluster, primary), 2, "INCR k:n", name=name) == [2]
+    cluster.kill(primary)
+    cluster.run(10_000)
+    assert client("GET k:n") == b"1"
+    for sequence in (1, 2, 2):
+        assert transaction(client, sequence, "INCR k:n", name=name) == [sequence]
+    assert client("GET k:n") == b"2"

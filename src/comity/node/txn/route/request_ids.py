@@ -9,6 +9,9 @@ from comity.store.commands.once_parts import transaction_name
 from comity.store.commands.once_receipts import RequestId
 from comity.store.execution import keys_in
 from comity.store.sessions.receipts import digest_of, scope_of
+from comity.version import TRANSACTION_SESSION_SUFFIX
+
+_SUFFIX = TRANSACTION_SESSION_SUFFIX.encode()
 
 
 def request_id_of(
@@ -19,7 +22,7 @@ def request_id_of(
     """
     sent = [None if isinstance(args, bytes) else [args[0].upper(), *args[1:]] for args in commands]
     name, digest = transaction_name(last[2], last[3]), digest_of(sent)
-    if cluster_format < WITH_TRANSACTION_SESSIONS:
+    if cluster_format < WITH_TRANSACTION_SESSIONS or not last[2].endswith(_SUFFIX):
         return RequestId(name, digest)
     first_keys = next((keys for args in sent if args and (keys := keys_in(args, cluster_format))), [b""])
     return RequestId(name, digest, scope=scope_of(first_keys))
