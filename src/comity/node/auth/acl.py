@@ -278,6 +278,8 @@ class AccessControl:
             command = info.command
             entry = (find_subcommand(command, args[1]) if args[1:] else None) or command
             exempt = "no_auth" in command.flags or "no_acl_lease" in entry.flags
+            if info.name == "client" and args[1:] and args[1].upper() == b"MAINT_NOTIFICATIONS":
+                return True  # It gets only an error, for which redis-py waits on each new connection.
             return exempt or name_of(command, args) in STATE_COMMANDS
         group = self.router.tables[connection.database].route_command(info, args)
         return group.number != NO_GROUP and group.guarantees.partition_available

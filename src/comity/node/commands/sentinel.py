@@ -31,6 +31,8 @@ from comity.store.errors import CommandError
 from comity.units import MILLISECOND_NS
 
 DOWN_AFTER_MS = DOWN_AFTER_NS // MILLISECOND_NS
+FLAGS = "loading stale no_acl_lease"
+"""A node that is cut off must say so at once, so that the client asks another sentinel."""
 
 
 @dataclass(eq=False)
@@ -47,30 +49,30 @@ class SentinelCommands(Commands):
             NodeCommand("SENTINEL", -2, "", None, "server", "2.8.4",
                 "Discover keyspace leaders through the Redis Sentinel protocol, on any node",
                 complexity=PER_SUBCOMMAND),
-            subcommand("SENTINEL GET-MASTER-ADDR-BY-NAME name", 3, "loading stale", self._address, "2.8.4",
+            subcommand("SENTINEL GET-MASTER-ADDR-BY-NAME name", 3, FLAGS, self._address, "2.8.4",
                 "Return the host and port of a keyspace's leader"),
-            subcommand("SENTINEL MASTER name", 3, "loading stale", self._named_master, "2.8.4",
+            subcommand("SENTINEL MASTER name", 3, FLAGS, self._named_master, "2.8.4",
                 "Describe a keyspace's leader", tips=NONDETERMINISTIC_TIP),
-            subcommand("SENTINEL MASTERS", 2, "loading stale", self._masters, "2.8.4",
+            subcommand("SENTINEL MASTERS", 2, FLAGS, self._masters, "2.8.4",
                 "Describe the leaders of all keyspaces", tips=NONDETERMINISTIC_TIP),
-            subcommand("SENTINEL REPLICAS name", 3, "loading stale", self._replicas, "5.0.0",
+            subcommand("SENTINEL REPLICAS name", 3, FLAGS, self._replicas, "5.0.0",
                 "Describe a keyspace's other replicas", tips=NONDETERMINISTIC_TIP),
-            subcommand("SENTINEL SLAVES name", 3, "loading stale", self._replicas, "2.8.0",
+            subcommand("SENTINEL SLAVES name", 3, FLAGS, self._replicas, "2.8.0",
                 "Alias of SENTINEL REPLICAS", tips=NONDETERMINISTIC_TIP),
-            subcommand("SENTINEL SENTINELS name", 3, "loading stale", self._sentinels, "2.8.4",
+            subcommand("SENTINEL SENTINELS name", 3, FLAGS, self._sentinels, "2.8.4",
                 "Describe the other nodes", tips=NONDETERMINISTIC_TIP),
-            subcommand("SENTINEL CKQUORUM name", 3, "loading stale", self._check_quorum, "2.8.4",
+            subcommand("SENTINEL CKQUORUM name", 3, FLAGS, self._check_quorum, "2.8.4",
                 "Check whether a majority of the nodes is reachable"),
-            subcommand("SENTINEL MYID", 2, "loading stale",
+            subcommand("SENTINEL MYID", 2, FLAGS,
                 ignoring_arguments(lambda: resp.bulk(self.slots.redis_node_id(self.context.node))), "6.2.0",
                 "Return the Sentinel ID of this node"),
-            subcommand("SENTINEL GET-PRIMARY-ADDR-BY-NAME name", 3, "loading stale", self._address, "8.0.0",
+            subcommand("SENTINEL GET-PRIMARY-ADDR-BY-NAME name", 3, FLAGS, self._address, "8.0.0",
                 "Alias of SENTINEL GET-MASTER-ADDR-BY-NAME"),
-            subcommand("SENTINEL PRIMARY name", 3, "loading stale", self._named_master, "8.0.0",
+            subcommand("SENTINEL PRIMARY name", 3, FLAGS, self._named_master, "8.0.0",
                 "Alias of SENTINEL MASTER", tips=NONDETERMINISTIC_TIP),
-            subcommand("SENTINEL PRIMARIES", 2, "loading stale", self._masters, "8.0.0",
+            subcommand("SENTINEL PRIMARIES", 2, FLAGS, self._masters, "8.0.0",
                 "Alias of SENTINEL MASTERS", tips=NONDETERMINISTIC_TIP),
-            subcommand("SENTINEL HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
+            subcommand("SENTINEL HELP", 2, FLAGS, None, "6.2.0", "List the subcommands"),
         )  # fmt: skip
 
     def peer_handlers(self) -> dict[int, PeerHandler]:

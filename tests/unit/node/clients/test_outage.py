@@ -328,3 +328,17 @@ def test_exec_waits_until_its_permissions_can_be_checked():
     client.send("EXEC")
     cluster.cut.clear()
     assert client.receive() == [[1]]
+
+
+@pytest.mark.slow
+def test_cut_off_sentinel_with_users_answers_at_once_so_that_clients_ask_the_next():
+    cluster = waiting_cluster(ADD_USER)
+    isolate_all(cluster, 8000)
+    assert cluster.hosts[1].access.lease_expired
+    for command, reply in [
+        ("CLIENT MAINT_NOTIFICATIONS ON", b"-ERR unknown"),
+        ("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster", b"*-1"),
+        ("SENTINEL MASTERS", b"s_down"),
+        ("SENTINEL SENTINELS mymaster", b"s_down"),
+    ]:
+        assert reply in cluster.call(1, tuple(command.split()), within_ms=100)
