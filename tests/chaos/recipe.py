@@ -39,6 +39,8 @@ def write_sentinel_settings(directory, cluster):
 class Application(SupervisedQueues):
     """The workers of one library, and a producer that sends a job every second."""
 
+    settings = "manual"
+
     def __init__(self, directory, library, url, database, workers, durations_s):
         self.library, self.database = library, database
         self._counted_jobs, self._counted_exits = set(), 0

@@ -10,7 +10,8 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 
 import pytest
 import redis
@@ -44,14 +45,20 @@ def cluster(tmp_path):
         yield cluster
 
 
+@contextmanager
+def running_haproxy(cluster, endpoints, directory):
+    (port,) = free_ports(1)
+    nodes = [(each.redis_address, each.admin_address) for each in endpoints]
+    with ExitStack() as stack:
+        stack.callback((balancer := haproxy(directory, port, nodes, cluster.login.ca)).kill)
+        balancer.start()
+        yield port
+
+
 @pytest.fixture
 def port(cluster, tmp_path):
-    """The port of a running HAProxy."""
-    (port,) = free_ports(1)
-    nodes = [(each.redis_address, each.admin_address) for each in cluster.endpoints]
-    with ExitStack() as stack:
-        stack.callback((balancer := haproxy(tmp_path, port, nodes, cluster.login.ca)).kill)
-        balancer.start()
+    """The port of an HAProxy that has found the leader."""
+    with running_haproxy(cluster, cluster.endpoints, tmp_path) as port:
         wait_for_route(cluster, port, lambda node: node is cluster.leader()).close()
         yield port
 
@@ -106,12 +113,15 @@ def test_haproxy_follows_the_leader_and_closes_no_connection(cluster, port):
 
 
 @pytest.mark.soak
-def test_haproxy_uses_a_ready_node_if_no_node_leads(cluster, port):
-    cluster.change("KEYSPACE", "ALTER", "default", "REPLICATION", "quorum")
-    assert {node.admin_get("/readyz?leader", PATIENCE_S)[0] for node in cluster.nodes} == {503}
-    wait_for_route(cluster, port, lambda node: node.number == 1).close()
-    isolate(cluster, [cluster.node(1)])
-    with wait_for_route(cluster, port, lambda node: node.number == 2) as client:
+def test_haproxy_uses_a_ready_node_if_it_finds_no_leader(cluster, tmp_path):
+    leader = cluster.wait_leader(PATIENCE_S)
+    unreachable = replace(leader.endpoint, admin_port=leader.endpoint.admin_port + 1)
+    endpoints = [unreachable if node is leader else node.endpoint for node in cluster.nodes]
+    first = next(node for node in cluster.nodes if node is not leader)
+    with (
+        running_haproxy(cluster, endpoints, tmp_path) as port,
+        wait_for_route(cluster, port, lambda node: node is first) as client,
+    ):
         assert client.set("key", "value")
 
 

@@ -57,10 +57,13 @@ def gateway_to(cluster):
 class JobQueues:
     """For each library, a producer or a worker for each of the URLs. See `steady_flow.py`."""
 
+    settings = "default"
+
     def __init__(self, directory, libraries, producer_urls, worker_urls, backlog=0, job_s=0, pause_s=None):
         """`job_s` is the duration of every job, or a tuple of durations."""
         self.directory, self.libraries = directory, libraries
-        self._settings = {
+        self._environment = {
+            "SETTINGS": self.settings,
             "BACKLOG": str(backlog),
             "JOB_S": " ".join(map(str, job_s)) if isinstance(job_s, tuple) else str(job_s),
             "PAUSE_S": str(pause_s or (0.05 if backlog else 0.3)),
@@ -96,7 +99,7 @@ class JobQueues:
 
     def process(self, library, role, url, command):
         name = f"{library}-{role}"
-        environment = {"NAME": name, "REDIS_URL": url, **self._settings}
+        environment = {"NAME": name, "REDIS_URL": url, **self._environment}
         if library in PYTHON_LIBRARIES:
             environment["PYTHONPATH"] = python_path(library)
         log = self.directory / f"{name}.log"

@@ -20,6 +20,7 @@ URL = os.environ["REDIS_URL"]
 BACKLOG = int(os.environ["BACKLOG"])
 DURATIONS_S = [float(each) for each in os.environ["JOB_S"].split()]
 PAUSE_S = float(os.environ["PAUSE_S"])
+FOLLOWS_MANUAL = os.environ["SETTINGS"] == "manual"
 USES_SENTINEL = URL == "sentinel"
 
 
