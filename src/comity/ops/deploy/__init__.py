@@ -14,6 +14,7 @@
 | `programs` | put a release on a host, and select the one that its services run |
 | `survey` | the members of a running cluster, with their hosts checked |
 | `services`, `node_settings`, `admin_profile` | steps that several tasks share |
+| `roles`, `gateways` | tell gateways from servers, and keep them from holding up a task |
 | `rolling`, `startup` | restart one node at a time, and check that it can start |
 | `shared_hosts` | the shards of a new cluster with several nodes on each host |
 | `agent`, `agent_program` | read the backup and move a node's data on a host |

@@ -75,9 +75,11 @@ def _members(found: Description, pki: PkiDirectory, per_host: int) -> tuple[Memb
         {int(each.name) for each in issued if each.kind == NODE and not each.revoked}
         for issued in (found.certificates, pki.issued)
     )
-    places = {(each.address, instance_of(each.id, per_host)): each for each in found.members}
+    places = {(each.address, instance_of(each.id, per_host)): each for each in found.servers}
     for node, address in current_hosts(pki).items():
         if node not in before:
             place = address, instance_of(node, per_host)
             places[place] = replace(places.get(place, Member(node, address)), id=node)
-    return tuple(sorted((at for at in places.values() if at.id not in before - now), key=lambda at: at.id))
+    members = {each.id: each for each in places.values()}
+    members |= {each.id: each for each in found.members if each.is_gateway}
+    return tuple(sorted((at for at in members.values() if at.id not in before - now), key=lambda at: at.id))

@@ -46,8 +46,8 @@ def check_host(
         refuse(f"{node.address} is node {found.installed_id}, not node {node.id}")
     if facts.busy_ports and not found.has_unit:
         refuse(f"port {facts.busy_ports[0]} is in use on {node.address}; stop the program that listens on it")
-    per_host = node.instance.per_host
-    if node.instance.is_shared and not found.installed_id and facts.memory_bytes < per_host * MIN_SHARE_BYTES:
+    per_host = 1 if node.is_gateway else node.instance.per_host
+    if per_host > 1 and not found.installed_id and facts.memory_bytes < per_host * MIN_SHARE_BYTES:
         refuse(
             f"{node.address} has {facts.memory_bytes >> 20:,} MiB of memory, and {per_host} nodes need "
             f"{MIN_SHARE_BYTES >> 20} MiB each; use a larger host, or fewer nodes on each"

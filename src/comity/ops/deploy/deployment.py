@@ -6,7 +6,7 @@ import fcntl
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.ops.deploy import adoption, backup_environment, node_folders, own_settings
+from comity.ops.deploy import adoption, backup_environment, node_folders, own_settings, roles
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.description import (
     DESCRIPTION_FILE,
@@ -46,7 +46,7 @@ from comity.ops.hosts.nodes import (
     nodes_per_host,
 )
 from comity.ops.login import Login
-from comity.ops.node_status import leader_among
+from comity.ops.node_status import NodeStatus, leader_among
 from comity.ops.rebuild.cluster_state import ClusterState
 from comity.parsing.addresses import host_in, join_address
 from comity.server import certificates
@@ -87,6 +87,7 @@ class Node:
     address: str
     host: Host
     instance: Instance = ONLY_INSTANCE
+    is_gateway: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:
         return describe([self])
@@ -122,8 +123,9 @@ class Node:
 
 
 def numbers_of(nodes: Sequence[Node]) -> str:
-    """Return "node 1" or "nodes 1, 2"."""
-    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(str(each.id) for each in nodes)}"
+    """Return "node 1", "nodes 1, 2" or "gateway 4"."""
+    kind = "gateway" if nodes and all(each.is_gateway for each in nodes) else "node"
+    return f"{kind}{'s' if len(nodes) > 1 else ''} {', '.join(str(each.id) for each in nodes)}"
 
 
 def describe(nodes: Sequence[Node]) -> str:
@@ -332,32 +334,46 @@ class Deployment:
         return Cluster(login, lambda: [each.redis for each in self.nodes()], self.report, self.timeout_s)
 
     def node_at(self, node: int, address: str) -> Node:
-        """Return the node with this ID and address."""
+        """Return the node with this ID and address, in its described role."""
         host = Host(self.logins.nodes.get(address, f"{self.logins.user}@{address}"))
-        return Node(node, address, host, instance_of(node, self.per_host))
+        is_gateway = self.exists and any(at.id == node and at.is_gateway for at in self.description.members)
+        return Node(node, address, host, instance_of(node, self.per_host), is_gateway)
 
     def nodes(self) -> list[Node]:
-        """Return the members in the description. This needs no running cluster."""
-        return [self.node_at(each.id, each.address) for each in self.description.members]
+        """Return the servers in the description. This needs no running cluster."""
+        return [self.node_at(each.id, each.address) for each in self.description.servers]
+
+    def gateways(self) -> list[Node]:
+        """Return the gateways in the description."""
+        return [self.node_at(each.id, each.address) for each in self.description.members if each.is_gateway]
 
     def observe_members(self) -> bool:
-        """Describe the leader's newest member in each place. Return whether there is a leader."""
-        leader, described = leader_among(self.cluster.statuses(), DEFAULT), self.description
-        if leader is None:
-            return False
-        self._has_seen_leader = True
-        if not described.is_restoring:
+        """Describe the leader's gateways, and its newest server in each place. Return whether there is a
+        leader. Without one, the nodes that respond can still tell the gateways from the servers.
+        """
+        seen, described = self.cluster.statuses(), self.description
+        leader = leader_among(seen, DEFAULT)
+        self._has_seen_leader |= leader is not None
+        if described.is_restoring:
+            return leader is not None
+        if leader is not None:
             named = all_hosts(self.pki)
-            seen = (self.node_at(each, named[each]) for each in sorted(leader.addresses) if named.get(each))
-            nodes = sorted({each.place: each for each in seen}.values(), key=lambda each: each.id)
-            members = (Member(at.id, at.address, at.host.destination, self._recorded(at)) for at in nodes)
-            self.description = described.changed(members=tuple(members) or described.members)
-        return True
+            known = (each for each in self._members_of(leader) if named.get(each.id))
+            newest = {each.id if each.is_gateway else each.place: each for each in known}
+            members = tuple(
+                Member(at.id, at.address, at.host.destination, self._recorded(at), at.is_gateway)
+                for at in sorted(newest.values(), key=lambda each: each.id)
+            )
+            self.description = described.changed(members=members or described.members)
+        elif gateways := self._gateways_in(seen):
+            self.description = described.with_gateways(gateways)
+        return leader is not None
 
     def _recorded(self, node: Node) -> dict[str, Any] | None:
         known = (at for at in (*self.description.members, *self.former_members) if at.settings is not None)
+        alike = (at for at in known if at.id == node.id or at.is_gateway == node.is_gateway)
         return next(
-            (at.settings for at in known if self.node_at(at.id, at.address).place == node.place), None
+            (at.settings for at in alike if self.node_at(at.id, at.address).place == node.place), None
         )
 
     def settings_for(self, node: Node) -> dict[str, Any]:
@@ -366,17 +382,28 @@ class Deployment:
             return own
         for members in (self.description.members, self.former_members):
             alike = (each for each in members if instance_of(each.id, self.per_host) == node.instance)
-            if records := [each.settings for each in alike if each.settings is not None]:
-                return own_settings.inherited(records, shares_host=node.instance.is_shared)
+            if records := [
+                each.settings for each in alike if each.settings is not None and not each.is_gateway
+            ]:
+                shared = own_settings.inherited(records, shares_host=node.instance.is_shared)
+                return own_settings.for_gateway(shared) if node.is_gateway else shared
         return {}
 
     def members(self, state: ClusterState | None = None) -> list[Node]:
-        """Return the members of the running cluster, learners included."""
-        named = all_hosts(self.pki)
+        """Return the members of the running cluster, gateways included."""
+        return self._members_of((state or self.cluster.state()).leader)
+
+    def _members_of(self, leader: NodeStatus) -> list[Node]:
+        named, gateways = all_hosts(self.pki), self._gateways_in([leader])
         return [
-            self.node_at(node, named.get(node) or host_in(at["peer"]))
-            for node, at in sorted((state or self.cluster.state()).leader.addresses.items())
+            replace(self.node_at(node, named.get(node) or host_in(at["peer"])), is_gateway=node in gateways)
+            for node, at in sorted(leader.addresses.items())
         ]
+
+    def _gateways_in(self, views: Iterable[NodeStatus]) -> set[int]:
+        return roles.gateways_in(
+            views, lambda node: (self.path / f"node-{node}" / roles.SERVER_FILE).exists()
+        )
 
     def facts(self, where: Node | Host) -> HostFacts:
         """Return a host's state when this task first asked, for making the plan. Raises `HostError`."""
@@ -427,6 +454,9 @@ class Deployment:
         source = str(own_settings.reveal(self.pki, self.settings_for(node)).get("encryption_key", ""))
         if not source and (kept := node.host.read(f"{node.service.secrets}/{MASTER_KEY_FILE}").strip()):
             return "", kept
+        usable = source if node_folders.has_key_source(node.host, source) else ""
+        if node.is_gateway:
+            return usable, node_folders.gateway_key(self.folder(node))
         # A node that has rotated its key ahead of the others must not get theirs.
         others = [
             (each.host, each.service)
@@ -434,8 +464,7 @@ class Deployment:
             if each.place != node.place and self.is_ours(self.facts(each).node.authority)
             if not source or "encryption_key" in self.settings_for(each)
         ]
-        key = node_folders.next_key(self.path, others)
-        return source if node_folders.has_key_source(node.host, source) else "", key
+        return usable, node_folders.next_key(self.path, others)
 
     def _usable_settings(self, node: Node) -> dict[str, Any]:
         """Return the operator's settings for a node without data, except those with which it cannot start."""
@@ -461,12 +490,16 @@ class Deployment:
                 f"  warning: {node} lacks the source of its encryption_key, and gets a key in "
                 f"{node.service.secrets}/{MASTER_KEY_FILE}; to use another, rotate to it"
             )
+        if node.is_gateway:
+            settings[roles.GATEWAY_SETTING] = True
         node_folders.equip(self.pki, node.id, self.folder(node), settings, key)
 
     def install(self, node: Node, *, start: bool = True, join_token: str = "", as_is: bool = False) -> None:
         """Run this release's installer for the node's folder. It restarts a running node only if its ID or
         its join token changes. With `as_is`, the folder's settings and master key are known to be current.
         """
+        if node.is_gateway:  # A new folder would get the servers' key, and send it along.
+            node_folders.gateway_key(self.folder(node))
         node_folders.complete(self.pki, node.id, self.folder(node))
         if not as_is and not node.host.read(node.service.settings):
             self.equip(node)

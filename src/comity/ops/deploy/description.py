@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import msgspec
@@ -16,13 +16,14 @@ DESCRIPTION_FILE = "deployment.json"
 
 
 class Member(msgspec.Struct, frozen=True):
-    """A voter or a learner. `login` is the SSH destination of its host."""
+    """A server or a gateway. `login` is the SSH destination of its host."""
 
     id: int
     address: str
     login: str = ""
     settings: dict[str, Any] | None = None
     """The operator's settings as `own_settings` records them, or None if they have never been read."""
+    is_gateway: bool = False
 
 
 class Backup(msgspec.Struct, frozen=True):
@@ -56,6 +57,11 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         """The present backup."""
         return self.backups[-1] if self.backups else None
 
+    @property
+    def servers(self) -> tuple[Member, ...]:
+        """The members that vote, or that a task is adding to vote."""
+        return tuple(each for each in self.members if not each.is_gateway)
+
     def includes(self, other: Description) -> bool:
         """Return whether this is `other`, or a later version of it."""
         return set(other.revisions) <= set(self.revisions)
@@ -66,6 +72,11 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         if new.revisions[-1:] == (_digest(replace(new, revisions=new.revisions[:-1])),):
             return new
         return replace(new, revisions=(*new.revisions, _digest(new)))
+
+    def with_gateways(self, nodes: Collection[int]) -> Description:
+        """Return the version in which these members are gateways too."""
+        members = (replace(each, is_gateway=True) if each.id in nodes else each for each in self.members)
+        return self.changed(members=tuple(members))
 
     def with_backup(self, backup: Backup) -> Description:
         """Return the version in which this is the present backup."""

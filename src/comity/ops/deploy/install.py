@@ -262,7 +262,8 @@ def _start(deployment: Deployment, node: Node, is_blank: bool) -> None:
 
 
 def _verify(deployment: Deployment) -> None:
-    deployment.cluster.verify(watch=lambda: failure_among(deployment.nodes()))
+    gateways = [each.id for each in deployment.gateways()]
+    deployment.cluster.verify(gateways, lambda: failure_among(deployment.nodes()))
     (deployment.path / UNFINISHED_FILE).unlink(missing_ok=True)
     deployment.save()
 

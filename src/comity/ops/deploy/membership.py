@@ -1,15 +1,16 @@
-"""`comity deploy add`, `replace` and `remove`."""
+"""`comity deploy add`, `replace` and `remove` for servers. `gateway_tasks` has those for gateways."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import admin_profile, checks, node_settings, services
+from comity.ops.deploy import admin_profile, checks, gateways, node_settings, roles, services
 from comity.ops.deploy.cluster import ELECTION_TIMEOUT_S
 from comity.ops.deploy.deployment import Deployment, NewHost, Node, describe, failure_among, numbers_of
 from comity.ops.deploy.host import HostFacts
@@ -21,13 +22,14 @@ from comity.ops.hosts.creation import tolerance_warning
 from comity.ops.hosts.nodes import all_hosts, unused_id, write_node_folder
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState
 from comity.ops.rebuild.procedure import change_members
+from comity.system.files import make_directory, replace_file
 
 
 def plan_add(deployment: Deployment, host: NewHost, package: Path | None = None) -> Plan:
     """Plan to give a host the nodes that it lacks, as voters."""
     deployment.logins.nodes[host.address] = host.host.destination
-    survey = Survey.of(deployment)
     plan = Plan("")
+    survey = _survey_for_servers(plan, deployment, host)
     new = _plan_learners(plan, deployment, survey, host, package)
     if waiting := [each for each in new if each.id not in _members(survey.state)["voters"]]:
         plan.add(
@@ -47,18 +49,19 @@ def plan_add(deployment: Deployment, host: NewHost, package: Path | None = None)
 def plan_replace(deployment: Deployment, node: int, host: NewHost, package: Path | None = None) -> Plan:
     """Plan to replace a node and all others on its host, working or not, with new ones on another host."""
     deployment.logins.nodes[host.address] = host.host.destination
-    survey = Survey.of(deployment)
+    plan = Plan("")
+    survey = _survey_for_servers(plan, deployment, host)
     named = survey.named(node)
     if named.address == host.address:
         refuse(f"node {named.id} is on {named.address} already; run comity deploy rebuild {node}", 2)
     leaving, present = survey.on(named.address), survey.on(host.address)
-    if named not in leaving and (leaving or not present):
+    if named not in leaving and (leaving or survey.gateways_on(named.address) or not present):
         refuse(f"node {node} is not a member; add a node with comity deploy add")
     old, voters = survey.beside(named), _members(survey.state)["voters"]
     voting = [each for each in present if each.id in voters]
     if voting and (staying := [each for each in old if each.id in voters]):
         refuse(f"{voting[-1]} is a member already; remove {numbers_of(staying)} with comity deploy remove")
-    plan, ids = Plan(""), [each.id for each in leaving]
+    ids = [each.id for each in leaving]
     installed = _prepare_departure(plan, survey, old, ids)
     new = _plan_learners(plan, deployment, survey, host, package)
     if leaving:
@@ -80,7 +83,7 @@ def plan_remove(deployment: Deployment, node: int) -> Plan:
     survey = Survey.of(deployment)
     named = survey.named(node)
     leaving = survey.on(named.address)
-    if named not in leaving and (present := survey.in_place_of(named)):
+    if named not in leaving and (present := survey.in_place_of(named) or survey.gateways_on(named.address)):
         refuse(f"node {node} is not a member; {present[-1]} has taken its place")
     old, ids = survey.beside(named), [each.id for each in leaving]
     plan = Plan(f"the cluster no longer has {describe(old)}; tell your clients and your monitoring")
@@ -94,6 +97,29 @@ def plan_remove(deployment: Deployment, node: int) -> Plan:
     _plan_departure(plan, survey, old, [], installed)
     _plan_follow_up(plan, deployment, survey, [], old, None)
     return plan
+
+
+def _survey_for_servers(plan: Plan, deployment: Deployment, host: NewHost) -> Survey:
+    """Count the host's learners as servers, unless they say that they are gateways. The operator, or a task
+    with another copy of the directory, may have begun to add them.
+    """
+    survey = Survey.of(deployment)
+    learners = survey.gateways_on(host.address)
+    for node in learners:
+        is_recorded = node.id in (survey.state.leader.status or {}).get("gateways", ())
+        if is_recorded or node_settings.is_for_gateway(deployment.facts(node).node.settings):
+            refuse(
+                f"{host.address} has gateway {node.id}; to repair it, run {gateways.install_command(node)}; "
+                f"for a server there, first run comity deploy remove {node.id}"
+            )
+        plan.warnings.append(
+            f"learner {node.id} on {node.address} becomes a server, even if it was a gateway"
+        )
+    return replace(
+        survey,
+        members=[*survey.members, *(replace(each, is_gateway=False) for each in learners)],
+        gateways=[each for each in survey.gateways if each not in learners],
+    )
 
 
 def _prepare_departure(plan: Plan, survey: Survey, old: Sequence[Node], ids: Sequence[int]) -> list[Node]:
@@ -122,16 +148,13 @@ def _prepare_departure(plan: Plan, survey: Survey, old: Sequence[Node], ids: Seq
 def _plan_departure(
     plan: Plan, survey: Survey, old: Sequence[Node], new: Sequence[Node], installed: Sequence[Node]
 ) -> None:
-    deployment, down = survey.deployment, survey.down - {each.id for each in new}
+    deployment, down = survey.deployment, survey.excused - {each.id for each in new}
     plan.add(
         f"wait until the replicas of {numbers_of(old)} have moved",
         partial(_move_replicas, deployment, old, new, down),
     )
     for each in installed:
-        plan.add(
-            f"stop {each} for good, and move its files aside",
-            partial(services.remove_service, each.host, each.service, deployment.report),
-        )
+        services.plan_removal(plan, deployment, each)
 
 
 def _once_ready(nodes: Sequence[Node]) -> str:
@@ -184,6 +207,12 @@ def _prepare_place(plan: Plan, deployment: Deployment, survey: Survey, new: Node
         return False
     if len(present) > 1:
         refuse(f"node {present[0].id} is being rebuilt; repeat comity deploy rebuild {present[0].id}")
+    clear_place(plan, deployment, survey, new)
+    return not (present and survey.state.is_healthy(new.id))
+
+
+def clear_place(plan: Plan, deployment: Deployment, survey: Survey, new: Node) -> None:
+    """Check the host of a new node, and plan to move aside what a removed one has left there."""
     if former := _former_member(deployment, survey, new, deployment.facts(new)):
         if checks.check_host(deployment, former).node.is_active:  # Its replicas may still be moving.
             deployment.cluster.require_majority_without([former.id])
@@ -193,7 +222,6 @@ def _prepare_place(plan: Plan, deployment: Deployment, survey: Survey, new: Node
         )
     else:
         checks.check_host(deployment, new, may_be_blank=True, is_new=True)
-    return not (present and survey.state.is_healthy(new.id))
 
 
 def _former_member(deployment: Deployment, survey: Survey, new: Node, facts: HostFacts) -> Node | None:
@@ -202,7 +230,7 @@ def _former_member(deployment: Deployment, survey: Survey, new: Node, facts: Hos
     if not (found.installed_id.isdecimal() and deployment.is_ours(found.authority)):
         return None
     node = int(found.installed_id)
-    is_member = any((each.id - node) % REBUILD_ID_STEP == 0 for each in survey.members)
+    is_member = any((each.id - node) % REBUILD_ID_STEP == 0 for each in (*survey.members, *survey.gateways))
     return None if is_member else deployment.node_at(node, new.address)
 
 
@@ -212,7 +240,7 @@ def _stop(deployment: Deployment, node: Node, leaving: Sequence[int]) -> None:
 
 
 def join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
-    """Add a node as a learner, and start it. `names` go into its certificate."""
+    """Add a server or a gateway as a learner, and start it. `names` go into its certificate."""
     cluster, pki = deployment.cluster, deployment.pki
     # An interrupted task, or a node that was removed by hand, may have left a certificate for the place.
     known = (deployment.node_at(node, at) for node, at in all_hosts(pki).items() if at == new.address)
@@ -221,7 +249,10 @@ def join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
     )
     if not services.has_certificate(deployment, new.id):
         pki.issue_node(new.id, names)
-    write_node_folder(pki, new.id)
+    if not new.is_gateway:
+        make_directory(deployment.folder(new), 0o700)
+        write_node_folder(pki, new.id)
+        replace_file(deployment.folder(new) / roles.SERVER_FILE, b"")
     cluster.open_admin_ports()
     token = cluster.execute("COMITY.TOKEN", "INVITE", str(new.id))
 
@@ -232,7 +263,7 @@ def join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
         if new.id in state.leader.addresses:
             return ""
         change = {"action": "add", "node": new.id, "peer": new.peer, "redis": new.redis, "keyspace": DEFAULT}
-        return change_members(state.leader, change)
+        return change_members(state.leader, change | {"gateway": True} if new.is_gateway else change)
 
     cluster.wait(pending, timeout_s=ELECTION_TIMEOUT_S)
     deployment.install(new, join_token=token)
@@ -328,7 +359,8 @@ def _plan_follow_up(
         if node not in others:
             plan.warnings.append(f"{node} cannot be updated; when it is back, run comity deploy renew")
     if gone:
-        ids = [node for node, at in all_hosts(deployment.pki).items() if at in left]
+        kept = {each.id for each in survey.gateways}
+        ids = [node for node, at in all_hosts(deployment.pki).items() if at in left and node not in kept]
         plan.add(
             f"revoke the certificate{'s' if len(gone) > 1 else ''} of {numbers_of(gone)}",
             partial(services.revoke_nodes, deployment, ids),
@@ -341,7 +373,8 @@ def _plan_follow_up(
         admin_profile.update_profile(deployment, nodes)
 
     plan.add("update the nodes' revocation lists and members, and the profile", update)
-    down = survey.down - {each.id for each in new}
+    gateways.plan_updates(plan, deployment, survey.gateways, nodes)
+    down = survey.excused - {each.id for each in new}
     plan.add(
         "write and read through each node",
         lambda: deployment.cluster.verify(down, lambda: failure_among(new)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import secrets
 import shlex
 import tomllib
 from collections.abc import Iterable, Mapping
@@ -17,7 +18,7 @@ from comity.ops.hosts.nodes import MASTER_KEY_FILE, create_secret, write_node_fo
 from comity.server import certificates
 from comity.server.pki_dir import IssuedCertificate, PkiDirectory
 from comity.server.tls import CERTIFICATE_FILE
-from comity.system.files import replace_file
+from comity.system.files import make_directory, replace_file
 
 NEXT_KEY_FILE = "next-master.key"
 """The master key for the new hosts of one task. It outlasts an interrupted restore, whose data needs it."""
@@ -73,6 +74,15 @@ def next_key(directory: Path, others: Iterable[tuple[Host, Service]]) -> str:
         if len(keys) == 1 and (key := keys.pop()):
             replace_file(file, f"{key}\n".encode())
     return create_secret(file)
+
+
+def gateway_key(folder: Path) -> str:
+    """Return a master key that no server has: that of the gateway's folder, which is created if need be. A
+    folder of `comity certs issue` has the servers' key, and the result is then a new one.
+    """
+    make_directory(folder, 0o700)
+    own, shared = create_secret(folder / MASTER_KEY_FILE), folder.parent / MASTER_KEY_FILE
+    return own if shared.exists() and own != shared.read_text().strip() else secrets.token_hex(32)
 
 
 def _key_in_use(host: Host, settings: str) -> str:

@@ -7,7 +7,9 @@ import tomllib
 from collections.abc import Sequence
 from typing import Any
 
+from comity.ops.deploy import settings_edits
 from comity.ops.deploy.deployment import Deployment, Node
+from comity.ops.deploy.roles import GATEWAY_SETTING
 from comity.ops.hosts.nodes import members_setting
 from comity.ops.hosts.rendering import toml_string
 
@@ -16,7 +18,7 @@ _MEMBERS = re.compile(r"""^[ \t]*members[ \t]*=[ \t]*("{3}|'{3}|"|').*?\1""", re
 
 def not_inherited(deployment: Deployment, new: Node) -> list[str]:
     """Return the names of the operator's settings that members have, and that a new node will lack."""
-    names = {name for each in deployment.description.members for name in each.settings or ()}
+    names = {name for each in deployment.description.servers for name in each.settings or ()}
     if new.instance.is_shared:  # The installer divides the host's memory.
         names.discard("memory_bytes")
     return sorted(names - deployment.settings_for(new).keys())
@@ -26,6 +28,11 @@ def configured_id(text: str) -> int:
     """Return the setting `node`, or 0. A rebuilt node keeps its first ID there."""
     node = _parsed(text).get("node")
     return node if isinstance(node, int) else 0
+
+
+def is_for_gateway(text: str) -> bool:
+    """Return whether a node with these settings starts as a gateway."""
+    return bool(_parsed(text).get(GATEWAY_SETTING))
 
 
 def member_ids(text: str) -> set[int]:
@@ -48,6 +55,8 @@ def update_members(deployment: Deployment, node: Node, nodes: Sequence[Node]) ->
     path = node.service.settings
     text = node.host.read(path)
     edited = with_members(text, node, nodes)
+    if edited and is_for_gateway(edited) and not node.is_gateway:  # It has been promoted.
+        edited = settings_edits.edited(edited, {GATEWAY_SETTING: None})
     if edited is None:
         deployment.report(f"  cannot edit {path} on {node.address}; update its setting members yourself")
     elif edited != text:

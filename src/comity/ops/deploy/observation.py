@@ -44,7 +44,8 @@ def backup_services(deployment: Deployment) -> Iterator[tuple[Host, ServiceFacts
 def observe_settings(deployment: Deployment) -> list[str]:
     """Record the settings on the members' hosts. Return a line for each node whose record this changes."""
     members, changes = [], []
-    for member, node in zip(deployment.description.members, deployment.nodes(), strict=True):
+    for member in deployment.description.members:
+        node = deployment.node_at(member.id, member.address)
         old = new = member.settings
         if (found := installed(deployment, node)) and (text := found.settings_before or found.settings):
             with suppress(ValueError):  # No node has run with such a file.

@@ -17,9 +17,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from comity.ops.hosts.rendering import toml_string
 from comity.server.pki_dir import PkiDirectory
 
-_MANAGED = ("node", "cluster", "members", "data", "secrets", "joining", "join_token", "invitation")
+_MANAGED = ("node", "cluster", "members", "data", "secrets", "joining", "gateway", "join_token", "invitation")
 """A task decides these for a new node."""
 _OF_ONE_HOST = ("redis", "peer", "admin", "labels")
+_OF_SERVERS = ("encryption_key", "memory_bytes", "keyspace", "keyspaces")
 _PATHS = ("audit", "export_dir", "charters", "protocol", "cluster_key_file", "key_file")
 """A new host lacks these files, and its node would not start."""
 NOT_RESTORED = ("keyspaces", "engine")
@@ -70,6 +71,11 @@ def inherited(records: Sequence[Mapping[str, Any]], *, shares_host: bool) -> dic
         for name, value in (records[0] if records else {}).items()
         if name not in (*own, *_PATHS) and all(each.get(name) == value for each in records)
     }
+
+
+def for_gateway(shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a new gateway gets of the `inherited` settings."""
+    return {name: value for name, value in shared.items() if name not in _OF_SERVERS}
 
 
 def needed_paths(settings: Mapping[str, Any], data: str) -> Iterator[tuple[str, str]]:

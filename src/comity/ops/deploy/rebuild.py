@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import backup_service, checks, node_settings, services
+from comity.ops.deploy import backup_service, checks, gateways, node_settings, services
 from comity.ops.deploy.deployment import Deployment, Node, failure_among
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.survey import Survey
@@ -27,11 +27,7 @@ def plan_rebuild(
     node may be healthy.
     """
     survey = Survey.of(deployment)
-    old = survey.named(node)
-    if old not in survey.members:
-        refuse(f"node {node} is not a member; add its host with comity deploy add")
-    if not deployment.can_reach(old):
-        refuse(f"{deployment.login_error(old)}\nif the host is lost, run comity deploy replace {node} HOST")
+    old = _reachable_server(survey, node)
     facts = checks.check_host(deployment, old, may_be_blank=True)
     lineage = [each.id for each in survey.in_place_of(old)]
     if lineage[0] not in all_hosts(deployment.pki):
@@ -60,7 +56,7 @@ def plan_rebuild(
         )
     nodes = [new if each == old else each for each in survey.members if each.id not in lineage[:-1]]
     others = [each for each in survey.manageable if each.place != old.place]
-    down = survey.down - set(lineage)
+    down = survey.excused - set(lineage)
     plan.warnings += [
         f"{each} is down too; if its data is lost, afterwards run comity deploy rebuild {each.id}"
         for each in survey.beside(old)
@@ -79,12 +75,27 @@ def plan_rebuild(
         services.deliver_certificates(deployment, [*others, new])
 
     plan.add("revoke the old certificate on all nodes", revoke)
+    gateways.plan_updates(plan, deployment, survey.gateways, nodes)
     plan.add("write and read through each node", lambda: deployment.cluster.verify(down, watch))
     _plan_backup(plan, survey, old)
     plan.result = f"node {place} is rebuilt, and is now {new}"
     if new == old and len(lineage) == 1 and not is_unrevoked:
         plan.result = f"{new} is healthy since its last rebuild; pass --force to rebuild it again"
     return plan
+
+
+def _reachable_server(survey: Survey, node: int) -> Node:
+    old = survey.named(node)
+    if old in survey.gateways:
+        refuse(
+            f"{old} has no data of its own; run {gateways.install_command(old)}; if its files are damaged, "
+            f"first run comity deploy remove {old.id}"
+        )
+    if old not in survey.members:
+        refuse(f"node {node} is not a member; add its host with comity deploy add")
+    if error := survey.deployment.login_error(old):
+        refuse(f"{error}\nif the host is lost, run comity deploy replace {node} HOST")
+    return old
 
 
 def _plan_backup(plan: Plan, survey: Survey, old: Node) -> None:

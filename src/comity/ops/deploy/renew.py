@@ -6,8 +6,8 @@ import socket
 import ssl
 from functools import partial
 
-from comity.ops.deploy import checks, services
-from comity.ops.deploy.deployment import Deployment, Node, failure_among
+from comity.ops.deploy import checks, gateways, services
+from comity.ops.deploy.deployment import Deployment, Node, failure_among, numbers_of
 from comity.ops.deploy.plan import Plan
 from comity.ops.errors import CommandError
 from comity.ops.node_status import STATUS_TIMEOUT_S
@@ -17,7 +17,8 @@ from comity.server.tls import CA_CERTIFICATE_FILE, CERTIFICATE_FILE
 
 def plan_renew(deployment: Deployment, within_days: int) -> Plan:
     """Plan to renew the certificates that expire within this many days. They may have expired already, so
-    this needs no working cluster. A host that is down does not hold up the others.
+    this needs no working cluster. A host that is down does not hold up the others, and a gateway that
+    is left out is only a warning.
     """
     nodes = [each for each in deployment.nodes() if services.has_certificate(deployment, each.id)]
     checks.check_directory(deployment, nodes)
@@ -33,11 +34,16 @@ def plan_renew(deployment: Deployment, within_days: int) -> Plan:
         f"give user-{each.name}.crt and .key to its clients" for each in due if each.kind != NODE
     ]
     renewed = {each.name for each in due if each.kind == NODE}
-    for node in reachable:
+    optional = [each for each in deployment.gateways() if services.has_certificate(deployment, each.id)]
+    managed = gateways.updatable(plan, deployment, optional)
+    if left_out := [each for each in optional if each not in managed]:
+        plan.result += f"; this leaves out {numbers_of(left_out)}"
+    for node in (*reachable, *managed):
         if str(node.id) in renewed or services.lacks_certificates(deployment, node):
+            deliver = partial(_deliver, deployment, node, is_running=node in running)
             plan.add(
                 f"deliver the certificate and the revocation list to {node}, without a restart",
-                partial(_deliver, deployment, node, is_running=node in running),
+                partial(gateways.try_update, deployment, node, deliver) if node.is_gateway else deliver,
             )
     missed = [
         f"{each} was left out: {deployment.login_error(each)}" for each in nodes if each not in reachable
@@ -76,6 +82,6 @@ def _verify(deployment: Deployment, nodes: list[Node], running: list[Node], miss
     if 2 * len(stopped) >= len(nodes):
         advice = f"start it with systemctl start {stopped[0].service.name}"
         raise CommandError(f"{stopped[0]} is not running; {advice}", 1)
-    # This also leaves out a member whose certificate is revoked.
+    # This also leaves out the gateways, and a member whose certificate is revoked.
     down = {each.node for each in deployment.cluster.statuses()} - {each.id for each in running}
     deployment.cluster.verify(down | {each.id for each in stopped}, lambda: failure_among(running))

@@ -46,6 +46,14 @@ def remove_service(host: Host, service: Service, report: Report) -> None:
     report(f"  kept on {host}: {', '.join(moved.split())}")
 
 
+def plan_removal(plan: Plan, deployment: Deployment, node: Node) -> None:
+    """Plan `remove_service` for a node."""
+    plan.add(
+        f"stop {node} for good, and move its files aside",
+        partial(remove_service, node.host, node.service, deployment.report),
+    )
+
+
 def provide_programs(
     plan: Plan,
     deployment: Deployment,

@@ -18,12 +18,16 @@ class Survey:
     deployment: Deployment
     state: ClusterState
     members: list[Node]
+    """The servers. Whatever this class says of members leaves out the `gateways`, unless it names them."""
+    gateways: list[Node]
 
     @classmethod
     def of(cls, deployment: Deployment) -> Survey:
         """Query the cluster, and check the host of each healthy node. Raises `CommandError`."""
         state = deployment.cluster.state()
-        survey = cls(deployment, state, deployment.members(state))
+        nodes = deployment.members(state)
+        servers = [each for each in nodes if not each.is_gateway]
+        survey = cls(deployment, state, servers, [each for each in nodes if each.is_gateway])
         check_directory(deployment, survey.healthy)
         for node in survey.healthy:
             check_host(deployment, node)
@@ -33,6 +37,11 @@ class Survey:
     def down(self) -> set[int]:
         """The members that are not healthy."""
         return {each.id for each in self.members if not self.state.is_healthy(each.id)}
+
+    @property
+    def excused(self) -> set[int]:
+        """The nodes that no step waits for: the members that are down, and all gateways."""
+        return self.down | {each.id for each in self.gateways}
 
     @property
     def healthy(self) -> list[Node]:
@@ -53,8 +62,9 @@ class Survey:
 
     @property
     def versions(self) -> set[str]:
-        """The releases that the nodes run."""
-        return {each.status["version"] for each in self.state.responding.values() if each.status}
+        """The releases that the members run."""
+        seen = (self.state.responding.get(each.id) for each in self.members)
+        return {each.status["version"] for each in seen if each and each.status}
 
     @property
     def data_bytes(self) -> int:
@@ -64,6 +74,10 @@ class Survey:
     def on(self, address: str) -> list[Node]:
         """Return the members at an address, oldest first."""
         return [each for each in self.members if each.address.lower() == address.lower()]
+
+    def gateways_on(self, address: str) -> list[Node]:
+        """Return the gateways at an address."""
+        return [each for each in self.gateways if each.address.lower() == address.lower()]
 
     def in_place_of(self, node: Node) -> list[Node]:
         """Return the members in a node's place, oldest first. There are several during a rebuild."""
@@ -78,10 +92,12 @@ class Survey:
         return [newest[instance] for instance in sorted(newest)]
 
     def named(self, node: int) -> Node:
-        """Return the newest member that has or had this ID, or else the newest such former member."""
+        """Return the gateway or newest member that has or had this ID, or else the newest former one."""
+        if gateway := next((each for each in self.gateways if each.id == node), None):
+            return gateway
         known = all_hosts(self.deployment.pki) | {each.id: each.address for each in self.members}
         if node not in known:
-            listed = ", ".join(str(each.id) for each in self.members)
+            listed = ", ".join(str(each.id) for each in (*self.members, *self.gateways))
             refuse(f"there is no node {node}; the members are {listed}", 2)
         lineage = [n for n, at in known.items() if at == known[node] and (n - node) % REBUILD_ID_STEP == 0]
         members = [each.id for each in self.members if each.id in lineage]

@@ -35,7 +35,8 @@ FINISHED_FOLDER = "undone"
 
 def plan_undo(deployment: Deployment, number: int | None, options: Sequence[str]) -> Plan:
     """Plan to undo an event, by default the latest. `options` are passed on to `comity restore`."""
-    cluster, cleanup, nodes = deployment.cluster, deployment.cleanup, deployment.members()
+    cluster, cleanup, members = deployment.cluster, deployment.cleanup, deployment.members()
+    nodes = [each for each in members if not each.is_gateway]
     event = choose_event(recorded_events(cluster.url), number)
     record = _record_of(deployment, event, options)
     if record.exists():
@@ -45,6 +46,7 @@ def plan_undo(deployment: Deployment, number: int | None, options: Sequence[str]
         return Plan(f"event {event.number} has been undone already, so nothing was changed; {advice}")
     host = _backup_host(deployment)
     down = {each.node for each in cluster.statuses() if not each.status}
+    down |= {each.id for each in members if each.is_gateway}
     # The backup's own user cannot write.
     token, token_number = cluster.execute("COMITY.TOKEN", "ISSUE", ADMIN, str(TOKEN_LIFETIME_S))
     cleanup.callback(_revoke, deployment, str(token_number))

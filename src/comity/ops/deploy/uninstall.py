@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from comity.ops.backup_control import RECOVERY_POINT_TIMEOUT_S
-from comity.ops.deploy import admin_profile, checks, services
+from comity.ops.deploy import admin_profile, checks, gateways, services
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host, ServiceFacts
 from comity.ops.deploy.plan import Plan
@@ -46,10 +46,9 @@ def plan_uninstall(deployment: Deployment) -> Plan:
         plan.warnings.append("no node's host has the backup; if another host has, pass --backup-host")
     for node in nodes:
         if node in reachable and is_installed(deployment.facts(node).node):
-            plan.add(
-                f"stop {node} for good, and move its files aside",
-                partial(services.remove_service, node.host, node.service, deployment.report),
-            )
+            services.plan_removal(plan, deployment, node)
+    for node in deployment.gateways():
+        gateways.plan_removal(plan, deployment, node)
     if plan.steps:
         plan.losses.append(f"the cluster {deployment.pki.cluster!r} will stop serving its data")
 

@@ -61,8 +61,11 @@ def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: b
     is_changing = bool(plan.steps)
     _add_verification(plan, found)
     if finalize and (is_changing or found.format < max(found.reported("newest_format").values())):
+        _check_left_out(found, release)
         if not is_changing:
             _check_uniform(found)
+        if not (release and found.backup):
+            _check_backup_release(deployment)
         plan.losses.append("finalizing cannot be undone: no older release can run this cluster afterwards")
         plan.add("finalize the upgrade", partial(_finalize, deployment))
 
@@ -143,7 +146,8 @@ def _add_preparation(plan: Plan, found: _Survey, release: Release) -> None:
         plan.add(text, partial(_put, found, host, release))
     # While the hosts are mixed, the way back leads to the release that they last had in common.
     is_mixed = len(set(versions.values())) > 1
-    if recorded := [host for host in behind if not (is_mixed and found.programs[host].previous)]:
+    changing = [host for host in behind if found.programs[host].selected != release.program]
+    if recorded := [host for host in changing if not (is_mixed and found.programs[host].previous)]:
 
         def remember() -> None:
             for host in recorded:
@@ -220,6 +224,21 @@ def _add_verification(plan: Plan, found: _Survey) -> None:
         )
 
 
+def _check_left_out(found: _Survey, release: Release | None) -> None:
+    """Refuse to finalize while a member that this task does not upgrade may lack the new format."""
+    for node in found.deployment.members():
+        if release and node in found.rollout.nodes:
+            continue
+        seen = found.rollout.statuses.get(node.id)
+        version = seen.status["version"] if seen and seen.status else ""
+        if not version or (release and version != release.version):
+            refuse(
+                f"finalizing needs every member, and {node} "
+                f"{f'runs comity {version}' if version else 'does not respond'}; start and upgrade it, or "
+                f"run comity deploy remove {node.id}; until then, omit --finalize"
+            )
+
+
 def _check_uniform(found: _Survey) -> None:
     """Refuse to finalize while a service has, or would start with, another release than the others."""
     advice = "first run comity deploy upgrade WHEEL"
@@ -233,15 +252,19 @@ def _check_uniform(found: _Survey) -> None:
             refuse(f"the backup on {found.backup} does not run the new release; {advice}")
 
 
-def _finalize(deployment: Deployment) -> None:
-    cluster = deployment.cluster
-    if behind := _not_finalized(cluster.statuses(), "newest_format"):
-        refuse(f"{behind}; upgrade and start every member, gateways included")
-    if (progress := backup_progress(cluster.url)) and progress.is_outdated:
+def _check_backup_release(deployment: Deployment) -> None:
+    if (progress := backup_progress(deployment.cluster.url)) and progress.is_outdated:
         refuse(
             f"the backup process {progress.process} runs an older release; upgrade it yourself, or run "
             "comity deploy upgrade WHEEL --backup-host HOST"
         )
+
+
+def _finalize(deployment: Deployment) -> None:
+    cluster = deployment.cluster
+    if behind := _not_finalized(cluster.statuses(), "newest_format"):
+        refuse(f"{behind}; upgrade and start every member, gateways included")
+    _check_backup_release(deployment)
     if _not_finalized(cluster.statuses(), "format"):
         cluster.execute("COMITY.FINALIZE")
     cluster.wait(lambda: _not_finalized(cluster.statuses(), "format"))
