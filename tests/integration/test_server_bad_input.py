@@ -425,6 +425,14 @@ def test_peer_of_another_cluster_is_rejected(tmp_path: Path) -> None:
         assert home.call("SET", "a", "1") in {b"OK", "OK"}
 
 
+def test_idle_node_exits_when_its_data_directory_is_deleted(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 1) as nodes:
+        (node,) = nodes.all
+        shutil.rmtree(node.data.rename(tmp_path / "deleted"))
+        code, output = node.wait_exit()
+        assert (code, "was deleted, moved or replaced" in output, "Traceback" in output) == (1, True, False)
+
+
 def test_member_returning_with_empty_directory_is_rejected_with_reason(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         wiped = nodes.follower()

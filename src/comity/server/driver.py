@@ -29,6 +29,7 @@ from comity.system.elapsed import elapsed_ns
 from comity.units import SECOND_NS
 
 FULL_DISK_RETRY_S = 1.0
+WAL_PATH_CHECK_S = 2.0
 ENGINE_WRITE_BYTES = 1 << 20
 """The size assumed for a storage engine write when ballast (reserved disk space) is released for it. It
 counts as a large write, so the engine never gets the last part of the ballast, which is kept for votes and
@@ -287,6 +288,19 @@ class AsyncioDriver(HostLoop):
             self.fail(str(error))
         else:
             self.fail(f"the write-ahead log failed: {error!r}", error)
+
+    def watch_wal_path(self) -> None:
+        """Keep checking that the WAL is still in the data directory, and stop the node if it is not."""
+        if not self._closed:
+            self._engine_worker.submit(self.files.check_path, self._on_wal_path_checked)
+
+    def _on_wal_path_checked(self, error: BaseException | None) -> None:
+        if self._closed:
+            return
+        if isinstance(error, DiskFailedError):
+            self.fail(str(error))
+        else:
+            self.loop.call_later(WAL_PATH_CHECK_S, self.watch_wal_path)
 
     def _on_segments_removed(self, error: BaseException | None) -> None:
         if error is not None:

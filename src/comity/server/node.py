@@ -107,7 +107,7 @@ class Node:
         """Whether the node has a data directory, and has ever had a peer."""
         self._restarting: asyncio.Task[None] | None = None
         self.restart_due = False
-        """Whether the node has stopped in order to start again, before or after a repair."""
+        """Whether the node has stopped in order to start again, for a repair or as a readmitted gateway."""
 
     async def open(self, *, listen: bool = True, peers_only: bool = False) -> AsyncioDriver:
         """Recover the data directory, start the host and, with `listen`, open the ports.
@@ -181,6 +181,7 @@ class Node:
         driver.start()
         if path:
             driver.watchdog.start()
+            driver.watch_wal_path()
         if tables is not None:
             host.reclaimer.attach_tables(tables)
         if self._keys is not None:
@@ -198,6 +199,7 @@ class Node:
             repair=self._repair if listen else None,
             stemmers=Stemmers(stemmer_problem()),
             expects_backup=lambda: is_expected(self.settings, EXPECT_BACKUP_FILE),
+            restart=self._restart,
         )
 
     def _record(self, event: str, **fields: object) -> None:

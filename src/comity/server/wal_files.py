@@ -185,6 +185,19 @@ class WalFiles:
             except OSError as error:
                 raise DiskFailedError(self._describe("remove", segment, error)) from error
 
+    def check_path(self) -> None:
+        """Raise `DiskFailedError` if the next start would not find the open segment. Writes to a deleted file
+        still succeed. Any other `OSError` leaves the question open.
+        """
+        with self._resize_lock:
+            if self._fd < 0:
+                return
+            path = os.path.join(self._directory, self._segment)
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                if os.path.samestat(os.fstat(self._fd), os.stat(path)):
+                    return
+        raise DiskFailedError(f"{path} was deleted, moved or replaced, so writes to it would be lost")
+
     def close(self) -> None:
         """Close the files, and release the unused preallocated space."""
         with self._resize_lock:
@@ -322,6 +335,9 @@ class NoFiles:
         return None
 
     def remove(self, segments: Sequence[str]) -> None:
+        """Do nothing."""
+
+    def check_path(self) -> None:
         """Do nothing."""
 
     def close(self) -> None:

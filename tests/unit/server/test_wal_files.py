@@ -308,3 +308,23 @@ def test_failed_append_in_place_is_rolled_back_or_fatal(
         files.append(wal_write(b"two"))
         assert (tmp_path / "1.wal").read_bytes() == b"onetwo"
     files.close()
+
+
+@pytest.mark.parametrize("fate", ["deleted", "moved", "replaced"])
+def test_open_segment_that_has_lost_its_path_is_a_disk_failure(tmp_path: Path, fate: str) -> None:
+    (folder := tmp_path / "wal").mkdir()
+    files = WalFiles(str(folder))
+    files.check_path()
+    files.append(wal_write(b"one"))
+    files.append(wal_write(b"two", "2.wal"))
+    files.remove(["1.wal"])
+    files.check_path()
+    if fate == "moved":
+        folder.rename(tmp_path / "elsewhere")
+    else:
+        (folder / "2.wal").unlink()
+    if fate == "replaced":
+        (folder / "2.wal").write_bytes(b"two")
+    with pytest.raises(DiskFailedError, match="was deleted, moved or replaced"):
+        files.check_path()
+    files.close()
