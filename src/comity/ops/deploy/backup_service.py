@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from comity.ops.deploy import observation, target_copy
-from comity.ops.deploy.deployment import Deployment
+from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import Plan
 from comity.ops.errors import CommandError
 from comity.ops.hosts import backup
 from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE
+from comity.ops.login import Login
+from comity.ops.redis_connection import execute
+from comity.server.tls import CA_CERTIFICATE_FILE
 
 
 def check_archive(plan: Plan, deployment: Deployment, host: Host) -> None:
@@ -25,13 +29,23 @@ def check_archive(plan: Plan, deployment: Deployment, host: Host) -> None:
             )
 
 
+def ensure_login(deployment: Deployment, nodes: Sequence[Node]) -> None:
+    """Give the backup's user its password and its rights, unless it can already log in at the `nodes`."""
+    with suppress(CommandError, FileNotFoundError):
+        password = backup.password_file(deployment.path).read_text().strip()
+        options = (("ssl_ca_certs", str(deployment.path / CA_CERTIFICATE_FILE)),)
+        login = Login(True, backup.USER, password, "", options)
+        execute(login.url(",".join(each.redis for each in nodes)), "COMITY.BACKUP")
+        return
+    deployment.cluster.execute("ACL", "SETUSER", *backup.initial_user(deployment.path).split()[1:])
+
+
 def start(
     deployment: Deployment, host: Host, target: str, options: bytes | None, *, was_running: bool
 ) -> None:
     """Run the backup on `host`, and wait for a recovery point."""
     old, old_target = deployment.description.backup, deployment.backup_target()
-    if not deployment.cluster.execute("ACL", "GETUSER", backup.USER) or not backup.target_of(deployment.path):
-        deployment.cluster.execute("ACL", "SETUSER", *backup.initial_user(deployment.path).split()[1:])
+    ensure_login(deployment, deployment.nodes())
     old_host = deployment.host_of(old.host) if old and old.host else host
     old_options, is_moving = host.read(BACKUP_OPTIONS_FILE), str(old_host) != str(host)
     is_new_target = old is not None and not backup.is_same_target(target, old_target)

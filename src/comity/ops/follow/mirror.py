@@ -10,9 +10,11 @@ from collections.abc import Callable
 from typing import Any
 
 from comity.keyspaces.catalogue import Catalogue
+from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.node.runtime.dynamic_config import SETTINGS, resolve_aliases
 from comity.ops.follow.comity_block import Call
 from comity.ops.follow.keyspaces import KeyspaceMirror, attempt
+from comity.ops.hosts import backup
 from comity.ops.transfer.connection import is_error
 from comity.security import users
 
@@ -52,7 +54,8 @@ def mirror_settings(call: Call, catalogue: Catalogue, is_selected: Callable[[str
 
 
 def mirror_users(call: Call, catalogue: Catalogue) -> list[str]:
-    """Copy the users, and delete those that the source lacks. The caller's own user is left alone.
+    """Copy the users, and delete those that the source lacks. The caller's own user is left alone, and so is
+    that of the destination's backup.
 
     A source without users changes nothing, because that would open the destination to everyone.
     """
@@ -63,6 +66,9 @@ def mirror_users(call: Call, catalogue: Catalogue) -> list[str]:
         return [f"cannot read the destination's users: {error}"]
     present = {name: rules for _, name, rules in (line.split(b" ", 2) for line in listed)}
     wanted = {b"default": users.format_user(users.DEFAULT_USER), **catalogue.users}
+    if _may_have_backup(call):
+        for each in (present, wanted):
+            each.pop(backup.USER.encode(), None)
     problems = []
     for name, rules in wanted.items():
         shown = name.decode(errors="replace")
@@ -77,6 +83,12 @@ def mirror_users(call: Call, catalogue: Catalogue) -> list[str]:
     if extra := sorted(present.keys() - wanted.keys() - {own}):
         problems += attempt(call, "delete the users that the source lacks", "ACL", "DELUSER", *extra)
     return problems
+
+
+def _may_have_backup(call: Call) -> bool:
+    """Return whether a backup has ever started on the destination, or that is unknown."""
+    reply = call(b"CONFIG", b"GET", CLUSTER_ID_SETTING.encode())
+    return is_error(reply) or bool(reply[1])
 
 
 def _is_set(description: dict[str, Any]) -> bool:

@@ -291,3 +291,19 @@ def test_follower_that_died_before_its_claim_ends_only_its_own_block(meanwhile):
         claimed(admin, "east" if meanwhile else "west")
     claimed(admin, "east", replace=bool(meanwhile))
     assert admin("SET k 1") == STANDBY
+
+
+@pytest.mark.parametrize("has_backup", [True, False])
+def test_user_of_the_standbys_own_backup_is_neither_changed_nor_deleted(has_backup):
+    source, admin = admin_of(), admin_of()
+    run(
+        admin,
+        "ACL SETUSER backup on >here",
+        ("CONFIG", "SET", "comity-backup-of", "ab" if has_backup else ""),
+    )
+    standby = claimed(admin)
+    for change in ("ACL SETUSER backup on >there", "ACL DELUSER backup"):
+        run(source, "ACL SETUSER app on >secret", change)
+        assert standby.mirror(catalogue(source)) == []
+        assert (Client(admin.cluster)("AUTH backup here") == OK) == has_backup
+        assert (admin("ACL LIST") == source("ACL LIST")) != has_backup
