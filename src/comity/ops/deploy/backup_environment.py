@@ -15,7 +15,7 @@ _ENTRY = re.compile(
     r"""[#;][^\r\n]*
     | (?P<name>[^\s][^=\r\n]*) (?:= (?P<value>
         (?:[ \t]* (?:'[^']*' | "(?:\\.|[^"\\])*"))*
-        [ \t]* (?: (?P<unclosed>['"].*) | (?:\\.?|[^\\\r\n])* )
+        (?: [ \t]* (?P<unclosed>['"].*) | (?P<unquoted> (?:\\.?|[^\\\r\n])* ) )
     ))?""",
     re.VERBOSE | re.DOTALL | re.ASCII,
 )
@@ -46,6 +46,11 @@ def without_ignored(text: str, source: str, report: Report = lambda _: None) -> 
         if entry["name"] is None:
             return entry[0]
         if entry["value"] is not None and (found := _NAME.fullmatch(entry["name"])) and not found["export"]:
+            if re.search(r"[ \t]#", entry["unquoted"] or ""):
+                report(
+                    f"warning: {_place(entry, source)} has a comment that becomes part of the value; put it "
+                    "on a line of its own, or quote a value that contains #"
+                )
             return entry[0]
         report(f"warning: {_place(entry, source)} is ignored; write NAME=VALUE, without a shell's syntax")
         # Before systemd 254, a backslash continues a comment.

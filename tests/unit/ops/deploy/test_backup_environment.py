@@ -43,3 +43,12 @@ def test_unusable_file_is_refused_by_line_number(tmp_path, given):
     with pytest.raises(CommandError, match="line 1 of") as caught:
         backup_environment.read(file, print)
     assert "s3cret" not in str(caught.value).replace(str(file), "")
+
+
+def test_comment_after_a_value_gets_a_warning_and_stays(tmp_path):
+    text = "A=s3cret # key\nB='s3cret'\t#key\nC= # none\nD=a#b\nE='a # b'\nF=#a\n # G=a # b\n"
+    (file := tmp_path / "env").write_text(text)
+    said = []
+    assert backup_environment.read(file, said.append) == text
+    assert [int(each.split()[2]) for each in said if "part of the value" in each] == [1, 2, 3]
+    assert "s3cret" not in str(said)
