@@ -93,7 +93,8 @@ def folder_as_host(tmp_path, monkeypatch):
     python = f"""#!/bin/sh
 root=${{0%/bin/python}}
 case "$2 $3" in
-    venv*) mkdir "$3/bin"; cp "$0" "$3/bin/python" ;;
+    -c*) ;;
+    venv*) mkdir -p "$3/bin"; cp "$0" "$3/bin/python" ;;
     "pip install") exec {sys.executable} "$@" --no-index --target "$root/lib" ;;
     *) exec {sys.executable} "$@" --path "$root/lib" ;;
 esac"""
@@ -139,6 +140,27 @@ def test_host_gets_the_tested_version_if_pip_finds_it(tmp_path, offered, install
     release = programs.Release.at(tmp_path)
     assert programs._install_wheels(HOST, release, ()) == untested
     assert Path(f"{tmp_path}{release.folder}/lib/a_part-{installed}.dist-info").exists()
+
+
+@pytest.mark.usefixtures("folder_as_host")
+def test_environment_without_its_python_is_rebuilt_and_still_names_its_extras(tmp_path, monkeypatch):
+    write_wheel(tmp_path, "comity", 1, "Provides-Extra: backup\nRequires-Dist: a_part\n")
+    release = programs.Release.at(tmp_path)
+    folder = Path(f"{tmp_path}{release.folder}")
+    write(folder / "complete", "")
+    write(folder / "bin/comity", f"#!{folder}/bin/python\n", 0o755)
+    write(folder / "lib/python3.0/site-packages/comity-1.dist-info/METADATA", "Name: comity\nVersion: 1\n")
+    write(folder / "lib/python3.0/site-packages/psycopg.py", "")
+    (folder / "bin/python").symlink_to(tmp_path / "removed")
+    monkeypatch.setenv("PATH", str(folder / "bin"), prepend=":")
+    with pytest.raises(subprocess.CalledProcessError):  # The first attempt lacks a wheel.
+        programs._install_wheels(HOST, release, ())
+    found = programs.survey(HOST, release)
+    assert (found.selects(found.selected), found.contents.extras) == (False, ("postgresql",))
+    write_wheel(tmp_path, "a_part", 1)
+    programs._install_wheels(HOST, programs.Release.at(tmp_path), ())
+    found = programs.survey(HOST, release)
+    assert (found.selects(found.selected), found.has_release) == (True, True)
 
 
 def test_wheel_pins_all_that_a_host_needs_and_a_wheelhouse_suits_every_patch_release():

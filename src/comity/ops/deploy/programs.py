@@ -5,8 +5,8 @@
 /opt/comity/bin/comity                 a link to the selected program; the units and the installers name it
 /usr/local/bin/comity                  a link to that link
 
-A switch replaces only the link. No environment is ever changed or moved, not even one that was created by
-hand in /opt/comity, because a running process imports modules long after its start.
+A switch replaces only the link. No environment that works is ever changed or moved, not even one that was
+created by hand in /opt/comity, because a running process imports modules long after its start.
 """
 
 from __future__ import annotations
@@ -30,13 +30,20 @@ from comity.ops.hosts.layout import NODE_SERVICE, PROGRAM_DIRECTORY, Service
 RELEASES_DIRECTORY = "/opt/comity-releases"
 RELEASE_BYTES = 512 << 20
 """The free space that pip needs for a release and its dependencies."""
-DESCRIBE = """import importlib.metadata as m, importlib.util as u, json, comity
-from comity.formats.versions import SUPPORTED
+_PRINT_CONTENTS = """import importlib.metadata as m, importlib.util as u, json
 plugins = {p.dist.name for g in ("comity.protocols", "comity.engines") for p in m.entry_points(group=g)}
 extras = [extra for extra, name in (("etcd", "aetcd"), ("postgresql", "psycopg")) if u.find_spec(name)]
-print(json.dumps(dict(version=comity.__version__, format=SUPPORTED.newest, extras=extras,
-    plugins=sorted(plugins - {"comity"}))))"""
+print(json.dumps(dict(known, extras=extras, plugins=sorted(plugins - {"comity"}))))"""
+DESCRIBE = f"""import comity
+from comity.formats.versions import SUPPORTED
+known = dict(version=comity.__version__, format=SUPPORTED.newest)
+{_PRINT_CONTENTS}"""
 """Prints `Contents`. It runs in other releases, so the names that it imports must stay."""
+DESCRIBE_FILES = f"""import glob, importlib.metadata, sys
+sys.path += glob.glob(sys.argv[1] + "/lib*/python*/site-packages")
+known = dict(version=importlib.metadata.version("comity"))
+{_PRINT_CONTENTS}"""
+"""Prints `Contents`, without the format, of an environment whose own Python does not run."""
 CONSTRAINTS = "comity/constraints.txt"
 """The file in a wheel that lists the versions with which it was tested."""
 
@@ -123,6 +130,8 @@ class Programs:
     override: str = ""
     """A drop-in file that makes a service run another program."""
     has_release: bool = False
+    must_rebuild: bool = False
+    """Whether the host has the surveyed release, but no longer the Python for which it was installed."""
     free_bytes: int = 0
 
     @property
@@ -141,7 +150,8 @@ class Programs:
 
     def selects(self, program: str) -> bool:
         """Return whether a service would start this program."""
-        return self.selected.removesuffix(".original") == program.removesuffix(".original")
+        is_named = self.selected.removesuffix(".original") == program.removesuffix(".original")
+        return is_named and not self.must_rebuild
 
 
 def _release_of(path: str) -> str:
@@ -152,7 +162,7 @@ def _release_of(path: str) -> str:
 
 def survey(host: Host, release: Release | None = None) -> Programs:
     """Read a host's programs. Raises `HostError`, as do the functions below."""
-    output = _call(host, "survey", release.folder if release else "", DESCRIBE)
+    output = _call(host, "survey", release.folder if release else "", DESCRIBE, DESCRIBE_FILES)
     found = {name: value for name, _, value in (line.partition("=") for line in output.splitlines()) if value}
     previous = re.fullmatch(r"(\S+) (\d+) (.+)", found.get("previous", ""))
     return Programs(
@@ -162,6 +172,7 @@ def survey(host: Host, release: Release | None = None) -> Programs:
         interpreters=tuple(each for each in found.items() if each[0].startswith(NODE_SERVICE.name)),
         override=found.get("override", ""),
         has_release="has_release" in found,
+        must_rebuild="must_rebuild" in found,
         free_bytes=int(found.get("free", 0)) << 10,
     )
 
@@ -236,7 +247,8 @@ def switch(host: Host, program: str, report: Report = lambda _: None) -> None:
 
 def install(host: Host, release: Release, report: Report = lambda _: None) -> None:
     """Put a release on a host and select it. This restarts nothing."""
-    put(host, release, UNKNOWN, report)
+    found = survey(host, release)
+    put(host, release, found.contents if found.must_rebuild else UNKNOWN, report)
     switch(host, release.program, report)
 
 

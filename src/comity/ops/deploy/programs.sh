@@ -15,6 +15,10 @@ present_program() {
 }
 python_of() { sed -n '1s/^#! *\(.*python[0-9.]*\).*/\1/p' "$1" 2>/dev/null || :; }
 
+# An environment stops working when an upgrade of the host removes or replaces its Python.
+is_usable() { [ -e "$1/complete" ] && "$1/bin/python" -I -c 'import comity' 2>/dev/null; }
+was_complete() { [ -e "$1/complete" ] || [ -e "$1/rebuilding" ]; }
+
 # Before an installer has created the accounts, an account without rights stands in.
 as_each_service() {
     accounts=$(getent passwd $services | cut -d: -f3,4)
@@ -23,12 +27,15 @@ as_each_service() {
     done
 }
 
-# survey FOLDER DESCRIBE prints the fields of `Programs`.
+# survey FOLDER DESCRIBE DESCRIBE_FILES prints the fields of `Programs`.
 survey() {
     program=$(present_program)
     echo "selected=$program"
     python=$(python_of "$program")
-    [ -z "$python" ] || echo "contents=$($python -I -c "$2" 2>/dev/null)"
+    if [ -n "$python" ]; then
+        echo "contents=$({ [ ! -e "${python%/bin/*}/rebuilding" ] && $python -I -c "$2" ||
+            python3 -I -S -c "$3" "${python%/bin/*}"; } 2>/dev/null)"
+    fi
     echo "previous=$(cat $releases/previous 2>/dev/null)"
     for service in $services; do
         process=$(systemctl show --value --property MainPID $service 2>/dev/null) || process=0
@@ -37,7 +44,7 @@ survey() {
             case $(program_in "$file") in '' | "$selected") ;; *) echo "override=$file" ;; esac
         done
     done
-    [ ! -e "$1/complete" ] || echo "has_release=1"
+    if is_usable "$1"; then echo "has_release=1"; elif was_complete "$1"; then echo "must_rebuild=1"; fi
     echo "free=$(df -Pk "$([ -d $releases ] && echo $releases || echo /opt)" | awk 'NR == 2 { print $4 }')"
 }
 
@@ -61,10 +68,16 @@ pip_install() {
 
 # put FOLDER REQUIREMENT [PIP_OPTION] reads a tar archive of wheels, and lists the installed versions unless they
 # are the tested ones. A virtual environment cannot be moved, so it is built in place, and no link points to it
-# before it is complete.
+# before it is complete. A rebuild keeps the packages of the earlier Python, which a service may still be using.
 put() {
-    if [ -e "$1/complete" ]; then cat >/dev/null; return; fi
-    rm -rf "$1"
+    if is_usable "$1"; then cat >/dev/null; return; fi
+    if was_complete "$1"; then
+        [ ! -e "$1/complete" ] || mv "$1/complete" "$1/rebuilding"
+        rm -rf "$1/wheels" "$1"/bin/python*
+        set -- "$@" --force-reinstall
+    else
+        rm -rf "$1"
+    fi
     mkdir -p "$1/wheels"
     tar -xmof - -C "$1/wheels"
     find_python
@@ -79,7 +92,7 @@ put() {
     fi
     rm -r "$1/wheels"
     sync -f "$1"
-    : >"$1/complete"
+    if [ -e "$1/rebuilding" ]; then mv "$1/rebuilding" "$1/complete"; else : >"$1/complete"; fi
     sync "$1"
 }
 
