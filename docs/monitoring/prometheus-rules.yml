@@ -147,6 +147,21 @@ groups:
         for: 0s
         annotations:
           summary: "An object of the latest recovery point was deleted or truncated, or the backup's key file is lost. Remove the lifecycle rule or clean-up job, or put the key back. The backup replaces lost objects with new snapshots."
+      - alert: ComityBackupMissesNode
+        expr: "min_over_time(comity_backup_age_seconds{job='comity'}[4m]) > 30 and on () min(max_over_time(comity_backup_age_seconds[4m]) > 0) < 15"
+        for: 15s
+        annotations:
+          summary: "The backup runs, but does not reach a voting node. It may stop if another node fails. Open that node's Redis port to the backup's host, or correct its address with `comity member update`. If the backup's `--url` has an outdated address, restart the backup."
+      - alert: ComityBackupLockedOut
+        expr: "max(comity_backup_locked_out) > 0"
+        for: 0s
+        annotations:
+          summary: "The backup's login no longer works, so it loses each node to which it has to reconnect. Run `comity deploy install`, which repairs the login. If you installed the backup yourself, restart it with a password that works."
+      - alert: ComityBackupCleanupFailing
+        expr: "max(comity_backup_cleanup_failing) > 0"
+        for: 60s
+        annotations:
+          summary: "The backup cannot delete or compact its old objects, so its target grows regardless of `--keep`. Remove the cause that is named, usually by letting the backup delete objects. It tries again within ten minutes. If you deny deletions on purpose, add the alert to `comity-alerts-off`."
       - alert: ComityBackupOutdated
         expr: "max(comity_backup_outdated) > 0"
         for: 15s

@@ -20,6 +20,7 @@ from comity.formats.keyspace_names import keyspace_of_group
 from comity.formats.versions import WITH_CONTINUED_BACKUPS
 from comity.node.runtime.backup_buffer import ENTRY_BYTES
 from comity.node.runtime.backup_messages import (
+    EXPORT_RUN,
     MAX_FETCH_SCALE,
     MAX_REPLY_BYTES,
     Fetch,
@@ -95,6 +96,11 @@ class BackupCapture:
         self._addresses: dict[int, str] = {}
         """The Redis address of each node, by node ID."""
         self._node_by_address: dict[str, int] = {}
+        """The node that has answered at each address. A seed stands in for that node's own address, which may
+        lead elsewhere from this machine.
+        """
+        self._moved_nodes: set[int] = set()
+        """The nodes whose address has changed. A seed stands in for one only while it answers there."""
         self._groups: dict[int, Group] = {}
         self._log_copies: dict[int, LogCopy] = {}
         self._leaderless_copies: dict[int, RegisterCopy] = {}
@@ -144,12 +150,17 @@ class BackupCapture:
         greetings: dict[str, Greeting] = self.nodes.request(
             same_request(self.nodes.connect_to(addresses), request), Greeting, POLL_TIMEOUT_S
         )
+        lost = self._moved_nodes - {each.node for each in greetings.values()}
+        self._node_by_address = {at: node for at, node in self._node_by_address.items() if node not in lost}
         self._node_by_address |= {at: each.node for at, each in greetings.items()}
         ours = {at: each for at, each in greetings.items() if each.run == self.session}
         self.packer.format = max([self.packer.format, *(each.format for each in ours.values())])
         self.is_check_wanted |= any(each.wants_check for each in ours.values())
         self.run_cancelled = not ours if greetings else self.run_cancelled
         self.wanted_s = self.wanted_s if self.run_cancelled else self.nodes.now_s()
+        if ours and self.session != EXPORT_RUN:
+            newest = max(ours, key=lambda at: ours[at].version)
+            self.nodes.check_login(newest, ours[newest].version)
         return ours
 
     def _update_groups(self, greetings: Collection[Greeting]) -> None:
@@ -161,9 +172,11 @@ class BackupCapture:
         usable = {
             node: at for each in greetings for node, at in each.addresses.items() if not is_wildcard(at)
         }
+        before = self._addresses
         self._addresses = {
             node: usable.get(node, at) if is_wildcard(at) else at for node, at in newest.addresses.items()
         }
+        self._moved_nodes |= {node for node, at in self._addresses.items() if before.get(node, at) != at}
         if newest.groups is None:
             return
         known = [self._groups, *(each.groups or {} for each in greetings)]  # Not every node has each charter.

@@ -102,17 +102,23 @@ class Housekeeper:
         self._small: dict[BundleName, dict[PackName, int]] = {}
         """The index of each small bundle."""
 
-    def run_once(self, now_ms: int, *, compact: bool = True) -> None:
-        """Make one pass. Retention comes first, because it frees the space that a new bundle needs."""
+    def run_once(self, now_ms: int, *, compact: bool = True) -> str:
+        """Make one pass, and return its first error or "". Retention comes first, because it frees the space
+        that a new bundle needs.
+        """
+        errors = []
         try:
             self.expire(now_ms - 1000 * self.keep_s)
         except BackupError as error:
-            self.report(f"could not remove expired segments: {error}")
+            errors.append(f"could not remove expired segments: {error}")
         try:
             if compact:
                 self.compact()
         except BackupError as error:
-            self.report(f"could not compact segments: {error}")
+            errors.append(f"could not compact segments: {error}")
+        for text in errors:
+            self.report(text)
+        return errors[0] if errors else ""
 
     def _known_segments(self, loose: Iterable[PackName], bundles: Collection[BundleName]) -> list[PackName]:
         """Return the loose segments and the summaries of the bundles."""

@@ -35,6 +35,8 @@ DISCONNECT_AFTER_S = 10.0
 """A connection that owes a reply and is silent for this long is closed."""
 POLL_S = 0.002
 """How long a reply may go unnoticed while several connections owe one."""
+LOGIN_CHECK_PAUSE_S, LOGIN_RETRY_S = 5.0, 60.0
+"""The least time between checks of the login, and the pause before a rejected one is tried without cause."""
 NO_REPLY = object()
 """The result of a request that failed."""
 
@@ -85,6 +87,8 @@ class Nodes(ABC):
 
     def __init__(self) -> None:
         self.last_error = ""
+        self.login_error = ""
+        """Why the nodes would reject a new connection. Open ones outlast a change of the password."""
         self._links: defaultdict[str, _Link] = defaultdict(_Link)
         self._sequence = 0
 
@@ -99,6 +103,9 @@ class Nodes(ABC):
     @abstractmethod
     def _receive(self, within_s: float) -> None:
         """Pass the replies that have arrived to `_on_reply`. If there are none, wait at most this long."""
+
+    def check_login(self, address: str, catalogue_version: int) -> None:
+        """Update `login_error` in the background if the catalogue, which has the users, has changed."""
 
     def wall_ms(self) -> int:
         """Return the Unix time in milliseconds."""
@@ -209,6 +216,31 @@ class RespNodes(Nodes):
         self._connect = connect
         self._connections: dict[str, Any] = {}
         self._dialling: set[str] = set()
+        self._login_version = -1
+        """The catalogue version at which a node last accepted or rejected the login."""
+        self._login_tried_s = float("-inf")
+
+    def check_login(self, address: str, catalogue_version: int) -> None:
+        has_changed = catalogue_version > self._login_version
+        pause_s = LOGIN_CHECK_PAUSE_S if has_changed else LOGIN_RETRY_S
+        if (has_changed or self.login_error) and self.now_s() >= self._login_tried_s + pause_s:
+            self._login_tried_s = self.now_s()
+            threading.Thread(target=self._try_login, args=(address, catalogue_version), daemon=True).start()
+
+    def _try_login(self, address: str, catalogue_version: int) -> None:
+        try:
+            connection = self._connect(address)
+            try:  # A client without a password is rejected only at its first command.
+                connection.send_command("COMITY.BACKUP")
+                connection.read_response()
+            finally:
+                connection.disconnect()
+            self.login_error = ""
+        except redis.AuthenticationError as error:
+            self.login_error = str(error)
+        except (redis.RedisError, OSError, ValueError):
+            return
+        self._login_version = catalogue_version
 
     def _keep_connections(self, addresses: Collection[str]) -> list[str]:
         for address in set(self._connections) - set(addresses):

@@ -39,6 +39,8 @@ HANDOVER_S = CANCELLED_EXIT_DELAY_S + 2.0
 """How long a process waits for the last upload of one that it has replaced, and for that one's clock."""
 FINAL_UPLOAD_TIMEOUT_S = 15.0
 """How long shutdown waits for the remaining backup segments to be uploaded."""
+CLEANUP_RETRY_S = 15.0
+"""The pause after a failed pass of the housekeeper. It doubles, up to the usual interval."""
 VERIFICATION_FILE = "test-restores.json"
 """The file in the spool directory that keeps the schedule of test restores."""
 COST_FILE = "restore-cost.json"
@@ -107,6 +109,7 @@ class Service:
         self._current: tuple[int, int] = (0, 0)
         """The time of the newest uploaded complete recovery point, and until when it was current."""
         self._earlier = earlier or Progress()
+        self._cleanup_error = self._earlier.cleanup_error
         self._watch = TargetWatch(spool.archive, run, nodes, key_problem, report)
         self.verifications = VerificationSchedule(
             spool.path / VERIFICATION_FILE, plan.verify_s, self._earlier.verified_ms, nodes.wall_ms
@@ -142,6 +145,8 @@ class Service:
             checked_age_ms=None if checked_s is None else round(1000 * (self.nodes.now_s() - checked_s)),
             version=__version__,
             copied_bytes=self._snapshots.copied_bytes + taker.catch_up_bytes,
+            cleanup_error=self._cleanup_error[:MAX_TEXT_LENGTH],
+            login_error=self.nodes.login_error[:MAX_TEXT_LENGTH],
         )
 
     def _newest_ms(self) -> int:
@@ -285,8 +290,11 @@ class Service:
     def _keep_house(self) -> None:
         """Periodically delete expired segments and compact the others."""
         housekeeper = Housekeeper(self.spool.archive, self.packer.run, self.plan.keep_s, self.report)
-        while not self._ended.wait(housekeeper.interval_s):
-            housekeeper.run_once(self.nodes.wall_ms(), compact=self.packer.allows_bundles_and_idle_periods)
+        usual_s, retry_s = housekeeper.interval_s, CLEANUP_RETRY_S
+        while not self._ended.wait(min(retry_s, usual_s) if self._cleanup_error else usual_s):
+            retry_s = min(2 * retry_s, usual_s) if self._cleanup_error else CLEANUP_RETRY_S
+            compact = self.packer.allows_bundles_and_idle_periods
+            self._cleanup_error = housekeeper.run_once(self.nodes.wall_ms(), compact=compact)
 
     def _watch_target(self) -> None:
         """Check the target periodically and on request."""

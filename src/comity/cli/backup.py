@@ -312,6 +312,8 @@ def status(
             "problem": "" if progress.trouble == progress.damage else progress.trouble,
             "warning": progress.warning,
             "lost": progress.recent_loss,
+            "cleanup": progress.cleanup_error and f"FAILED: {progress.cleanup_error}",
+            "login": progress.login_error and f"FAILED: {progress.login_error}",
         }
         typer.echo("\n".join(f"{name:9} {text}" for name, text in rows.items() if text))
     well = (

@@ -396,6 +396,11 @@ class _Collector:
             "1 if the backup process runs an older version than this node.",
             value=bool(backup and backup.is_outdated),
         )
+        text = "1 if the backup cannot delete or compact its old objects."
+        is_failing = bool(backup and backup.cleanup_error)
+        yield GaugeMetricFamily("comity_backup_cleanup_failing", text, value=is_failing)
+        text = "1 if the nodes reject new logins of the running backup."
+        yield GaugeMetricFamily("comity_backup_locked_out", text, value=bool(backup and backup.login_error))
         writes = host.access.gate.latest
         yield GaugeMetricFamily("comity_standby", "1 on a standby.", value=bool(writes.follower))
         yield GaugeMetricFamily(

@@ -148,7 +148,9 @@ class BackupCommands(Commands):
         last, checked_ms = self._progress, self._progress.checked_age_ms
         if silent_ms > UNRESPONSIVE_MS:  # The other nodes may know that its problems have ended.
             trouble = "the backup process is not responding"
-            last = msgspec.structs.replace(last, trouble=trouble, damage="", is_outdated=False)
+            last = msgspec.structs.replace(
+                last, trouble=trouble, damage="", is_outdated=False, cleanup_error="", login_error=""
+            )
         return msgspec.structs.replace(
             last,
             age_ms=min(last.age_ms + silent_ms, NEVER),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -82,6 +82,7 @@ class AlertInput(NamedTuple):
     """Whether a node that should be secure admits clients without a login."""
     outdated_users: Sequence[int] = ()
     """The members that have missed a revocation."""
+    voters: Collection[int] = ()
 
 
 Findings = dict[str, str]
@@ -393,6 +394,31 @@ def backup_outdated(cluster: AlertInput) -> Findings:
             old = f"the backup process {backup.process} runs version {backup.version or '0.3 or older'}"
             return {"cluster": f"{old}, but node {node} runs {status.version}"}
     return {}
+
+
+def backup_misses_nodes(cluster: AlertInput) -> Findings:
+    """Find ready voters that know of no recent recovery point, while another node does."""
+    backups = {node: each.backup for node, each in cluster.statuses.items() if each.backup and each.ready}
+    # The margin keeps a backup that is getting old everywhere from being blamed on one node.
+    if not any(each.newest_ms and each.age_ms < 1000 * MAX_BACKUP_AGE_S / 2 for each in backups.values()):
+        return {}
+    return {
+        f"node {node}": "the backup does not reach it, and may stop if another node fails"
+        for node, each in backups.items()
+        if node in cluster.voters and each.age_ms > 1000 * MAX_BACKUP_AGE_S
+    }
+
+
+def backup_locked_out(cluster: AlertInput) -> Findings:
+    """Report a backup that works only as long as its connections stay open."""
+    reason = max((each.backup.login_error for each in cluster.statuses.values() if each.backup), default="")
+    return {"cluster": f"the backup could not log in again after a restart: {reason}"} if reason else {}
+
+
+def backup_cleanup_failing(cluster: AlertInput) -> Findings:
+    """Report a backup whose old objects pile up."""
+    reason = max((each.backup.cleanup_error for each in cluster.statuses.values() if each.backup), default="")
+    return {"cluster": f"the backup keeps growing: {reason}"} if reason else {}
 
 
 def scrub_overdue(cluster: AlertInput) -> Findings:
@@ -737,6 +763,36 @@ RULES = (
         "max(comity_backup_damaged) > 0",
         backup_damaged,
         0,
+        topic="backup",
+    ),
+    Rule(
+        "backup-misses-node",
+        "The backup runs, but does not reach a voting node. It may stop if another node fails.",
+        "Open that node's Redis port to the backup's host, or correct its address with "
+        "`comity member update`. If the backup's `--url` has an outdated address, restart the backup.",
+        f"min_over_time(comity_backup_age_seconds{{job='comity'}}[{RATE_WINDOW}]) > {MAX_BACKUP_AGE_S} and "
+        f"on () min(max_over_time(comity_backup_age_seconds[{RATE_WINDOW}]) > 0) < {MAX_BACKUP_AGE_S // 2}",
+        backup_misses_nodes,
+        topic="backup",
+    ),
+    Rule(
+        "backup-locked-out",
+        "The backup's login no longer works, so it loses each node to which it has to reconnect.",
+        "Run `comity deploy install`, which repairs the login. If you installed the backup yourself, restart "
+        "it with a password that works.",
+        "max(comity_backup_locked_out) > 0",
+        backup_locked_out,
+        0,
+        topic="backup",
+    ),
+    Rule(
+        "backup-cleanup-failing",
+        "The backup cannot delete or compact its old objects, so its target grows regardless of `--keep`.",
+        "Remove the cause that is named, usually by letting the backup delete objects. It tries again within "
+        "ten minutes. If you deny deletions on purpose, add the alert to `comity-alerts-off`.",
+        "max(comity_backup_cleanup_failing) > 0",
+        backup_cleanup_failing,
+        60,
         topic="backup",
     ),
     Rule(

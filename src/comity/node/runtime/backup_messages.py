@@ -77,6 +77,10 @@ class Progress(msgspec.Struct, frozen=True):
     """Whether the backup process is older than the node, which sets this field."""
     copied_bytes: Natural = msgspec.field(name="copied_bytes", default=0)
     """How much has been copied of the snapshots in progress, and of a long stretch of the logs."""
+    cleanup_error: Text = msgspec.field(name="cleanup_error", default="")
+    """Why expired or compacted objects stay in the target. Releases before 0.6 omit and ignore it."""
+    login_error: Text = msgspec.field(name="login_error", default="")
+    """Why the nodes reject new connections of the process. Releases before 0.6 omit and ignore it."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

@@ -234,6 +234,7 @@ class AlertManager:
             newest_formats=self.cluster_status.newest_formats(),
             is_open=self.is_open(),
             outdated_users=self.outdated_users(),
+            voters=self.metadata.members.voters,
             standby_lag_ms=self.gate.latest.lag_ms(self.context.wall_ms),
         )
 

@@ -210,6 +210,7 @@ class Survey:
             standby_lag_ms=min((each.get("standby_lag_ms", 0) for each in answers), default=0),
             is_open=any(each.get("open_access") for each in answers),
             outdated_users=self.newest_answer.get("outdated_users", ()),
+            voters=self.voters,
             absences=dict(sorted(self.absences.items())),
             cluster_format=0 if self.unchecked else in_use,
             newest_formats=formats
