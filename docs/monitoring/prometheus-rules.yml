@@ -6,7 +6,7 @@ groups:
         expr: "up{job='comity'} == 0"
         for: 15s
         annotations:
-          summary: "A cluster member is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its data is lost, run `comity deploy rebuild NODE`. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`."
+          summary: "A cluster member other than a gateway is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its data is lost, run `comity deploy rebuild NODE`. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`."
       - alert: ComityNodeLostData
         expr: "max(comity_absent_peers{cause='lost-data'}) > 0"
         for: 0s
@@ -17,6 +17,11 @@ groups:
         for: 15s
         annotations:
           summary: "A member is running, but a connection between it and another member cannot be made. Open the peer ports in the firewall, or correct a wrong address with `comity member update`. For a failed handshake, `comity logs` names the certificate or setting."
+      - alert: ComityGatewayAway
+        expr: "max(comity_absent_gateways) > 0"
+        for: 15s
+        annotations:
+          summary: "A gateway is stopped or cut off. Only its own clients are affected, but an upgrade cannot be finalized. In Prometheus, scrape gateways under another job than `comity`. Start the gateway, or check its network. If its disk was wiped, install it again with `comity deploy add --gateway HOST`. If it is gone for good, run `comity deploy remove NODE` or `comity member remove NODE`."
       - alert: ComityNodeNotReady
         expr: "comity_ready == 0"
         for: 30s

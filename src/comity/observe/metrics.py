@@ -313,12 +313,15 @@ class _Collector:
             "comity_connected_clients", "Open client connections.", value=len(host.clients.connections)
         )
         yield GaugeMetricFamily("comity_linked_peers", "Connected peers.", value=len(host.peers.up))
-        text = f"Members that are out of touch with this node: {', '.join(f'`{each}`' for each in CAUSES)}."
+        text = f"Servers that are out of touch with this node: {', '.join(f'`{each}`' for each in CAUSES)}."
         absent = GaugeMetricFamily("comity_absent_peers", text, labels=["cause"])
-        causes = [each.cause for each in host.cluster_status.absences().values()]
+        absences, gateways = host.cluster_status.absences(), host.metadata_group.gateways
+        causes = [each.cause for node, each in absences.items() if node not in gateways]
         for cause in CAUSES:
             absent.add_metric([cause], causes.count(cause))
         yield absent
+        text = "Gateways that are out of touch with this node."
+        yield GaugeMetricFamily("comity_absent_gateways", text, value=len(absences) - len(causes))
         build = GaugeMetricFamily("comity_build_info", "1, with this node's release.", labels=["version"])
         build.add_metric([host.config.version], 1)
         yield build

@@ -133,7 +133,15 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "uneven load and another node busy": (SKEWED | {"comity_hottest_key_share": 0.9}, BUSY, {}),
     "hot shard": (BUSY | SKEWED, {}, {"HotShard": f"{A},{ORDERS}"}),
     "hot key": (BUSY | {"comity_hottest_key_share": 0.9}, {}, {"HotKey": A}),
-    "one node missed the backup": ({"comity_backup_age_seconds": 99}, {"comity_backup_age_seconds": 1}, {}),
+    "one node missed the backup": (
+        {"comity_backup_age_seconds": 99},
+        {"comity_backup_age_seconds": 1},
+        {"BackupMissesNode": A},
+    ),
+    "backup stops": (*[{"comity_backup_age_seconds": lambda t: max(1, t - 100)}] * 2, {"BackupOld": ""}),
+    "backup locked out": ({"comity_backup_locked_out": 1}, {}, {"BackupLockedOut": ""}),
+    "backup cannot delete": ({"comity_backup_cleanup_failing": 1}, {}, {"BackupCleanupFailing": ""}),
+    "gateway stopped": ({"comity_absent_gateways": 1}, {}, {"GatewayAway": ""}),
     "old backup unknown to one node": ({}, {"comity_backup_age_seconds": 99}, {"BackupOld": ""}),
     "one node missed the follower": (
         {"comity_standby_lag_seconds": 99},

@@ -83,6 +83,8 @@ class AlertInput(NamedTuple):
     outdated_users: Sequence[int] = ()
     """The members that have missed a revocation."""
     voters: Collection[int] = ()
+    gateways: Collection[int] = ()
+    """The members that are recorded as gateways."""
 
 
 Findings = dict[str, str]
@@ -116,18 +118,31 @@ class Rule(NamedTuple):
 
 
 def unreachable_nodes(cluster: AlertInput) -> Findings:
-    """Find members that have not reported a status, and of which nothing else is known."""
+    """Find servers that have not reported a status, and of which nothing else is known."""
     missing = {node: cluster.absences.get(node, Absence()) for node in cluster.members}
     return {
         f"node {node}": absence.text
         for node, absence in missing.items()
-        if node not in cluster.statuses and absence.cause == AWAY
+        if node not in cluster.statuses and node not in cluster.gateways and absence.cause == AWAY
     }
 
 
 def absent_nodes(cause: str, cluster: AlertInput) -> Findings:
-    """Find members that are out of touch for this cause."""
-    return {f"node {node}": each.text for node, each in cluster.absences.items() if each.cause == cause}
+    """Find servers that are out of touch for this cause."""
+    return {
+        f"node {node}": each.text
+        for node, each in cluster.absences.items()
+        if each.cause == cause and node not in cluster.gateways
+    }
+
+
+def absent_gateways(cluster: AlertInput) -> Findings:
+    """Find gateways that are out of touch for any cause."""
+    return {
+        f"node {node}": f"{cluster.absences.get(node, Absence()).text} (it is a gateway)"
+        for node in cluster.members
+        if node in cluster.gateways and (node in cluster.absences or node not in cluster.statuses)
+    }
 
 
 def versions_differ(cluster: AlertInput) -> Findings:
@@ -474,7 +489,7 @@ KEYSPACE_UNAVAILABLE = Rule(
 RULES = (
     Rule(
         "node-away",
-        "A cluster member is unreachable.",
+        "A cluster member other than a gateway is unreachable.",
         "If its process is down, read the end of its log and start it. If it runs, check the network. If its "
         "data is lost, run `comity deploy rebuild NODE`. If its "
         "machine is lost for good, [replace it](../operating/replacing-a-node.md) with "
@@ -502,6 +517,18 @@ RULES = (
         f"max(comity_absent_peers{{cause='{UNLINKED}'}}) > 0",
         partial(absent_nodes, UNLINKED),
         topic="ports",
+    ),
+    Rule(
+        "gateway-away",
+        "A gateway is stopped or cut off. Only its own clients are affected, but an upgrade cannot be "
+        "finalized. In Prometheus, scrape gateways under another job than `comity`.",
+        "Start the gateway, or check its network. If its disk was wiped, install it again with "
+        "`comity deploy add --gateway HOST`. If it is gone for good, run `comity deploy remove NODE` or "
+        "`comity member remove NODE`.",
+        "max(comity_absent_gateways) > 0",
+        absent_gateways,
+        topic="nodes",
+        is_warning=True,
     ),
     Rule(
         "node-not-ready",

@@ -235,6 +235,7 @@ class AlertManager:
             is_open=self.is_open(),
             outdated_users=self.outdated_users(),
             voters=self.metadata.members.voters,
+            gateways=self.metadata.gateways,
             standby_lag_ms=self.gate.latest.lag_ms(self.context.wall_ms),
         )
 

@@ -289,6 +289,8 @@ def _unknowns(survey: Survey) -> Iterator[Problem]:
         subject = f"node {node}"
         if node in survey.absences and report.status is None:
             continue
+        if node in survey.gateways and node in survey.measured:
+            continue  # Its Redis port may be open only to its own machine.
         if report.error == NO_ADDRESS:
             text = f"cannot be queried: {NO_ADDRESS}"
             yield _problem(

@@ -143,7 +143,10 @@ class Survey:
         found = {}
         while broken:
             ends = Counter(node for link in broken for node in link)
-            node = max(sorted(ends), key=lambda each: (ends[each], sum(to == each for _, to in broken)))
+            node = max(
+                sorted(ends),
+                key=lambda each: (ends[each], each in self.gateways, sum(to == each for _, to in broken)),
+            )
             phrases = []
             if sources := [source for source, target in broken if target == node]:
                 address = self.answers[min(sources)]["addresses"].get(str(node), {}).get("peer", "it")
@@ -181,6 +184,11 @@ class Survey:
         return set(voters_in(self.newest_answer) or self.reports)
 
     @property
+    def gateways(self) -> set[int]:
+        """The members that are recorded as gateways."""
+        return set(self.newest_answer.get("gateways", ()))
+
+    @property
     def newest_answer(self) -> Json:
         """The reply to COMITY.STATUS of the node with the newest catalogue."""
         return max(self.answers.values(), key=lambda each: each["catalogue"].get("version", 0), default={})
@@ -211,6 +219,7 @@ class Survey:
             is_open=any(each.get("open_access") for each in answers),
             outdated_users=self.newest_answer.get("outdated_users", ()),
             voters=self.voters,
+            gateways=self.gateways,
             absences=dict(sorted(self.absences.items())),
             cluster_format=0 if self.unchecked else in_use,
             newest_formats=formats

@@ -252,3 +252,29 @@ def test_removed_node_is_not_told_to_wait(reports):
     isolate(reports[2], 1)
     change(reports[2], ready=False, health="no leader")
     assert [each.name for each in judge(reports).problems if each.remedy] == ["not-a-member"]
+
+
+@pytest.mark.parametrize("cause", ["away", "lost-data", "unlinked"])
+def test_absent_gateway_is_a_warning_that_advises_no_new_server(reports, cause):
+    for each in reports[:2]:
+        isolate(each, 3)
+        each.status["gateways"] = [3]
+        each.cluster["absences"] = {"3": {"cause": cause, "text": "so"}}
+    reports[2] = Report(3, error="refused")
+    raise_alert(reports[:2], "gateway-away node 3")
+    verdict = judge(reports)
+    assert (verdict.headline, doctor_fails(reports)) == ("healthy: 2 of 3 nodes ready, 1 warning", False)
+    remedy = verdict.problems[0].remedy
+    assert [word in remedy for word in ("--gateway", "remove 3", "replace")] == [True, True, False]
+
+
+def test_gateway_needs_no_port_for_the_operator_or_the_backup(reports):
+    for each in reports:
+        for row in each.cluster["nodes"]:
+            row["sight"]["backup"] = {"newest_ms": 1, "age_ms": 99_000 if row["node"] == 3 else 0}
+    reports[2] = Report(3, error="refused")
+    assert {name for name, _ in problems(reports)} == {"backup-misses-node", "query-failed"}
+    for each in reports[:2]:
+        each.status["gateways"] = [3]
+        each.status["groups"]["default"]["members"]["voters"] = [1, 2]
+    assert not problems(reports)
