@@ -168,18 +168,35 @@ def install(
 def add(
     host: NodeHost,
     package: Package = None,
+    gateway: Annotated[
+        bool,
+        typer.Option("--gateway", help="Install a gateway, which never votes. Repeat this to bring it back."),
+    ] = False,
+    move_database: Annotated[
+        bool,
+        typer.Option(
+            "--move-database-0", help="With --gateway: first move database 0 to where no gateway stores it."
+        ),
+    ] = False,
 ) -> Planner:
-    """Add a host, with as many nodes as each other host has.
+    """Add a host, with as many nodes as each other host has, or with a gateway.
 
     \b
     Example:
       comity deploy add root@10.0.0.4 --package WHEEL
+      comity deploy add --gateway root@10.0.0.9 --move-database-0 --package WHEEL
     """
+    from comity.ops.deploy import gateway_tasks
     from comity.ops.deploy.deployment import NewHost
     from comity.ops.deploy.membership import plan_add
 
     def make_plan(deployment: Deployment) -> Plan:
-        return plan_add(deployment, NewHost.parse(host, deployment.ssh_user), package)
+        new = NewHost.parse(host, deployment.ssh_user)
+        if gateway:
+            return gateway_tasks.plan_add(deployment, new, package, move_database=move_database)
+        if move_database:
+            raise CommandError("--move-database-0 needs --gateway", 2)
+        return plan_add(deployment, new, package)
 
     return make_plan
 
@@ -214,15 +231,21 @@ def replace(
 ) -> Planner:
     """Replace a node and any others on its host, working or not, with nodes on a new host.
 
+    A gateway is replaced with a gateway.
+
     \b
     Example:
       comity deploy replace 3 root@10.0.0.4 --package WHEEL
     """
+    from comity.ops.deploy import gateway_tasks
     from comity.ops.deploy.deployment import NewHost
     from comity.ops.deploy.membership import plan_replace
 
     def make_plan(deployment: Deployment) -> Plan:
-        return plan_replace(deployment, node, NewHost.parse(host, deployment.ssh_user), package)
+        new = NewHost.parse(host, deployment.ssh_user)
+        if gateway_tasks.is_gateway(deployment, node, new):
+            return gateway_tasks.plan_replace(deployment, node, new, package)
+        return plan_replace(deployment, node, new, package)
 
     return make_plan
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from comity.cli.deploy import NodeId, Planner, task
 from comity.cli.deploy_releases import app
+
+if TYPE_CHECKING:
+    from comity.ops.deploy.deployment import Deployment
+    from comity.ops.deploy.plan import Plan
 
 __all__ = ["app"]
 
@@ -64,6 +68,12 @@ def remove(node: NodeId) -> Planner:
     Example:
       comity deploy remove 4
     """
+    from comity.ops.deploy import gateway_tasks
     from comity.ops.deploy.membership import plan_remove
 
-    return partial(plan_remove, node=node)
+    def make_plan(deployment: Deployment) -> Plan:
+        if gateway_tasks.is_gateway(deployment, node):
+            return gateway_tasks.plan_remove(deployment, node)
+        return plan_remove(deployment, node)
+
+    return make_plan

@@ -106,7 +106,7 @@ def _survey_for_servers(plan: Plan, deployment: Deployment, host: NewHost) -> Su
     survey = Survey.of(deployment)
     learners = survey.gateways_on(host.address)
     for node in learners:
-        is_recorded = node.id in (survey.state.leader.status or {}).get("gateways", ())
+        is_recorded = node.id in survey.state.leader.gateways
         if is_recorded or node_settings.is_for_gateway(deployment.facts(node).node.settings):
             refuse(
                 f"{host.address} has gateway {node.id}; to repair it, run {gateways.install_command(node)}; "

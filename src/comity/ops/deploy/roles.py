@@ -23,7 +23,7 @@ def gateways_in(views: Iterable[NodeStatus], is_being_added: Callable[[int], boo
         members = view.keyspaces.get(DEFAULT, {}).get("members", {})
         voters.update(members.get("voters", ()), members.get("outgoing", ()))
         learners.update(each for each in members.get("learners", ()) if not _is_successor(view, each, voters))
-        recorded.update((view.status or {}).get("gateways", ()))
+        recorded.update(view.gateways)
     return {each for each in learners - voters if each in recorded or not is_being_added(each)}
 
 
