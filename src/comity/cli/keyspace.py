@@ -166,6 +166,22 @@ def alter(
 
 
 @app.command()
+def isolate(url: Url = "") -> None:
+    """Move database 0 off the gateways, online, and wait until that is done.
+
+    Until then, every gateway stores all keys of the keyspace 'default'. An existing gateway's files may keep
+    old values until you start it on an empty directory.
+
+    \b
+    Example:
+      comity keyspace isolate
+    """
+    execute_or_exit("keyspace", url, "KEYSPACE", "ISOLATE")
+    _wait_for(url, "default")
+    typer.echo("isolated: only voting members store the keyspace default")
+
+
+@app.command()
 def lead(
     name: KeyspaceName,
     node: Annotated[int, typer.Argument(help="ID of the new leader.", min=1)],

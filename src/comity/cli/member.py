@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -69,6 +70,7 @@ def _members(seen: list[NodeStatus]) -> list[dict[str, Any]]:
     group = source.keyspaces.get("default", {})
     membership = group.get("members") or {}
     roles = {node: role for kind, role in ROLES.items() for node in membership.get(kind, ())}
+    roles |= dict.fromkeys(source.gateways, "gateway")
     if group.get("leader") in roles:
         roles[group["leader"]] = "leader"
     by_node = {each.node: each for each in seen}
@@ -98,8 +100,12 @@ def add(
     keyspace: Keyspace = "default",
     new_token: Annotated[
         bool,
-        typer.Option("--new-token", help="Replace the join token of a learner that has not connected yet."),
+        typer.Option(
+            "--new-token",
+            help="Replace the join token of a learner that has not connected yet, or of a wiped gateway.",
+        ),
     ] = False,
+    gateway: Annotated[bool, typer.Option("--gateway", help="Record the new node as a gateway.")] = False,
 ) -> None:
     """Add a node as a learner (non-voting member).
 
@@ -114,13 +120,14 @@ def add(
     known = leader.addresses.get(node)
     needs_token = current().secure or leader.needs_join_token
     is_awaited = (
-        needs_token and node in _membership(leader, keyspace, "learners") and not _is_linked(leader, node)
+        needs_token and node in _membership(leader, keyspace, "learners") and _is_absent(leader, node, url)
     )
+    hint = partial(_start_hint, leader, node, gateway=gateway or node in leader.gateways)
     if new_token:
         if known is None or not is_awaited:
             fail("member", "--new-token is only for a learner that needs a token and is not connected", 2)
         token = execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node))
-        typer.echo(_start_hint(leader, node, known["peer"], known["redis"], token))
+        typer.echo(hint(known["peer"], known["redis"], token))
         return
     if known is not None:
         advice = (
@@ -131,7 +138,8 @@ def add(
         fail("member", f"node {node} is already a member, at {known['peer']}; {advice}", 1)
     invitation = execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node)) if needs_token else ""
     body = {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}
-    _send_change(leader, body, f"node {node} was added as a learner")
+    role = "gateway" if gateway else "learner"
+    _send_change(leader, body | {"gateway": gateway}, f"node {node} was added as a {role}")
     _warn_of_wrong_addresses(leader, node, peer, redis)
     if not redis:
         typer.echo(
@@ -140,9 +148,9 @@ def add(
             err=True,
         )
     if invitation:
-        typer.echo(_start_hint(leader, node, peer, redis, invitation))
+        typer.echo(hint(peer, redis, invitation))
     elif keyspace == "default":
-        typer.echo(_start_hint(leader, node, peer, redis, ""), err=True)
+        typer.echo(hint(peer, redis, ""), err=True)
 
 
 def _warn_of_wrong_addresses(leader: NodeStatus, node: int, peer: str, redis: str) -> None:
@@ -156,9 +164,15 @@ def _warn_of_wrong_addresses(leader: NodeStatus, node: int, peer: str, redis: st
         )
 
 
-def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str) -> str:
+def _start_hint(
+    leader: NodeStatus, node: int, peer: str, redis: str, token: str, gateway: bool = False
+) -> str:
     """Return the commands that start a new member, with and without a settings file, and promote it."""
-    others = sorted((each, at["peer"]) for each, at in leader.addresses.items() if each != node)
+    others = sorted(
+        (each, f"{at['peer']}/{at['redis']}" if gateway else at["peer"])
+        for each, at in leader.addresses.items()
+        if each != node
+    )
     members = ",".join(f"{each}={address}" for each, address in others)
     listen = f"--peer {peer}" + (f" --redis {redis}" if redis else "") + " --admin HOST:PORT"
     join = f"--join-token {token}" if token else "--joining"
@@ -166,12 +180,18 @@ def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str
     if leader.status and leader.status.get("encrypted"):
         secrets += " --encryption-key file:KEY_FILE"
     installer = f"or, if its folder has an installer:\n  node-{node}/install.sh {join} root@HOST\n"
-    return (
+    if gateway:
+        join = f"--gateway {join}" if token else "--gateway"
+    start = (
         f"next, start node {node} on its machine, with an empty data directory:\n"
         f"  comity serve --config FILE {join}\n"
         "or, without a configuration file:\n"
-        f"  comity serve --node {node} {join} --members {members} {listen} --data DIR{secrets}\n"
-        f"{installer if current().secure else ''}"
+        f"  comity serve --node {node} {join} --members {members} {listen} --data DIR{secrets}"
+    )
+    if gateway:
+        return start
+    return (
+        f"{start}\n{installer if current().secure else ''}"
         "then make it a voter:\n"
         f"  comity member promote {node} --wait 10m"
     )
@@ -180,6 +200,17 @@ def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str
 def _membership(leader: NodeStatus, keyspace: str, kind: str) -> set[int]:
     """Return the "voters" or the "learners" of a keyspace."""
     return set((leader.keyspaces[keyspace].get("members") or {}).get(kind, ()))
+
+
+def _is_absent(leader: NodeStatus, node: int, url: str) -> bool:
+    """Return whether a learner is not connected, or is a gateway that runs but has not been admitted."""
+    if not _is_linked(leader, node):
+        return True
+    try:
+        seen = query_members(url) if node in leader.gateways else []
+    except NoNodeReachableError as error:
+        fail("member", str(error), 1)
+    return any(each.node == node and each.status and not each.status["ready"] for each in seen)
 
 
 def _is_linked(leader: NodeStatus, node: int) -> bool:
@@ -218,7 +249,7 @@ def promote(
         ),
     ] = 0,
 ) -> None:
-    """Promote a learner that has caught up to a voter.
+    """Promote a learner that has caught up to a voter. A gateway stops being one.
 
     \b
     Example:

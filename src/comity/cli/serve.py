@@ -195,25 +195,25 @@ def serve(
       comity serve --config /etc/comity/node.toml
       comity serve --backend postgresql://app@localhost/shop
     """
-    own = {"config", "gateway", "charter", "client_key", "stop_with_stdin"}
+    own = {"config", "charter", "client_key", "stop_with_stdin"}
     flags: dict[str, Any] = {name: value for name, value in locals().items() if name not in {*own, "own"}}
     flags["keyspace"] = keyspace or None
     flags["protocol"] = protocol or None
     flags["set"] = flags.pop("runtime_settings") or None
-    flags["joining"] = gateway or joining
+    flags["gateway"] = gateway or None
     try:
         if charter or client_key:
             from comity.cli.verifying_gateway import run_verifying_gateway
 
             run_verifying_gateway(config, flags, charter if gateway else "", client_key, stop_with_stdin)
         else:
-            _serve(config, flags, stop_with_stdin, gateway)
+            _serve(config, flags, stop_with_stdin)
     except StartError as error:
         print(f"comity: {error}", file=sys.stderr)  # noqa: T201
         raise typer.Exit(error.code) from None
 
 
-def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gateway: bool) -> None:
+def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool) -> None:
     from comity.observe.log import EventLog, level_of
     from comity.ops.gateway import join
     from comity.server.config import load
@@ -239,7 +239,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
         line = f"ready node={settings.node} redis={settings.redis} peer={peer} admin={settings.admin}"
         print(line, flush=True)  # noqa: T201
 
-    if gateway:
+    if settings.gateway:
         join(settings, note)
     following = run(settings, note, ready, sys.stdin.fileno() if stop_with_stdin else None)
     if following is not None:

@@ -7,7 +7,7 @@ import re
 import sys
 import textwrap
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -196,7 +196,8 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         typer.echo(f"database {database} has not been written to, so it has no replicas yet")
     groups = [each.keyspaces.get(shown, {}) for each in seen]
     furthest = max((group.get("commit", 0) for group in groups), default=0)
-    rows = [_row(each, group, furthest) for each, group in zip(seen, groups, strict=True)]
+    gateways = {node for each in seen for node in each.gateways}
+    rows = [_row(each, group, furthest, gateways) for each, group in zip(seen, groups, strict=True)]
     owner = keyspace_of_group(shown)
     label = label_of(owner, numbers.get(owner, 0))
     title = f"keyspace {owner}" if label == owner else f"{label} (keyspace {owner})"
@@ -258,13 +259,15 @@ def _wrapped(label: str, text: str) -> str:
     return label + f"\n{' ' * len(label)}".join(lines).replace("\0", " ")
 
 
-def _row(each: NodeStatus, group: dict[str, Any], furthest: int) -> tuple[object, ...]:
+def _row(
+    each: NodeStatus, group: dict[str, Any], furthest: int, gateways: Collection[int] = ()
+) -> tuple[object, ...]:
     """Return a node's table row. `furthest` is the highest commit index that any node reports for
     the group.
     """
     if each.status is None:
         return (each.node, each.redis or "-", "unreachable", *"----")
-    role = group.get("role", "no replica")
+    role = "gateway" if each.node in gateways else group.get("role", "no replica")
     behind = furthest - group["applied"] if "commit" in group else None
     figures = (group.get("term"), group.get("applied"), behind, each.status["connections"])
     return (each.node, each.redis, role, *("-" if figure is None else figure for figure in figures))

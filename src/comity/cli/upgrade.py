@@ -9,6 +9,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
+from comity.formats.versions import stopped_gateway_advice
 from comity.observe.tables import format_table
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.ops.redis_connection import url_argument
@@ -76,11 +77,14 @@ def _upgrade_state(url: str) -> dict[str, Any]:
     format.
     """
     try:
-        nodes = [_node_versions(each) for each in query_members(url)]
+        seen = query_members(url)
     except ValueError as error:
         fail("upgrade", str(error), 2)
     except NoNodeReachableError as error:
         fail("upgrade", str(error), 1)
+    nodes = [_node_versions(each) for each in seen]
+    memberships = [each.keyspaces.get("default", {}).get("members") or {} for each in seen]
+    learners = sorted({node for each in memberships for node in each.get("learners", ())})
     written, newest = (max(node[what] or 0 for node in nodes) for what in ("writes", "reads"))
     if waits_for := [node["node"] for node in nodes if node["reads"] is None]:
         state = "incomplete"
@@ -88,7 +92,14 @@ def _upgrade_state(url: str) -> dict[str, Any]:
         state = "mixed" if written < newest else "stranded"
     else:
         state = "upgraded" if written < newest else "final"
-    return {"state": state, "format": written, "newest": newest, "waits_for": waits_for, "nodes": nodes}
+    return {
+        "state": state,
+        "format": written,
+        "newest": newest,
+        "waits_for": waits_for,
+        "nodes": nodes,
+        "learners": learners,
+    }
 
 
 def _node_versions(seen: NodeStatus) -> dict[str, Any]:
@@ -107,5 +118,8 @@ def _node_versions(seen: NodeStatus) -> dict[str, Any]:
 
 
 def _advice(found: dict[str, Any], url: str) -> str:
+    is_blocked = found["state"] == "incomplete" and found["format"] < found["newest"]
+    if is_blocked and set(found["waits_for"]) <= set(found["learners"]):
+        return "\n".join(map(stopped_gateway_advice, found["waits_for"]))
     words = found | {"waits_for": ", ".join(map(str, found["waits_for"])), "url": url_argument(url)}
     return ADVICE[found["state"]].format_map(words)

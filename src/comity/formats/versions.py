@@ -21,7 +21,8 @@ format what is new in it
 13     external backends describe their rows, which can be attached; receipts for each process;
        cached rows; requests to pause writes to a key; sentinels probe their peers;
        notices of full shards; a restarted backup continues its run
-14     CLIENT ONCE transactions can share a session, and need no two-phase commit in one shard
+14     CLIENT ONCE transactions can share a session, and need no two-phase commit in one shard;
+       the catalogue records gateways
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -150,9 +151,18 @@ WITH_FULL_SHARD_NOTICES = 13
 WITH_CONTINUED_BACKUPS = 13
 
 WITH_TRANSACTION_SESSIONS = 14
+WITH_GATEWAYS = 14
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""
+
+
+def stopped_gateway_advice(node: int) -> str:
+    """Return what to do about a member without a vote that keeps an upgrade from being finalized."""
+    return (
+        f"node {node} is unreachable; it is a gateway or learner, and must support the new format too: start "
+        f"it with the new version, or run `comity member remove {node}` and add it later with a new ID"
+    )
 
 
 class Formats(NamedTuple):

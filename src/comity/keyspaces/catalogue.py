@@ -345,7 +345,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the keyspace that stores each database, if SWAPDB has changed it. See `databases`."""
     on_all_voters: tuple[str, ...] = msgspec.field(name="on_all_voters", default=())
     """The keyspaces of databases that were created on demand, are not defined in the node's settings, and
-    have not been altered. They get a replica on every machine that has a voting member.
+    have not been altered, and `default` after KEYSPACE ISOLATE. They get a replica on every machine that has
+    a voting member.
     """
     swap: DatabaseSwap | None = msgspec.field(name="swap", default=None)
     """The running swap of two databases. See `database_swaps`."""
@@ -373,6 +374,14 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """By index number. It is not stored until the first alias or FT.ALTER, from format 11 on."""
     stems_dropped: int | msgspec.UnsetType = msgspec.field(name="stems_dropped", default=msgspec.UNSET)
     """The version that last dropped an index which stems. Not stored until then, from format 12 on."""
+    gateways: dict[int, int] | msgspec.UnsetType = msgspec.field(name="gateways", default=msgspec.UNSET)
+    """The lowest valid incarnation of each gateway; see `gateways`. Not stored until the first, from
+    format 14 on.
+    """
+    never_gateways: tuple[int, ...] | msgspec.UnsetType = msgspec.field(
+        name="never_gateways", default=msgspec.UNSET
+    )
+    """The nodes that cannot become gateways, because they may have voted. Stored like `gateways`."""
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

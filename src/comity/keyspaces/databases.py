@@ -55,11 +55,13 @@ def with_replica_count_updated(catalogue: Catalogue, voters: Sequence[int]) -> C
     """
     wanted = default_replicas(voters, catalogue.machines) if catalogue.on_all_voters else 0
     for name in catalogue.on_all_voters:
-        group = catalogue.keyspaces.get(name)
+        group = (
+            next(iter(catalogue.groups_of(name)), None) if name == DEFAULT else catalogue.keyspaces.get(name)
+        )
         if group is None:
             continue
         # One that was placed on every voter stays so. A part of them could be half on one machine.
         is_everywhere = len(group.nodes) > wanted and pairs_on_one_machine(group.nodes, catalogue.machines)
         if group.replicas != (replicas := max(len(voters) if is_everywhere else wanted, len(group.nodes))):
-            return with_group_fields(catalogue, name, replicas=replicas)
+            return with_group_fields(catalogue, group.name, replicas=replicas)
     return None

@@ -185,6 +185,8 @@ class DriverHooks:
     """Which nodes can stem words. None if all of them run in this process, and so cannot differ."""
     expects_backup: Callable[[], bool] = bool
     """Returns whether the deployment should have a backup."""
+    restart: Callable[[], None] = lambda: None
+    """Stops the node gracefully after the current event, and starts it again."""
 
     def free_disk_bytes(self) -> int:
         """Return the free space on the data disk, which counts as unlimited if it is unknown."""
@@ -210,7 +212,7 @@ class Components:
         self.config = config
         self.wal = wal
         self.protocols = protocols
-        upcalls = _Upcalls(self)
+        upcalls = _Upcalls(self, hooks)
         self._build_storage_and_peers(engine, upcalls, hooks)
         self._build_clients(upcalls)
         self._build_groups(engine, limits, seed, hooks)
@@ -248,7 +250,14 @@ class Components:
         )
         join_tokens = JoinTokens(self.metadata_group)
         self.peers = Peers(
-            context, config, router, self.jobs, self.scheduler, join_tokens.rejection_reason, upcalls
+            context,
+            config,
+            router,
+            self.jobs,
+            self.scheduler,
+            join_tokens.rejection_reason,
+            upcalls,
+            self.metadata_group.gateway_incarnations,
         )
         self.clock = ClusterClock(context, self.peers)
         self.sentinel_ports = SentinelPortDirectory(context, self.peers)
@@ -602,7 +611,9 @@ class Components:
         has_gate = self.config.minds_waiting_clients and not self.config.charters_only
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
         starts_empty = has_gate and self.context.format == FIRST
-        is_joining = has_gate and self.config.joining and not is_stored_member(self.router.default)
+        # A readmitted gateway may have stored its addition, but not yet what its predecessor has confirmed.
+        is_new = self.peers.is_readmitted or not is_stored_member(self.router.default)
+        is_joining = has_gate and self.config.joining and is_new
         gate = FirstFormatGate(self.admission, self.router, is_negotiated, starts_empty, is_joining)
         dispatcher = Dispatcher(self.admission, self.router, executors, gate)
         blocked = self.blocked_clients.waiters, self.feed_readers.readers
@@ -737,8 +748,9 @@ class _Upcalls:
     constructor may make one.
     """
 
-    def __init__(self, node: Components) -> None:
+    def __init__(self, node: Components, hooks: DriverHooks) -> None:
         self._node = node
+        self._hooks = hooks
 
     def on_flush_begin(self) -> None:
         self._node.reclaimer.on_flush_begin()
@@ -785,6 +797,12 @@ class _Upcalls:
 
     def on_directory_recorded(self) -> None:
         self._node.reconciler.identities.check_unrecorded_names()
+
+    def on_gateway_rejected(self, peer: NodeId, directory: str) -> None:
+        self._node.reconciler.gateway_roles.readmit(peer, directory)
+
+    def on_readmitted(self) -> None:
+        self._hooks.restart()
 
     def on_tracked_reply(self, connection: Connection, commands: list[list[bytes]], writes: int) -> None:
         self._node.tracking.on_reply(connection, commands, writes)

@@ -58,6 +58,7 @@ MESSAGES = {
     "file restored": "Restored a damaged or missing file from memory; check the disk",
     "format of the cluster": "Activated a cluster format version",
     "gateway not known yet": "Gateway is waiting to register with the cluster",
+    "gateway readmitted": "The cluster has accepted this gateway's new data directory; restarting",
     "gossip.clock": "Rejected a gossip write with a timestamp in the future",
     "gossip.salvaged": "No gossip replica has a complete state, so this one serves the keys that it has",
     "gossip.start_over": "Gossip replica is restarting synchronization",

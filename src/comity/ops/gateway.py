@@ -62,6 +62,6 @@ def _request_membership(url: str, settings: ServerConfig) -> str:
         return ""
     if not leader.admin:
         return f"the leader, node {leader.node}, has no admin port; add the gateway with `comity member add`"
-    where = {"node": settings.node, "peer": settings.peer, "redis": settings.redis}
+    where = {"node": settings.node, "peer": settings.peer, "redis": settings.redis, "gateway": True}
     status, answer = post_json(leader.admin, "/members", {"action": "add", "keyspace": "default", **where})
     return "" if status == 200 else str(answer.get("error", answer))

@@ -47,6 +47,11 @@ class NodeStatus:
         return bool(self.status and self.status.get("needs_join_token"))
 
     @property
+    def gateways(self) -> set[int]:
+        """The members that the cluster has recorded as gateways. There are none before format 14."""
+        return set((self.status or {}).get("gateways", ()))
+
+    @property
     def keyspaces(self) -> dict[str, dict[str, Any]]:
         """The node's status for each keyspace, by name, including keyspaces of which it holds no replica."""
         return {} if self.status is None else {**self.status.get("elsewhere", {}), **self.status["groups"]}

@@ -13,7 +13,7 @@ from comity.server.errors import SettingsError
 
 _NO_PEERS = "this process has no peers"
 REJECTED_SETTINGS = {
-    **dict.fromkeys(("joining", "invitation"), _NO_PEERS),
+    **dict.fromkeys(("joining", "gateway", "invitation"), _NO_PEERS),
     **dict.fromkeys(
         ("keyspace", "keyspaces", "protocol", "charters", "charters_only"), "the backend stores all keys"
     ),

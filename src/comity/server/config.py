@@ -141,6 +141,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     backend: str = ""
     # With `backend`, the runtime settings.
     set: dict[str, str] = {}
+    # Join as a gateway, which neither votes nor stores keyspaces.
+    gateway: bool = False
 
     def __post_init__(self) -> None:
         if self.backend:
@@ -169,6 +171,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 cluster=self.cluster,
                 members=members,
                 joining=self.joining,
+                gateway=self.gateway,
                 keyspaces=self._keyspaces(),
                 wanted=tuple(
                     keyspace_spec(name, table, self.protocol) for name, table in self.keyspace.items()
@@ -381,6 +384,8 @@ def load(
     except msgspec.ValidationError as error:
         name = str(error).rpartition("$.")[2].strip("`").partition("[")[0]
         raise SettingsError(f"{name} from {sources.get(name, 'the settings')} is invalid: {error}") from error
+    if settings.gateway:
+        settings = msgspec.structs.replace(settings, joining=True)
     _validate(settings, sources)
     return settings
 

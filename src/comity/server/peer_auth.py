@@ -98,6 +98,14 @@ class PeerAuthenticator:
         if not self.authenticated.get(node):
             return ""
         peers = self.driver.host.peers
+        if peers.is_gateway(
+            node
+        ):  # It has lost the key with its directory. Send it nothing until readmitted.
+            directory = peers.jobs.wal.directories.get(node) if hello is None else hello.directory
+            if directory and directory != self.authenticated[node]:
+                return ""
+            if hello is None:
+                return f"gateway {node} has no cluster key, and has not been readmitted yet"
         if hello is not None:
             forgotten = peers.directory_rejection(node, hello.incarnation, hello.directory)
         else:  # On an outgoing connection, only its own handshakes tell why it has no key.

@@ -88,6 +88,9 @@ HELP = (
     "    Change the replication mode, consistency level, replicas or shards",
     "    while the keyspace stays online. FORCE skips unreachable nodes;",
     "    writes held only by them are lost.",
+    "ISOLATE",
+    "    Move the keys of 'default' out of the metadata group, which gateways",
+    "    replicate, into a shard on the voting members.",
     "LEAD <name> <node-id>",
     "    Make a node the leader of the keyspace's shards that it replicates.",
     "DROP <name> DELETE|KEEP",
@@ -145,6 +148,8 @@ class KeyspaceCommands(Commands):
                 "Explain the guarantees of a keyspace, as text or JSON"),
             subcommand(f"KEYSPACE ALTER {_SYNTAX}", -3, f"{CLIENT_FLAGS} admin", self._alter, "7.0.0",
                 "Change the replication mode, consistency level, replicas or shards of a keyspace online"),
+            subcommand("KEYSPACE ISOLATE", 2, f"{CLIENT_FLAGS} admin", self._isolate, "7.0.0",
+                "Move the default keyspace off the gateways, online"),
             subcommand("KEYSPACE LEAD name node", 4, f"{CLIENT_FLAGS} admin", self._lead, "7.0.0",
                 "Make a node the leader of the keyspace's shards that it replicates"),
             subcommand("KEYSPACE DROP name DELETE|KEEP", -3, ADMIN_FLAGS, self._drop, "7.0.0",
@@ -507,6 +512,25 @@ class KeyspaceCommands(Commands):
             )
 
         return self.updates.change(connection, edit, f"the change to keyspace '{name}'", holds)
+
+    def _isolate(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        """Give `default` a group like that of any other database: on all voters, and never split."""
+        name = definition.DEFAULT
+        if len(args) != 2:
+            raise KeyspaceError("too many arguments; see KEYSPACE HELP")
+        database = databases.database_of(self.metadata.catalogue, name)
+        if denial := self.admission.access.keyspace_rejection(connection, [*args, name.encode()], database):
+            return denial
+        if self.metadata.catalogue.has_keyspace(name):
+            return resp.OK
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            if catalogue.has_keyspace(name) or name in catalogue.desired:
+                return msgspec.structs.replace(catalogue)  # Committing it shows that this copy is current.
+            moving = self._with_migration(catalogue, name, self._desired_state(name))
+            return definition.with_all_voters(moving, name, wanted=True)
+
+        return self._begin_change(connection, name, edit, f"the move of keyspace '{name}'")
 
     def _lead(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle KEYSPACE LEAD name node: make the node the preferred leader of the shards that it

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, stopped_gateway_advice
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_format
 from comity.node.control.format_1 import Format1Entries
 from comity.node.control.metadata_group import MetadataGroup
@@ -158,6 +158,8 @@ class ClusterVersion:
             )
         for node in self.metadata.members.everyone():
             if node != self.context.node and (node not in peers.up or node not in peers.formats_by_node):
+                if node in self.metadata.members.learners:
+                    raise KeyspaceError(f"nothing was finalized: {stopped_gateway_advice(node)}")
                 raise KeyspaceError(
                     f"nothing was finalized: node {node} is unreachable; start, reconnect or remove it"
                 )

@@ -3,7 +3,7 @@
 A member that restarts on an empty directory has forgotten its votes and acknowledgements, so the other nodes
 must not count it (`Peers.directory_rejection`). Each node records a member's directory name in its log at
 first contact. The leader also copies the names into the catalogue, so that a node that has never met a member
-still recognizes it. An entry is never changed or removed: a node ID is not reused with another directory.
+still recognizes it. An entry is never removed, and only a gateway's can change (`gateway_roles`).
 """
 
 from __future__ import annotations

@@ -53,6 +53,11 @@ class JoinTokens:
         earlier with this data directory.
         """
         stored = self.metadata.catalogue.join_tokens.get(node)
+        if node in self.metadata.gateways and self._needs_new_token(node, directory):
+            return (
+                f"gateway {node} has a new data directory, and needs a new join token: repeat `comity deploy "
+                "add --gateway`, or run `comity member add --new-token` and start it with --join-token"
+            )
         if stored is None:
             return ""
         if stored.startswith(JOINED_PREFIX):
@@ -70,6 +75,12 @@ class JoinTokens:
             )
         self._consume_token(node, directory)
         return ""
+
+    def _needs_new_token(self, node: int, directory: str) -> bool:
+        catalogue = self.metadata.catalogue
+        if (stored := catalogue.join_tokens.get(node)) is None:  # It joined before the cluster had users.
+            return catalogue.acl_enforced and catalogue.directories.get(node, directory) != directory
+        return stored.startswith(JOINED_PREFIX) and stored != JOINED_PREFIX + directory
 
     def _consume_token(self, node: int, directory: str) -> None:
         """On the metadata leader, propose replacing a used token's hash with the node's data

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from comity.formats import resp
-from comity.keyspaces import catalogue, feeds, indexes
+from comity.keyspaces import catalogue, feeds, gateways, indexes
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
 from comity.keyspaces.options import AnyProtocol
@@ -148,6 +148,15 @@ class MetadataGroup:
     def members(self) -> Members:
         """The members of the cluster."""
         return self.router.default.core.members
+
+    @property
+    def gateways(self) -> list[int]:
+        """The members that are recorded as gateways."""
+        return sorted(self.gateway_incarnations())
+
+    def gateway_incarnations(self) -> dict[int, int]:
+        """Return the lowest valid incarnation of each gateway."""
+        return gateways.first_incarnations(self.catalogue, self.members)
 
     def propose(self, after: Catalogue, on_reply: Callable[[list[bytes]], None]) -> None:
         """Propose replacing the current catalogue with `after`, and pass the metadata group's reply to

@@ -25,6 +25,7 @@ from comity.node.control.cluster_version import ClusterVersion
 from comity.node.control.confirmations import Confirmations
 from comity.node.control.controller import Controller
 from comity.node.control.feed_activation import FeedActivation
+from comity.node.control.gateway_roles import GatewayRoles
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
 from comity.node.control.index_activation import IndexActivation
@@ -125,6 +126,7 @@ class CatalogueReconciler:
         self.heartbeats = NodeHeartbeats(context, router, self.peers)
         self.cluster_key = ClusterKey(context, metadata, self.config.cluster_key)
         self.identities = DirectoryIdentities(context, metadata, self.peers)
+        self.gateway_roles = GatewayRoles(context, metadata, self.peers)
         self.acl_lease = AclLease(context, metadata, self.access)
         self.write_drain = WriteDrain(context, metadata, self.access, self.factory.jobs)
         self.cluster_version = ClusterVersion(context, metadata, self.disk.wal, self.peers)
@@ -201,7 +203,11 @@ class CatalogueReconciler:
         machine = self.router.default.machine
         if machine.catalogue[0] != self.metadata.version:
             self.adopt_catalogue()
-        if not self.metadata.ready and 0 <= self._startup_read_index <= machine.applied:
+        if (
+            not self.metadata.ready
+            and 0 <= self._startup_read_index <= machine.applied
+            and self.gateway_roles.may_serve()
+        ):
             self.metadata.ready, self.admission.catalogue_due_ns = True, 0
             self.context.timers.invalidate(TimerId.CATALOGUE)
             first = definition.FIRST_GROUP_ID
@@ -239,6 +245,7 @@ class CatalogueReconciler:
             or self.cluster_key.needs_proposal
             or not self.cluster_version.is_up_to_date
             or self.identities.has_unrecorded_names
+            or self.gateway_roles.is_unrecorded
             or self.static_keyspaces.missing_keyspaces
         )
 
@@ -255,6 +262,8 @@ class CatalogueReconciler:
             self.cluster_version.tick()
         if self.identities.has_unrecorded_names:
             self.identities.tick()
+        if self.gateway_roles.is_unrecorded:
+            self.gateway_roles.tick()
         if self.static_keyspaces.missing_keyspaces:
             self.static_keyspaces.tick()
 
@@ -350,6 +359,7 @@ class CatalogueReconciler:
         self.acl_lease.on_catalogue_changed()
         self.write_drain.on_catalogue_changed()
         self.identities.load_from_catalogue()
+        self.gateway_roles.on_catalogue_changed()
         self.peers.set_locations(self.metadata.catalogue.machines)
         if not self._static_groups:
             everyone = [keyspace.view.everyone() for keyspace in self.metadata.catalogue.keyspaces.values()]

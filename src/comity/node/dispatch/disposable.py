@@ -48,7 +48,7 @@ _REJECTED_BY_ADVICE = {
     RUN_A_CLUSTER: """
         comity.changes comity.charter comity.finalize comity.signed comity.token|invite
         comity.writes|block,claim,follow,lift,promote,report ft.aliasadd ft.aliasdel ft.aliasupdate ft.alter
-        ft.create ft.dropindex keyspace|alter,attach,create,drop,lead,stored swapdb
+        ft.create ft.dropindex keyspace|alter,attach,create,drop,isolate,lead,stored swapdb
     """,
 }
 REJECTED = {name: advice for advice, text in _REJECTED_BY_ADVICE.items() for name in _names(text)}

@@ -27,6 +27,7 @@ from comity.node.runtime.turn import Job
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER, SnapshotChunk, SnapshotRead, SnapshotWrite
+from comity.replica.logged import LoggedCore
 from comity.store.engines import Engine
 from comity.store.errors import EngineError, SnapshotError
 from comity.units import SECOND_NS
@@ -592,6 +593,10 @@ class StorageJobs:
                 if chunk is not None and not (chunk.next_cursor or group.is_damaged):
                     group.send_snapshot_replies(request.peer, chunk.index, chunk.term)
                 group.core.snapshot_chunk(self.context.now_ns, read, None if group.is_damaged else chunk)
+                if isinstance(core := group.core, LoggedCore) and (
+                    (chunk.index if chunk else 0) < core.followers.hidden_through
+                ):
+                    self.sync_soon()  # Snapshots have only the flushed state.
             self.context.dirty_groups[group.key] = None
 
         self.add_snapshot_read(run, then, request.count * chunk_bytes)

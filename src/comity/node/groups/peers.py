@@ -4,6 +4,7 @@ messages.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -12,6 +13,7 @@ from typing import Protocol
 import msgspec
 
 from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, WITH_FLOW_CONTROL, Formats
+from comity.keyspaces.gateways import INCARNATIONS_PER_DIRECTORY
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
 from comity.node.groups.router import KeyRouter
@@ -31,6 +33,8 @@ LOST_STATE = "is back with an empty data directory"
 """The text after the node ID in a handshake rejection. The rejected node recognizes these words."""
 LACKS_STEMMER = "lacks the stemmer that"
 """The same for a node that cannot keep one of the cluster's search indexes."""
+READMITTED = "is readmitted, and restarts after incarnation"
+"""The same for a gateway with a new data directory. A number follows."""
 
 MAX_EARLY_MESSAGES, MAX_EARLY_MESSAGE_BYTES = 1000, 4096
 """The maximum number of messages buffered for groups that this node does not know yet, and the size limit of
@@ -69,6 +73,12 @@ class PeerListener(Protocol):
         disk is detected.
         """
 
+    def on_gateway_rejected(self, peer: NodeId, directory: str) -> None:
+        """Handle an authenticated gateway whose data directory may be new."""
+
+    def on_readmitted(self) -> None:
+        """Restart this node, which is a gateway and has been given a new range of incarnations."""
+
 
 @dataclass(eq=False)
 class Peers:
@@ -83,6 +93,8 @@ class Peers:
     """Given a node, its data directory and its join token, returns why it may not join, or "" if it may."""
     listener: PeerListener
     """Receives the events of peer connections."""
+    gateway_incarnations: Callable[[], Mapping[int, int]] = dict
+    """Returns the lowest valid incarnation of each recorded gateway."""
 
     def __post_init__(self) -> None:
         self.formats_by_node: dict[int, Formats] = {self.context.node: self.config.formats}
@@ -221,7 +233,10 @@ class Peers:
         ):
             return rejection
         if rejection := self.directory_rejection(peer, incarnation, directory):
-            self.data_loss_rejections[peer] = rejection
+            if self.is_gateway(peer):
+                self.listener.on_gateway_rejected(peer, directory)
+            else:
+                self.data_loss_rejections[peer] = rejection
             return rejection
         self.data_loss_rejections.pop(peer, None)
         self.seen_without_data_ns.pop(peer, None)
@@ -249,6 +264,10 @@ class Peers:
         """
         return any(group.core.members.member(peer) for group in self.router.byzantine_replicas.values())
 
+    def is_gateway(self, peer: NodeId) -> bool:
+        """Return whether a peer may return with a new data directory, see `control.gateway_roles`."""
+        return peer in self.gateway_incarnations() and not self.shares_charter(peer)
+
     def _record_directory(self, peer: NodeId, directory: str) -> None:
         """Queue a WAL record with the name of a member's data directory, unless one is already known."""
         journal = self.jobs.wal
@@ -274,7 +293,9 @@ class Peers:
             journal.record_directories(changed)
         for peer, (incarnation, directory) in self._handshakes.items():
             if peer in changed and (rejection := self.directory_rejection(peer, incarnation, directory)):
-                self.rejected[peer] = self.data_loss_rejections[peer] = rejection
+                self.rejected[peer] = rejection
+                if not self.is_gateway(peer):
+                    self.data_loss_rejections[peer] = rejection
             elif rejection := self._join_rejection(peer, directory):
                 self.rejected[peer] = rejection
 
@@ -324,6 +345,16 @@ class Peers:
             and peer in self._current_and_former_members
             and (not recorded or last in ("", recorded))
         )
+        if self.is_gateway(peer):
+            if replaced:
+                return (
+                    f"gateway {peer} has a new data directory; the leader readmits it once no other process "
+                    "runs with that ID"
+                )
+            if stale:
+                return f"gateway {peer} has an old copy of its data directory; start it on an empty one"
+            first = self.gateway_incarnations()[peer]
+            return f"node {peer} {READMITTED} {first}" if incarnation < first else ""
         if not (replaced or stale):
             return ""
         self.seen_without_data_ns[peer] = self.context.now_ns
@@ -333,11 +364,25 @@ class Peers:
         """Record that a peer has rejected this node's handshake. The I/O driver keeps retrying."""
         self._handshake_rejections[peer] = (self.context.now_ns, reason)
         empty = self.config.directory and not self.router.default.machine.applied
-        if empty and reason.startswith(f"node {self.context.node} {LOST_STATE}"):
+        if found := re.fullmatch(rf"node {self.context.node} {READMITTED} ([0-9]{{1,18}})", reason):
+            self._restart_after(int(found[1]))
+        # A peer that has missed a readmission objects only until it has caught up.
+        if empty and not self.is_readmitted and reason.startswith(f"node {self.context.node} {LOST_STATE}"):
             self.own_state_loss_report = f"node {peer} rejected this node: {reason}"
         stemmers = self.context.stemmers
         if stemmers and stemmers.problem and reason.startswith(f"node {self.context.node} {LACKS_STEMMER}"):
             self.context.fail(f"node {peer} rejected this node: {reason}")
+
+    @property
+    def is_readmitted(self) -> bool:
+        """Whether this node's data directory has replaced that of a gateway."""
+        return bool(self.config.directory) and self.context.incarnation > INCARNATIONS_PER_DIRECTORY
+
+    def _restart_after(self, incarnation: int) -> None:
+        if self.config.joining and self.jobs.wal.incarnation < incarnation:
+            self.jobs.wal.skip_incarnations(incarnation)
+            self.context.log_event("gateway readmitted", incarnation=incarnation + 1)
+            self.listener.on_readmitted()
 
     def on_peer_stopped(self, peer: NodeId) -> None:
         """Treat a connected peer as down, because it runs no replicas until it restarts."""

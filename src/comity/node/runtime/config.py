@@ -206,6 +206,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     sentinel_without_password: bool = False
     # For a disposable process, the encoded first catalogue. See `comity.server.disposable`.
     backend_catalogue: bytes = b""
+    # Whether this joining node records itself as a gateway, see `comity.node.control.gateway_roles`.
+    gateway: bool = False
 
     @property
     def is_stopped_for_repair(self) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces import databases, progress
+from comity.keyspaces import databases, gateways, progress
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.manager import ClientManager
@@ -142,6 +142,8 @@ class LocalStatus:
             "outdated_users": nodes_with_outdated_users(catalogue),
             "encrypted": wal.cipher is not None,
             "needs_join_token": catalogue.acl_enforced,
+            "gateways": self.reconciler.metadata.gateways,
+            "gateways_hold_data": gateways.hold_data(catalogue),
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),

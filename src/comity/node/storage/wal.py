@@ -215,6 +215,11 @@ class WriteAheadLog:
         self.incarnation += 1
         self.rotate()
 
+    def skip_incarnations(self, last: int) -> None:
+        """Make the next write record that the node's next start has an incarnation above `last`."""
+        self.incarnation = max(self.incarnation, last)
+        self.rotate()
+
     def change_format(self, number: int, unnumbered: bool = False) -> None:
         """Switch to another format version, starting a new segment with the next write."""
         self.format, self.unnumbered = number, unnumbered

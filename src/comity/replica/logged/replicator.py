@@ -61,6 +61,8 @@ class Replicator:
         self.progress: dict[NodeId, Progress] = {}
         self.peers: tuple[Progress, ...] = ()
         """The values of `progress`, without this replica's own."""
+        self.hidden_through = 0
+        """An empty follower gets a snapshot in place of the entries up to this index, to hide their data."""
         self.read_requests = 0
         """The number of ReadIndex requests that followers have sent for their clients."""
         self.has_pending_sends = False
@@ -89,7 +91,9 @@ class Replicator:
         built: dict[int, BuiltAppend] = {}
         for peer in self.peers:
             if peer.state is PROBE:
-                if not peer.paused and peer.next <= last + 1:
+                if peer.next == 1 and self.hidden_through:
+                    self.begin_snapshot(now_ns, peer)
+                elif not peer.paused and peer.next <= last + 1:
                     self.send_append(now_ns, peer, last, built)
             else:
                 while peer.next <= last and peer.state is REPLICATE:
@@ -307,7 +311,8 @@ class Replicator:
         """
         peer = self.progress.get(request.peer)
         if peer is not None and (transfer := peer.transfer) is not None:
-            transfer.on_chunk_read(now_ns, request, chunk, self.backlog.base)
+            base = max(self.backlog.base, self.hidden_through if peer.next == 1 else 0)
+            transfer.on_chunk_read(now_ns, request, chunk, base)
             self.send_chunk(now_ns, peer)
 
     def on_snapshot_reply(self, now_ns: int, peer: Progress, message: SnapshotReply) -> None:

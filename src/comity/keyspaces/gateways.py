@@ -1,0 +1,62 @@
+"""Gateways in the catalogue: learners of the metadata group that have never voted or stored a keyspace.
+
+No quorum depends on a gateway's disk, so it may return with another data directory. Its batches,
+transactions and tickets are named after its incarnation, which a new directory would count from 1 again.
+Each new directory therefore gets a range of incarnations above all earlier ones.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from comity.formats.versions import WITH_GATEWAYS
+from comity.keyspaces.catalogue import DEFAULT, Catalogue
+from comity.replica import Members
+
+INCARNATIONS_PER_DIRECTORY = 10**9
+
+
+def first_incarnations(catalogue: Catalogue, members: Members) -> dict[int, int]:
+    """Return the members that are gateways, each with its lowest valid incarnation."""
+    return {node: first for node, first in (catalogue.gateways or {}).items() if node in members.learners}
+
+
+def may_get_role(catalogue: Catalogue, node: int) -> bool:
+    """Return whether a node that does not vote now can be recorded as a gateway, and has not been yet."""
+    return (
+        catalogue.format >= WITH_GATEWAYS
+        and node not in (*(catalogue.gateways or ()), *(catalogue.never_gateways or ()))
+        and not any(
+            node in (*group.initial_nodes, *group.nodes, *group.view.everyone())
+            for group in catalogue.keyspaces.values()
+        )
+    )
+
+
+def with_role(catalogue: Catalogue, node: int) -> Catalogue:
+    """Record a node as a gateway, if `may_get_role` allows that."""
+    if not may_get_role(catalogue, node):
+        return catalogue
+    return replace(catalogue, gateways={**(catalogue.gateways or {}), node: 0})
+
+
+def without_role(catalogue: Catalogue, nodes: list[int]) -> Catalogue:
+    """Record that these nodes are not gateways, and never will be."""
+    barred = set(catalogue.never_gateways or ())
+    if catalogue.format < WITH_GATEWAYS or barred.issuperset(nodes):
+        return catalogue
+    kept = {node: first for node, first in (catalogue.gateways or {}).items() if node not in nodes}
+    return replace(catalogue, gateways=kept, never_gateways=tuple(sorted(barred.union(nodes))))
+
+
+def with_new_directory(catalogue: Catalogue, node: int, directory: str) -> Catalogue:
+    """Replace a gateway's data directory, and give it the next range of incarnations."""
+    firsts = dict(catalogue.gateways or {})
+    firsts[node] += INCARNATIONS_PER_DIRECTORY
+    return replace(catalogue, gateways=firsts, directories={**catalogue.directories, node: directory})
+
+
+def hold_data(catalogue: Catalogue) -> bool:
+    """Return whether the metadata group, which gateways replicate, still has the keys of `default`."""
+    move = catalogue.migrations.get(DEFAULT)
+    return DEFAULT not in catalogue.shards or (move is not None and 0 in move.sources)

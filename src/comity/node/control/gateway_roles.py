@@ -1,0 +1,130 @@
+"""Records which members are gateways, and readmits one that has lost its disk. See `keyspaces.gateways`.
+
+No node accepts a data directory that contradicts its records. A gateway returns by changing the records:
+
+1. The metadata leader rejects its handshake, and commits the new directory with a first incarnation.
+2. Its next handshake is rejected with that incarnation, which it writes to its WAL. It then restarts.
+3. It is accepted, and catches up like a new learner.
+
+The role ends in the catalogue before a promotion begins. Step 1 is a compare-and-swap of the catalogue, so it
+cannot succeed for a voter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from comity.formats import resp
+from comity.keyspaces import gateways
+from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.creation import Edit
+from comity.node.control.join_tokens import JOINED_PREFIX
+from comity.node.control.metadata_group import MetadataGroup
+from comity.node.groups.peers import Peers
+from comity.node.runtime.context import NodeContext
+from comity.replica import REASON_BUSY, AddMember, Operation, Outcome, PromoteMember, Refused, ReplaceMembers
+from comity.replica.logged import LoggedCore
+from comity.units import SECOND_NS
+
+RETRY_NS = SECOND_NS
+SILENCE_NS = SECOND_NS
+"""How long a gateway must be silent before it is replaced. Two processes with one ID must not take turns."""
+
+
+@dataclass(eq=False)
+class GatewayRoles:
+    """Keeps the catalogue's gateways in step with the membership and with their data directories."""
+
+    context: NodeContext
+    metadata: MetadataGroup
+    peers: Peers
+    is_unrecorded: bool = False
+    """Whether this node was started as a gateway, and has yet to record that."""
+    _retry_ns: int = 0
+
+    def on_catalogue_changed(self) -> None:
+        """Check this node's own role, and keep the values in the metadata group's log from new members."""
+        config, catalogue, group = self.peers.config, self.metadata.catalogue, self.peers.router.default
+        self.is_unrecorded = (
+            config.gateway and config.joining and gateways.may_get_role(catalogue, config.node)
+        )
+        self._retry_ns = 0
+        if isinstance(group.core, LoggedCore) and not gateways.hold_data(catalogue):
+            followers = group.core.followers
+            followers.hidden_through = followers.hidden_through or group.machine.applied
+
+    # -- at a gateway
+
+    def tick(self) -> None:
+        """Propose this node's own role. Gateways that joined before format 14 get theirs in this way."""
+        metadata, node = self.metadata, self.context.node
+        if not metadata.ready or self.context.now_ns < self._retry_ns:
+            return
+        if node not in metadata.members.learners or len(metadata.router.replicas) > 1:
+            self.is_unrecorded = False
+        elif self._has_recorded_directory():
+            self._retry_ns = self.context.now_ns + RETRY_NS
+            metadata.propose(gateways.with_role(metadata.catalogue, node), lambda _: None)
+
+    def _has_recorded_directory(self) -> bool:
+        return self.peers.config.directory in ("", self.metadata.catalogue.directories.get(self.context.node))
+
+    def may_serve(self) -> bool:
+        """Return False for a gateway whose directory or incarnation the catalogue does not confirm. A leader
+        that has never met its predecessor may have accepted it.
+        """
+        first = self.metadata.gateway_incarnations().get(self.context.node)
+        return first is None or (self.context.incarnation >= first and self._has_recorded_directory())
+
+    # -- at the leader
+
+    def readmit(self, node: int, directory: str) -> None:
+        """Propose the new data directory of an authenticated gateway, which retries until it is accepted."""
+        metadata, catalogue, joined = self.metadata, self.metadata.catalogue, JOINED_PREFIX + directory
+        heard_ns = self.peers.last_contact_ns.get(node)
+        if (
+            metadata.ready
+            and metadata.is_leader
+            and directory not in ("", catalogue.directories.get(node))
+            and catalogue.join_tokens.get(node, joined) == joined
+            and (heard_ns is None or self.context.now_ns - heard_ns >= SILENCE_NS)
+        ):
+            metadata.propose(gateways.with_new_directory(catalogue, node, directory), lambda _: None)
+
+    def administer(self, operation: Operation, done: Callable[[Outcome], None], as_gateway: bool) -> None:
+        """Record the roles that an operation of the metadata group implies, and then start it."""
+        metadata, group = self.metadata, self.metadata.router.default
+        edit = self._edit_for(operation, as_gateway)
+
+        def holds(catalogue: Catalogue) -> bool:
+            return edit(catalogue) is catalogue
+
+        def on_recorded(reply: bytes) -> None:
+            if reply == resp.OK:
+                group.administer(operation, done)
+            else:
+                done(Refused(REASON_BUSY, f"the members are unchanged: {reply[1:].decode().strip()}"))
+
+        if not metadata.is_leader or holds(metadata.catalogue):
+            group.administer(operation, done)
+        elif behind := set(self._promoted_by(operation)) - self.peers.up.intersection(group.core.caught_up):
+            done(Refused(REASON_BUSY, f"still catching up: {min(behind)}", self.context.node))
+        else:
+            metadata.change(edit, "the member's role", holds, on_recorded)
+
+    def _edit_for(self, operation: Operation, as_gateway: bool) -> Edit:
+        if isinstance(operation, AddMember) and operation.member.node not in self.metadata.members.everyone():
+            node = operation.member.node
+            if node in self.metadata.catalogue.directories or node in self.peers.jobs.wal.directories:
+                return partial(gateways.without_role, nodes=[node])  # A former member may have voted.
+            if as_gateway:
+                return partial(gateways.with_role, node=node)
+        return partial(gateways.without_role, nodes=self._promoted_by(operation))
+
+    def _promoted_by(self, operation: Operation) -> list[int]:
+        """Return the gateways that an operation would make voters."""
+        voters = operation.voters if isinstance(operation, ReplaceMembers) else ()
+        voters = (operation.node,) if isinstance(operation, PromoteMember) else voters
+        return [node for node in self.metadata.gateways if node in voters]

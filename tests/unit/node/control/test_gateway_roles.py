@@ -1,0 +1,208 @@
+"""The cluster records its gateways, and readmits only them on an empty disk."""
+
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+from tests.support.memory_client import OK, Client
+from tests.support.memory_cluster import Cluster
+
+from comity.formats.versions import FIRST, SUPPORTED, Formats
+from comity.node import DriverHooks
+from comity.node.control.migration.coordinator import CLEANUP_GRACE_NS
+from comity.replica import AddMember, Done, Member, PromoteMember, RemoveMember
+from comity.store.engines.memory import MemoryEngine
+
+pytestmark = pytest.mark.slow
+
+GATEWAY = 4
+MEMBER = Member(GATEWAY, "host4:1")
+
+
+class Site(Cluster):
+    """Voters and a joining node, with handshakes. A rejected connection carries no frames."""
+
+    def __init__(self, voters=3, **options):
+        self.disks, self.token, self.has_flag, self.restarts = 0, "", True, []
+        super().__init__(voters, **options)
+        self.pass_time()
+        self.members += (MEMBER,)
+        self.admin = Client(self, self.elect())
+
+    @property
+    def leader(self):
+        return next(host for host in self.hosts.values() if host.default.is_leader)
+
+    def configured(self, config):
+        if config.node != GATEWAY:
+            return replace(config, members=self.members[: self.count], directory=f"disk {config.node}")
+        own = {"directory": f"new disk {self.disks}", "invitation": self.token, "gateway": self.has_flag}
+        return replace(config, joining=True, **own)
+
+    def hooks(self, node):
+        return DriverHooks(restart=lambda: self.restarts.append(node))
+
+    def start(self, node):
+        self.cut |= {pair for peer in self.hosts for pair in permutations((node, peer))}
+        super().start(node)
+
+    def restart(self, node):
+        self.kill(node)
+        self.start(node)
+
+    def pass_time(self, milliseconds=1000):
+        for _ in range(milliseconds // 100):
+            for source, target in sorted(self.cut.intersection(permutations(self.hosts, 2))):
+                host, config = self.hosts[source], self.hosts[source].config
+                hello = (source, "", host.incarnation, config.directory, config.formats, config.invitation)
+                if reason := self.hosts[target].peers.on_handshake(*hello):
+                    host.peers.on_handshake_rejected(target, reason)
+                else:
+                    self.cut.discard((source, target))
+                self.turn(source)
+                self.turn(target)
+            self.run(100)
+            while self.restarts:
+                self.restart(self.restarts.pop())
+
+    def change(self, operation, **options):
+        outcomes = []
+        self.leader.administer("default", operation, outcomes.append, **options)
+        self.turn(self.leader.context.node)
+        self.pass_time(300)
+        (outcome,) = outcomes
+        return "" if isinstance(outcome, Done) else outcome.detail
+
+    def start_empty(self):
+        """Start the joining node on a new disk, and return its health."""
+        if GATEWAY in self.hosts:
+            self.kill(GATEWAY)
+        self.disks += 1
+        self.segments[GATEWAY], self.engines[GATEWAY] = {}, MemoryEngine()
+        self.start(GATEWAY)
+        self.pass_time(3000)
+        return self.hosts[GATEWAY].health()[1]
+
+    def join(self):
+        assert not self.change(AddMember(MEMBER))
+        assert self.start_empty() == "ready"
+        return self
+
+    def gateways(self):
+        return self.leader.status()["gateways"]
+
+
+def test_gateway_writes_once_in_each_life():
+    site = Site().join()
+    for life in (1, 2):
+        assert Client(site, GATEWAY)("INCR lives") == life
+        assert site.start_empty() == "ready"
+    assert Client(site, GATEWAY)("INCR lives") == 3
+
+
+def test_addition_records_the_role_and_only_a_successful_promotion_ends_it():
+    site = Site()
+    assert not site.change(AddMember(MEMBER), as_gateway=True)
+    assert site.change(PromoteMember(GATEWAY)) == "still catching up: 4"
+    assert site.gateways() == [GATEWAY]
+    assert site.start_empty() == "ready"
+    assert not site.change(PromoteMember(GATEWAY))
+    assert site.gateways() == []
+    assert "comity rebuild" in site.start_empty()
+
+
+@pytest.mark.parametrize("has_voted", [False, True])
+def test_flag_does_not_readmit_an_unrecorded_learner_or_a_former_voter(has_voted):
+    site = Site()
+    site.has_flag = False
+    site.join().has_flag = True
+    if has_voted:
+        for operation in (PromoteMember(GATEWAY), RemoveMember(GATEWAY), AddMember(MEMBER)):
+            assert not site.change(operation, as_gateway=True)
+        site.restart(GATEWAY)
+        site.pass_time(2000)
+        assert site.hosts[GATEWAY].health()[0]
+    assert "comity rebuild" in site.start_empty()
+    assert site.gateways() == []
+
+
+def test_second_process_does_not_replace_a_running_gateway():
+    site = Site(1).join()
+    assert "no other process" in site.leader.peers.on_handshake(GATEWAY, "", 1, "twin", SUPPORTED)
+    site.turn(1)
+    site.pass_time()
+    assert Client(site, GATEWAY)("INCR n") == 1
+
+
+def test_finalize_waits_for_an_earlier_gateway_which_then_gets_its_role():
+    site = Site(1, formats=Formats(FIRST, 13)).join()
+    assert b"gateways" not in site.leader.default.machine.catalogue[1]
+    site.formats = SUPPORTED
+    site.kill(GATEWAY)
+    site.restart(1)
+    site.pass_time()
+    assert "`comity member remove 4`" in Client(site)("COMITY.FINALIZE")
+    site.start(GATEWAY)
+    site.pass_time(2000)
+    assert site.gateways() == []
+    assert Client(site)("COMITY.FINALIZE") == SUPPORTED.newest
+    site.pass_time()
+    assert site.gateways() == [GATEWAY]
+    assert site.start_empty() == "ready"
+
+
+def test_cluster_with_users_needs_a_new_token_for_each_disk():
+    site = Site(1).join()
+    assert site.admin("ACL SETUSER worker on nopass") == OK
+    for _ in range(2):
+        assert "needs a new join token" in site.start_empty()
+        token = site.admin("COMITY.TOKEN INVITE 4", 10_000).decode()
+        assert "join token" in site.start_empty()
+        site.token = token
+        assert site.start_empty() == "ready"
+
+
+@pytest.mark.parametrize("is_isolated", [False, True])
+def test_values_reach_a_new_gateway_only_without_isolation(is_isolated):
+    site, received = Site(), []
+    assert site.admin("SET before secret-1") == OK
+    if is_isolated:
+        assert Client(site, 2).pipeline("KEYSPACE ISOLATE", "KEYSPACE ISOLATE") == [OK, OK]
+        while site.leader.status()["gateways_hold_data"]:
+            assert site.now_ns < 20 * 10**9
+            site.run(10)
+    site.turned = lambda _, turn: received.extend(
+        bytes(body) for peer, frame in turn.frames if peer == GATEWAY for *_, body in frame
+    )
+    site.join()
+    assert site.admin("SET after secret-2") == OK
+    assert site.start_empty() == "ready"
+    for value in (b"secret-1", b"secret-2"):
+        assert any(value in body for body in received) != is_isolated
+    assert Client(site, GATEWAY)("MGET before after") == [b"secret-1", b"secret-2"]
+
+
+def test_stopped_gateway_does_not_hold_up_the_isolation():
+    site = Site().join()
+    site.kill(GATEWAY)
+    assert site.admin.pipeline("SET key 1", "KEYSPACE ISOLATE") == [OK, OK]
+    site.pass_time(CLEANUP_GRACE_NS // 10**6 + 2000)
+    assert not site.leader.status()["gateways_hold_data"]
+    site.start(GATEWAY)
+    site.pass_time(2000)
+    assert Client(site, GATEWAY)("INCR key") == 2
+
+
+def test_isolated_database_gets_a_replica_on_a_new_voter_and_can_be_resharded():
+    site = Site(2).join()
+    assert Client(site, GATEWAY).pipeline("SET key 1", "KEYSPACE ISOLATE") == [OK, OK]
+    site.pass_time(2000)
+    assert not site.change(PromoteMember(GATEWAY))
+    site.pass_time(3000)
+    (group,) = site.leader.metadata_group.catalogue.groups_of("default")
+    assert sorted(group.view.nodes) == [1, 2, GATEWAY]
+    for change in ("KEYSPACE CREATE named", "KEYSPACE ALTER default SHARDS 2"):
+        assert site.admin(change) == OK
+        site.pass_time(2000)
+    assert len(site.leader.metadata_group.catalogue.groups_of("default")) == 2
+    assert site.admin("GET key") == b"1"
