@@ -119,8 +119,11 @@ class World:
 
     nodes = members
 
+    def gateways(self):
+        return []
+
     def facts(self, where) -> HostFacts:
-        return HostFacts(node=ServiceFacts(free_bytes=1 << 40, data_entries=self.data))
+        return HostFacts(node=ServiceFacts(free_bytes=1 << 40, data_entries=self.data, is_active=True))
 
     def is_ours(self, authority) -> bool:
         return True
@@ -148,7 +151,7 @@ class World:
             raise CommandError("no majority", 1)
         leader = SimpleNamespace(node=LEADER, keyspaces={"default": {"members": {"learners": []}}})
         return SimpleNamespace(
-            leader=leader, responding=self.responding(), removal_blockers=lambda _: iter(self.blockers)
+            leader=leader, responding=self.responding(), removal_blockers=lambda *_: iter(self.blockers)
         )
 
     def verify(self, *_) -> None:
@@ -162,7 +165,7 @@ class World:
 
     def wait_for_recovery_point(self, watch) -> None: ...
 
-    def wait(self, pending) -> None:
+    def wait(self, pending, watch=str) -> None:
         assert not pending()
 
     def execute(self, command) -> None:

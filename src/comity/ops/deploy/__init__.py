@@ -19,7 +19,8 @@
 | `shared_hosts` | the shards of a new cluster with several nodes on each host |
 | `agent`, `agent_program` | read the backup and move a node's data on a host |
 | `target_access`, `target_copy` | keep the description, and links to later backups, in a backup's target |
-| `restore_choice`, `restore_survey` | find the latest backup, and learn from its description |
+| `restore_*` | the parts of a restore, which `restore` lists |
+| `drafts` | plan on a copy of the deployment |
 | `plan` | show the steps, ask, and run them |
 
 A task is a function `plan_TASK(deployment, ...) -> Plan` in a module of its own, and a `@task` in

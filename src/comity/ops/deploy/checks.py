@@ -71,6 +71,14 @@ def check_service(
         refuse(f"{service.name} was set up on {host} by hand; manage it by hand, or move its files aside")
 
 
+def check_stoppable(deployment: Deployment, node: Node) -> None:
+    """Check that a node that responds is its host's service. No task could stop it otherwise."""
+    if not (
+        deployment.facts(node).node.is_active or node.facts().node.is_active
+    ):  # It may have just started.
+        refuse(f"{node} runs, but not as an installed service; stop it first")
+
+
 def check_directory(deployment: Deployment, nodes: Sequence[Node]) -> None:
     """Check that the PKI directory knows every node and revocation that the cluster and the hosts of `nodes`
     know. An outdated copy would leave nodes out, or be refused by an installer in the middle of a task.

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import backup_service, checks, gateways, node_settings, services
+from comity.ops.deploy import backup_service, checks, gateways, node_settings, services, startup
 from comity.ops.deploy.deployment import Deployment, Node, failure_among
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.survey import Survey
@@ -41,8 +41,8 @@ def plan_rebuild(
     is_unfinished = len(lineage) > 1 or (is_healthy and (is_unrevoked or not force))
     plan, new = Plan(""), old
     if facts.node.successor_id != old.id or not is_unfinished:
-        if is_healthy and not force:
-            refuse(f"node {old.id} is healthy; pass --force to rebuild it anyway")
+        if is_healthy:
+            _check_healthy(deployment, old, force=force)
         deployment.cluster.require_majority_without(lineage)
         checks.check_space(old, facts, survey.data_bytes)
         services.provide_programs(plan, deployment, {old.host: facts}, package, survey.versions)
@@ -96,6 +96,14 @@ def _reachable_server(survey: Survey, node: int) -> Node:
     if error := survey.deployment.login_error(old):
         refuse(f"{error}\nif the host is lost, run comity deploy replace {node} HOST")
     return old
+
+
+def _check_healthy(deployment: Deployment, node: Node, *, force: bool) -> None:
+    if not force:
+        refuse(f"node {node.id} is healthy; pass --force to rebuild it anyway")
+    checks.check_stoppable(deployment, node)
+    if (facts := deployment.facts(node)).version:
+        startup.check_kept_settings(deployment, node, facts.program)
 
 
 def _plan_backup(plan: Plan, survey: Survey, old: Node) -> None:

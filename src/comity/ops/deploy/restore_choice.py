@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from comity.backup.archive import Archive
@@ -12,6 +13,7 @@ from comity.backup.errors import BackupError, NoBackupError, format_time
 from comity.backup.lineage import Generation, latest_among, read_generation, root_of
 from comity.backup.targets import local_path_of
 from comity.ops.deploy import target_copy
+from comity.ops.deploy.description import Description
 from comity.ops.deploy.host import Host
 from comity.ops.deploy.plan import refuse
 from comity.ops.deploy.target_access import Access
@@ -30,74 +32,91 @@ class Found(NamedTuple):
     """A backup, as the host with its newest copy sees it."""
 
     generation: Generation
-    archive: Archive
     host: Host
+    description: Description | None = None
+    flaw: str = ""
+    """Why its description cannot be used. That must not keep the data from being restored."""
 
 
 def addresses_in(found: Found) -> set[str]:
-    """Return the addresses of the cluster that wrote a backup, if it has a valid description."""
-    with suppress(BackupError):
-        if described := target_copy.read(found.archive):
-            return {each.address for each in described.members}
-    return set()
+    """Return the addresses of the servers that wrote a backup, if it has a valid description."""
+    return {each.address for each in found.description.servers} if found.description else set()
 
 
-def time_and_age(at_ms: int) -> str:
+def time_and_age(at_ms: int, now_s: float) -> str:
     """Return a text such as "2026-12-17 10:31:05.000 UTC (3 days ago)"."""
-    age_s = max(0, int(time.time() - at_ms / 1000))
+    age_s = max(0, int(now_s - at_ms / 1000))
     units = (("days", 86_400), ("hours", 3600), ("minutes", 60))
     age = next((f"{age_s // size:,} {unit}" for unit, size in units if age_s >= 2 * size), f"{age_s} s")
     return f"{format_time(at_ms)} UTC ({age} ago)"
 
 
+def read_backups(known: str, accesses: Sequence[Access], past: Sequence[str], now_s: float) -> Backups:
+    """Read the targets. Raises `NoProgramError` or `CommandError`."""
+    found: dict[str, Found] = {}
+    errors: dict[str, str] = {}
+    roots = [root_of(known)]
+    for root in roots:
+        _read(root, accesses, found, errors)
+        linked = {root_of(link.url) for each in found.values() for link in each.generation.links}
+        if any(each.generation.last_ms for each in found.values()):
+            linked.update(map(root_of, past))
+        roots += sorted(linked.difference(roots))
+    return Backups(known.rstrip("/"), found, errors, tuple(each.rstrip("/") for each in past), now_s)
+
+
+def _read(root: str, accesses: Sequence[Access], found: dict[str, Found], errors: dict[str, str]) -> None:
+    unable = 0
+    for access in accesses:  # Each host may have another part of a directory, or an older copy.
+        listing = access.listing(root)
+        unable += listing.needs_program
+        if listing.error:
+            errors.setdefault(root, f"on {access.host}: {listing.error}")
+        elif not listing.needs_program:
+            for archive in access.archives(root, listing):
+                try:
+                    with suppress(NoBackupError):
+                        found[archive.url] = _newer(found.get(archive.url), _summarize(archive, access.host))
+                except BackupError as error:
+                    errors[archive.url] = str(error)
+            if local_path_of(root) is None:
+                return
+    if accesses and unable == len(accesses):
+        raise NoProgramError(accesses[0].host)
+
+
+def _summarize(archive: Archive, host: Host) -> Found:
+    generation = read_generation(archive)
+    try:
+        return Found(generation, host, target_copy.read(archive))
+    except BackupError as error:
+        return Found(generation, host, flaw=str(error))
+
+
+def _newer(first: Found | None, second: Found) -> Found:
+    """Return the newer copy of a backup, with the links of both."""
+    copies = [first, second] if first else [second]
+    best = max(copies, key=lambda each: each.generation.last_ms)
+    links = tuple(link for each in copies for link in each.generation.links)
+    return best._replace(generation=best.generation._replace(links=links))
+
+
+@dataclass(frozen=True)
 class Backups:
-    """The backup at `known`, the others in its target, and all to which their links lead."""
+    """The backup at `known`, the others in its target, and all to which their links lead. It does no I/O."""
 
-    def __init__(self, known: str, accesses: Sequence[Access], past: Sequence[str] = ()) -> None:
-        """Read the targets, and those of the `past` backups, whose clusters may have gone on.
+    known: str
+    found: Mapping[str, Found]
+    errors: Mapping[str, str]
+    """Why a target or a backup could not be read, by its URL."""
+    past: tuple[str, ...]
+    """The deployment's earlier backups, whose clusters may have gone on."""
+    now_s: float
 
-        Raises `NoProgramError` or `CommandError`.
-        """
-        self._past = [each.rstrip("/") for each in past]
-        self.known = known.rstrip("/")
-        self.found: dict[str, Found] = {}
-        self._errors: dict[str, str] = {}
-        roots = [root_of(known)]
-        for root in roots:
-            self._read(root, accesses)
-            linked = {root_of(link.url) for each in self.found.values() for link in each.generation.links}
-            if any(map(self.last_ms, self.found)):
-                linked.update(map(root_of, past))
-            roots += sorted(linked.difference(roots))
-        self.latest = latest_among([each.generation for each in self.found.values()], self.known)
-
-    def _read(self, root: str, accesses: Sequence[Access]) -> None:
-        unable = 0
-        for access in accesses:  # Each host may have another part of a directory, or an older copy.
-            listing = access.listing(root)
-            unable += listing.needs_program
-            if listing.error:
-                self._errors.setdefault(root, f"on {access.host}: {listing.error}")
-            elif not listing.needs_program:
-                for archive in access.archives(root, listing):
-                    self._add(archive, access.host)
-                if local_path_of(root) is None:
-                    return
-        if accesses and unable == len(accesses):
-            raise NoProgramError(accesses[0].host)
-
-    def _add(self, archive: Archive, host: Host) -> None:
-        try:
-            new = read_generation(archive)
-        except NoBackupError:
-            return
-        except BackupError as error:
-            self._errors[archive.url] = str(error)
-            return
-        copies = [*filter(None, [self.found.get(new.url)]), Found(new, archive, host)]
-        best = max(copies, key=lambda each: each.generation.last_ms)
-        links = tuple(link for each in copies for link in each.generation.links)
-        self.found[new.url] = best._replace(generation=best.generation._replace(links=links))
+    @cached_property
+    def latest(self) -> list[Generation]:
+        """The backups that no other replaces, the newest first."""
+        return latest_among([each.generation for each in self.found.values()], self.known)
 
     def choose(self, at_ms: int | None, *, is_in_use: bool, hosts: Sequence[str] = ()) -> str:
         """Return the URL of the backup to restore, or refuse if only the operator can tell.
@@ -139,15 +158,15 @@ class Backups:
 
     def _missing(self, *, is_in_use: bool) -> list[str]:
         """Return the backups without a readable recovery point that may be later than the latest."""
-        urls = [] if self.latest else [url for url in self._errors if url > self.known]
+        urls = [] if self.latest else [url for url in self.errors if url > self.known]
         if not self.latest and self.known in self.found:
             urls += [link.url for link in self.found[self.known].generation.links]
         for last in self.latest:
             links = (link for link in last.links if link.is_certain or not is_in_use)
             urls += [link.url for link in links if last.last_ms <= link.until_ms]
-            beside = (url for url in (self.known, *self._errors) if root_of(url) == root_of(last.url))
+            beside = (url for url in (self.known, *self.errors) if root_of(url) == root_of(last.url))
             urls += [url for url in beside if url > last.url]
-            if last.url in self._past:
+            if last.url in self.past:
                 urls.append(self.known)
         return [url for url in urls if not self.last_ms(url)]
 
@@ -160,7 +179,7 @@ class Backups:
         texts = [f"the backup in {self.known} was continued in {url}"] if url != self.known else []
         if newer := [each.url for each in self.latest if each.last_ms > self.last_ms(url)]:
             texts = [f"other backups have later recovery points than {url}:{self._lines(newer)}"]
-        if unread := [each for each in self._past if self._errors.keys() & {each, root_of(each)}]:
+        if unread := [each for each in self.past if self.errors.keys() & {each, root_of(each)}]:
             texts.append(f"earlier backups were not checked for later recovery points:{self._lines(unread)}")
         return texts
 
@@ -170,5 +189,6 @@ class Backups:
     def summary(self, url: str) -> str:
         """Return the times that a backup covers, or why they are unknown."""
         if last_ms := self.last_ms(url):
-            return f"from {format_time(self.found[url].generation.first_ms)} to {time_and_age(last_ms)}"
-        return self._errors.get(url) or self._errors.get(root_of(url)) or "no recovery point was found"
+            first_ms = self.found[url].generation.first_ms
+            return f"from {format_time(first_ms)} to {time_and_age(last_ms, self.now_s)}"
+        return self.errors.get(url) or self.errors.get(root_of(url)) or "no recovery point was found"

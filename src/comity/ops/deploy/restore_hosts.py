@@ -19,7 +19,19 @@ from comity.ops.hosts.nodes import lineage_of, unused_id
 from comity.server.certificates import NODE
 
 
-def choose_nodes(deployment: Deployment, hosts: Sequence[NewHost]) -> dict[Node, list[str]]:
+def old_servers(own: Deployment, draft: Deployment) -> list[Node]:
+    """Return the servers that a restore replaces: those of the `draft`, which may have adopted a backup's
+    description, and those of the directory's `own` description that still run.
+    """
+    places = {each.place for each in (*draft.nodes(), *draft.gateways())}
+    others = [draft.node_at(each.id, each.address) for each in own.nodes() if each.place not in places]
+    running = {each.redis for each in own.cluster.statuses() if each.status} if others else set()
+    return [*(each for each in others if each.redis in running), *draft.nodes()]
+
+
+def choose_nodes(
+    deployment: Deployment, hosts: Sequence[NewHost], *, is_practice: bool
+) -> dict[Node, list[str]]:
     """Return the new cluster's nodes, each with the names for its certificate.
 
     A rebuilt node returns to the ID in its settings, because the later one was kept in its data.
@@ -36,8 +48,17 @@ def choose_nodes(deployment: Deployment, hosts: Sequence[NewHost]) -> dict[Node,
         if error := deployment.login_error(node):
             refuse(f"{error}\nif that host is lost, name all hosts of the new cluster as arguments")
         is_installed = deployment.is_ours(deployment.facts(node).node.authority)
-        number = settings_on(deployment, node).get("node") if is_installed else None
-        old = present.get(node.place)
+        settings = settings_on(deployment, node) if is_installed else {}
+        number, old = settings.get("node"), present.get(node.place)
+        is_gateway = number in (each.id for each in deployment.gateways()) or (
+            settings.get("gateway") and not old
+        )
+        if is_gateway and not is_practice:
+            refuse(
+                f"{address} has gateway {number}, and a restore makes no gateway a voter; leave out that "
+                "host, or first move the gateway's files aside",
+                2,
+            )
         if not isinstance(number, int):
             number = lineage_of(pki, old.id)[0] if old else node.id
         if any(each.id == number for each in chosen):

@@ -1,125 +1,109 @@
-"""Reads the targets before a restore: which backup is the latest, and what its cluster was like."""
+"""Asks the cluster, the hosts and the backups for the `Situation` of a restore."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
-from typing import NamedTuple
+from dataclasses import replace
 
 from comity.backup.errors import BackupError
-from comity.backup.lineage import root_of
-from comity.ops.deploy import programs, records, target_copy
+from comity.backup.targets import local_path_of
+from comity.keyspaces.catalogue import DEFAULT
+from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
+from comity.ops.backup_common import parse_time_ms
+from comity.ops.backup_control import backup_progress
+from comity.ops.deploy import agent, records
 from comity.ops.deploy.deployment import Deployment
-from comity.ops.deploy.description import Description, merge_certificates
-from comity.ops.deploy.host import Host
-from comity.ops.deploy.plan import Plan, Report, refuse
-from comity.ops.deploy.programs import Release
-from comity.ops.deploy.restore_choice import Backups, Found
+from comity.ops.deploy.description import merge_certificates
+from comity.ops.deploy.plan import refuse
+from comity.ops.deploy.restore_choice import read_backups
+from comity.ops.deploy.restore_decision import Remains, Situation, Start, decide, first_url, pending_record
+from comity.ops.deploy.restore_record import BUILT, FINISHED, Record, Request, read_record
 from comity.ops.deploy.target_access import Access
 from comity.ops.errors import CommandError
+from comity.ops.node_status import leader_among
 
 
-class Survey(NamedTuple):
-    """The chosen backup, and the environment variables that reach it."""
+def survey(
+    draft: Deployment, request: Request, readers: Callable[[], Sequence[Access]], *, again: bool
+) -> Situation:
+    """Gather the situation. Raises `NoProgramError` or `CommandError`.
 
-    url: str
-    latest_url: str
-    """The end of its line of successors. It differs for a restore to an earlier time."""
-    found: Found | None
-    options: str
-    warnings: list[str]
-    error: str
-    """Why the backup was not `found`."""
-    replaced: tuple[Found, ...] = ()
-    """The backups at `url` and `latest_url`."""
-
-
-def survey_backups(
-    deployment: Deployment,
-    known: str,
-    readers: Callable[[], Sequence[Access]],
-    choose: Callable[[Backups], str],
-    *,
-    learns: bool,
-    past: Sequence[str] = (),
-) -> Survey:
-    """Choose a backup. If the deployment `learns`, it catches up with that backup's description, which may
-    name further `readers` with later backups. Raises `NoProgramError` or `CommandError`.
+    The `draft` catches up with the description that `decide` chooses, because that may name further
+    `readers`, which may have later backups.
     """
+    situation = Situation(
+        directory=draft.path,
+        now_s=time.time(),
+        has_leader=has_leader(draft),
+        last=read_record(draft.path),
+        targets=(draft.backup_target(),),
+    )
+    if last := pending_record(situation, request, again=again):
+        return replace(situation, remains=_remains_of(draft, last))
+    try:
+        situation = replace(situation, at_ms=parse_time_ms(request.at) if request.at else None)
+        local_path_of(first_url(situation, request))
+    except (BackupError, ValueError) as error:
+        refuse(str(error), 2)
+    urls = [] if request.source else [each.target for each in draft.description.backups]
+    past = [each for each in urls if each != urls[-1]]
     accesses = {str(each.host): each for each in readers()}
     while True:
-        backups = Backups(known, list(accesses.values()), past)
-        url = choose(backups)
-        found, warnings = backups.found.get(url), backups.warnings(url)
-        if found and learns:
-            warnings += _learn(deployment, backups, found, list(accesses.values()))
+        situation = _with_backups(situation, request, list(accesses.values()), past)
+        if not isinstance(decision := decide(situation, request, again=again), Start):
+            return situation
+        _learn(draft, decision)
+        situation = replace(situation, targets=(*situation.targets, draft.backup_target()))
         further = {str(each.host): each for each in readers()}
         if further.keys() <= accesses.keys():
-            options = next((each.options for each in accesses.values()), "")
-            error = "" if found else f"cannot list {url}: {backups.summary(url)}"
-            latest_url = backups.latest[0].url if len(backups.latest) == 1 else url
-            replaced = tuple(each for at, each in backups.found.items() if at in (url, latest_url))
-            return Survey(url, latest_url, found, options, warnings, error, replaced)
+            return situation
         accesses = further | {name: each for name, each in accesses.items() if name not in further}
 
 
-def past_targets(deployment: Deployment) -> list[str]:
-    """Return the URLs of the backups that the deployment had before its present one."""
-    urls = [each.target for each in deployment.description.backups]
-    return [each for each in urls if each != urls[-1]]
+def has_leader(deployment: Deployment) -> bool:
+    """Return whether the described cluster has a leader at this moment."""
+    return leader_among(deployment.cluster.statuses(), DEFAULT) is not None
 
 
-def _learn(deployment: Deployment, backups: Backups, chosen: Found, accesses: Sequence[Access]) -> list[str]:
-    """Return warnings. A description that fails its check must not keep the data from being restored."""
+def cluster_id(deployment: Deployment) -> str:
+    """Return the running cluster's ID in its backup, or "" if it has had none. Raises `CommandError`."""
+    reply = deployment.cluster.execute("CONFIG", "GET", CLUSTER_ID_SETTING)
+    return str(reply[1]) if reply else ""
+
+
+def _remains_of(deployment: Deployment, last: Record) -> Remains:
+    cluster, first = deployment.cluster, deployment.node_at(*last.first)
     try:
-        if described := target_copy.read(chosen.archive) or _inherited(deployment, chosen, accesses):
-            records.learn(deployment, described)
-        # A return to an earlier backup undoes no revocation, and frees no node ID.
-        last = backups.found[backups.latest[0].url] if len(backups.latest) == 1 else chosen
-        own, later = deployment.description, None if last is chosen else target_copy.read(last.archive)
-        if later and later.authority == own.authority:
-            certificates = merge_certificates(own.certificates, later.certificates)
-            records.learn(deployment, own.changed(certificates=certificates))
-    except BackupError as error:
-        return [f"{error}; it is ignored, so check the members, settings and revocations afterwards"]
-    return []
+        if last.stage == FINISHED:
+            cluster.state()
+            return Remains(
+                cluster_id=cluster_id(deployment), has_backup=backup_progress(cluster.url) is not None
+            )
+        if last.stage == BUILT:
+            return Remains(has_data=agent.call(first.host, bool, "has_staged", first.service.data, last.name))
+        return Remains(has_data=deployment.facts(first).node.data_id == first.id)
+    except CommandError as error:
+        return Remains(error=str(error))
 
 
-def _inherited(deployment: Deployment, chosen: Found, accesses: Sequence[Access]) -> Description | None:
-    """Return the description in a backup's predecessor. An unfinished task stores none in a new backup."""
-    new, earlier = chosen.generation, []
-    with suppress(CommandError):
-        for each in Backups(deployment.backup_target(), accesses).found.values():
-            old = each.generation
-            is_linked = any(link.url == new.url for link in old.links)
-            if old.last_ms < new.first_ms and (is_linked or root_of(old.url) == root_of(new.url)):
-                earlier.append((is_linked, old.last_ms, each.archive))
-    earlier.sort(key=lambda each: each[:2], reverse=True)
-    return next(filter(None, (target_copy.read(archive) for _, _, archive in earlier)), None)
+def _with_backups(
+    situation: Situation, request: Request, accesses: Sequence[Access], past: Sequence[str]
+) -> Situation:
+    backups = earlier = read_backups(first_url(situation, request), accesses, past, situation.now_s)
+    if situation.targets[-1] != backups.known and not all(at.description for at in backups.found.values()):
+        with suppress(CommandError):
+            earlier = read_backups(situation.targets[-1], accesses, (), situation.now_s)
+    return replace(situation, backups=backups, predecessors=tuple(earlier.found.values()))
 
 
-@dataclass(kw_only=True)
-class _Preparation(Plan):
-    """Steps that lose nothing, and without which the `rest` cannot be planned."""
-
-    rest: Callable[[], Plan]
-
-    def run(self, report: Report, agrees: Callable[[], bool], begin: Callable[[], object] = str) -> None:
-        super().run(report, agrees)
-        plan = self.rest()
-        plan.show(report)
-        plan.run(report, agrees, begin)
-        self.result = plan.result
-
-
-def plan_reader(host: Host, release: Release | None, rest: Callable[[], Plan]) -> Plan:
-    """Plan to give a blank host the program that reads a bucket, and then to make the restore's own plan."""
-    if release is None:
-        refuse(f"{host} has no working comity; pass a wheel as --package, or install it in /opt/comity")
-    programs.check(host, programs.survey(host, release), release)
-    plan = _Preparation("reading the backup", rest=rest)
-    plan.add(f"put {release} on {host}, to read the backup", partial(programs.put, host, release))
-    plan.warnings.append("the rest of the plan depends on the backup; it is shown before the restore begins")
-    return plan
+def _learn(draft: Deployment, start: Start) -> None:
+    if start.description:
+        records.learn(draft, start.description)
+        draft.observe_members()  # An earlier release describes its gateways like servers.
+    own, later = draft.description, start.later
+    if later and later.authority == own.authority:
+        records.learn(
+            draft, own.changed(certificates=merge_certificates(own.certificates, later.certificates))
+        )

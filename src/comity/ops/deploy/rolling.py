@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.ops.deploy import startup
-from comity.ops.deploy.checks import check_host
+from comity.ops.deploy import gateways, startup
+from comity.ops.deploy.checks import check_host, check_stoppable
 from comity.ops.deploy.deployment import Deployment, Node, by_host, failure_among
 from comity.ops.deploy.host import HostError
 from comity.ops.deploy.plan import Plan, refuse
@@ -46,6 +46,8 @@ class Rollout:
     nodes: list[Node]
     excused: set[int]
     """The members that this task neither manages nor waits for."""
+    expects_leader: bool
+    """False if too few servers will run, even once those of this task have started."""
 
     @classmethod
     def of(
@@ -54,27 +56,31 @@ class Rollout:
         """Check the hosts of all members, or `only` that of one. Raises `CommandError`."""
         statuses = state.responding if state else {each.node: each for each in deployment.cluster.statuses()}
         statuses = {node: each for node, each in statuses.items() if each.status}
-        members = deployment.members() if state else deployment.nodes()
+        members = deployment.members() if state else [*deployment.nodes(), *deployment.gateways()]
         chosen = [each for each in members if only is None or (each.id - only) % REBUILD_ID_STEP == 0]
         if only is not None and not chosen:
             listed = ", ".join(str(each.id) for each in members)
             refuse(f"there is no node {only}; the members are {listed}", 2)
-        optional = state.leader.keyspaces[DEFAULT]["members"]["learners"] if state and only is None else ()
+        learners = state.leader.keyspaces[DEFAULT]["members"]["learners"] if state else ()
         others = (each.id for each in members if each not in chosen)
         nodes, excused = [], {each for each in others if not (state and state.is_healthy(each))}
         for node in chosen:
+            is_optional = only is None and (node.is_gateway or node.id in learners)
             try:
-                facts = check_host(deployment, node)
-                if node.id not in statuses and not facts.node.data_entries:  # It could form an empty cluster.
-                    task = f"rebuild {node.id}" if state else "restore"
-                    refuse(f"{node} has no data; if that is lost, run comity deploy {task}")
+                if is_optional and node.is_gateway and not (state and state.is_healthy(node.id)):
+                    refuse("it does not serve; once it does, repeat this command")
+                _check(deployment, node, responds=node.id in statuses, has_leader=state is not None)
                 nodes.append(node)
             except CommandError as error:
-                if node.id not in optional:
+                if not is_optional:
                     raise
                 plan.warnings.append(f"{node} does not vote, and is left to you: {error}")
                 excused.add(node.id)
-        return cls(deployment, state, statuses, nodes, excused)
+        servers = [each for each in members if not each.is_gateway]
+        running = [each for each in servers if each in nodes or each.id in statuses]
+        if not (expects_leader := state is not None or 2 * len(running) > len(servers)):
+            plan.warnings.append("most nodes stay down, so the cluster will still have no quorum")
+        return cls(deployment, state, statuses, nodes, excused, expects_leader)
 
     @property
     def down(self) -> list[Node]:
@@ -90,8 +96,13 @@ class Rollout:
     def add_restarts(self, plan: Plan, pending: Collection[Node], change: Change) -> None:
         """Restart the `pending` nodes: those that are down, then host by host with the leader last."""
         state, down = self.state, self.down
-        members = len({*self.statuses, *self.excused, *(each.id for each in self.nodes)})
-        if (state is None or 2 * len(down) >= members) and set(down) & set(pending):
+        members = {*self.statuses, *self.excused, *(each.id for each in self.nodes)}
+        servers = members - {each.id for each in self.deployment.gateways()}
+        absent = [each for each in down if each.id in servers]
+        plan.warnings += [
+            gateways.restart_warning(at) for at in pending if at.is_gateway and at.id in self.statuses
+        ]
+        if (state is None or 2 * len(absent) >= len(servers)) and set(absent) & set(pending):
             plan.losses.append(
                 "this machine reaches no majority of the nodes, so they are restarted without waiting for "
                 "each other; if clients do reach them, that causes an outage"
@@ -103,15 +114,18 @@ class Rollout:
             return
         full = [node for node, each in self.statuses.items() if (each.status or {}).get("disk", "ok") != "ok"]
         for node in _in_order([each for each in pending if each not in down], state.leader.node):
-            # With a node down, `_roll` judges once that node is back.
-            blocker = "" if down else next(state.removal_blockers([node.id, *full]), "")
+            blocker = next(state.removal_blockers([node.id, *full], [each.id for each in down]), "")
             if blocker:
                 plan.losses.append(f"some keys are unavailable while node {node.id} restarts: {blocker}")
             plan.add(f"restart {node}{change.suffix}", partial(self._roll, node, change, bool(blocker)))
 
     def verify(self) -> None:
-        """Wait until the cluster works."""
-        self.deployment.cluster.verify(self.excused, lambda: failure_among(self.nodes))
+        """Wait until the cluster works, as far as this task can bring that about."""
+        if self.expects_leader:
+            self.deployment.cluster.verify(self.excused, lambda: failure_among(self.nodes))
+        else:
+            for node in self.nodes:
+                self._await_response(node)
 
     def _revive(self, node: Node, pending: Collection[Node], change: Change, failures: list[str]) -> None:
         """Nodes that are down may need each other, so only the last one's step waits or fails."""
@@ -129,6 +143,8 @@ class Rollout:
                     self._await(each, change)
                 except CommandError as error:
                     refuse(_recover(each, change, error))
+            if self.state is None:
+                self.verify()
 
     def _roll(self, node: Node, change: Change, is_needed: bool) -> None:
         cluster = self.deployment.cluster
@@ -143,8 +159,29 @@ class Rollout:
             refuse(_recover(node, change, error))
 
     def _await(self, node: Node, change: Change) -> None:
-        self.verify()
+        if self.state is None:  # If the cluster still has no leader, the change is not to blame.
+            self._await_response(node)
+        else:
+            self.verify()
         change.confirm(node)
+
+    def _await_response(self, node: Node) -> None:
+        cluster = self.deployment.cluster
+
+        def pending() -> str:
+            responds = any(each.node == node.id and each.status for each in cluster.statuses())
+            return "" if responds else f"{node} does not respond"
+
+        cluster.wait(pending, lambda: failure_among([node]))
+
+
+def _check(deployment: Deployment, node: Node, *, responds: bool, has_leader: bool) -> None:
+    found = check_host(deployment, node).node
+    if responds:
+        check_stoppable(deployment, node)
+    elif not found.data_entries:  # It could form an empty cluster.
+        task = f"add --gateway {node.address}" if node.is_gateway else f"rebuild {node.id}"
+        refuse(f"{node} has no data; if that is lost, run comity deploy {task if has_leader else 'restore'}")
 
 
 def state_if_any(deployment: Deployment) -> ClusterState | None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from importlib.resources import files
 
-from comity.ops.deploy.deployment import Node
+from comity.ops.deploy.deployment import Deployment, Node
+from comity.ops.deploy.plan import refuse
 from comity.ops.hosts.rendering import with_start_check
 
 # A running node lends its view of the file system, from which its unit hides /home and /root.
@@ -33,6 +34,13 @@ def settings_error(node: Node, text: str, program: str = "") -> str:
         stdin=text.encode(),
     )
     return output.rpartition("\0")[2].strip()  # A protocol plugin may print something first.
+
+
+def check_kept_settings(deployment: Deployment, node: Node, program: str) -> None:
+    """Refuse to give an installed node new data if `program` rejects the settings that its host keeps."""
+    found = deployment.facts(node).node
+    if found.has_unit and found.settings and (error := settings_error(node, found.settings, program)):
+        refuse(f"{node} would not start: {error}", 2)
 
 
 def update_unit(node: Node) -> None:

@@ -25,6 +25,10 @@ def plan_uninstall(deployment: Deployment) -> Plan:
     backup_hosts = (backup_host, *filter(deployment.can_reach, deployment.former_backup_hosts()))
     places += [at for at in backup_hosts if at and all(str(each.host) != str(at) for each in nodes)]
     reachable = [each for each in places if deployment.can_reach(each)]
+    running = {each.node for each in deployment.cluster.statuses() if each.status}
+    for node in nodes:
+        if node.id in running and node in reachable:
+            checks.check_stoppable(deployment, node)
     missed = [
         f"{each} was left out: {deployment.login_error(each)}" for each in places if each not in reachable
     ]

@@ -53,9 +53,9 @@ class ClusterState:
             node == self.leader.node or bool(status["links"].get(str(self.leader.node)))
         )
 
-    def removal_blockers(self, leaving: Collection[int]) -> Iterator[str]:
+    def removal_blockers(self, leaving: Collection[int], returning: Collection[int] = ()) -> Iterator[str]:
         """Yield a message for each replica group that would have too few working replicas without the
-        `leaving` members.
+        `leaving` members, once the `returning` ones are back.
         """
         options = {each.name: each.info.get("options", {}) for each in self.keyspaces}
         current = {each.name: each.replication for each in self.keyspaces}
@@ -66,7 +66,9 @@ class ClusterState:
             chosen = options[keyspace] if current.get(keyspace) == protocol.name else {}
             promise = guarantees_of(protocol, chosen, len(nodes))
             copies = (promise.holders if promise is not None else 0) or len(nodes)
-            absent = [node for node in nodes if node in leaving or not self.is_healthy(node)]
+            absent = [
+                node for node in nodes if node in leaving or not (node in returning or self.is_healthy(node))
+            ]
             if promise is not None and len(absent) < promise.write_quorum and 2 * len(absent) < len(nodes):
                 continue  # Every acknowledged write keeps a copy, and the group keeps its majority.
             if len(absent) * (1 if one_replica_suffices(protocol) else 2) >= copies:

@@ -24,14 +24,17 @@ from comity.ops.deploy import (
     membership,
     node_settings,
     programs,
-    restore,
+    restore_steps,
+    restore_survey,
     target_check,
     undo,
 )
 from comity.ops.deploy.deployment import Deployment, NewHost
 from comity.ops.deploy.host import Host, HostError, HostFacts, HostUnreachableError, ServiceFacts
-from comity.ops.deploy.restore import Request, compare_counts, plan_restore
+from comity.ops.deploy.restore import plan_restore
+from comity.ops.deploy.restore_record import Request
 from comity.ops.deploy.restore_source import Archive, Restored, choose_time_ms, next_target
+from comity.ops.deploy.restore_steps import compare_counts
 from comity.ops.deploy.target_access import Listing
 from comity.ops.deploy.undo import choose_event
 from comity.ops.errors import CommandError
@@ -86,15 +89,16 @@ class World:
         monkeypatch.setattr(agent, "call", self.call)
         monkeypatch.setattr(membership, "join", lambda _, node, names: self.install(node, True))
         monkeypatch.setattr(membership, "promote", lambda _, nodes: self.promote(nodes))
-        monkeypatch.setattr(restore, "keyspaces_by_database", lambda _: {})
+        monkeypatch.setattr(restore_steps, "keyspaces_by_database", lambda _: {})
         for module, name in [
             (checks, "check_network"),
             (node_settings, "update_members"),
             (admin_profile, "saved_login"),
             (admin_profile, "create_profile"),
             (target_check, "check_target"),
-            (restore, "execute"),
-            (restore, "keyspace_statuses"),
+            (restore_steps, "execute"),
+            (restore_survey, "backup_progress"),
+            (restore_steps, "keyspace_statuses"),
         ]:
             monkeypatch.setattr(module, name, lambda *_, **__: [])
 
@@ -119,6 +123,7 @@ class World:
         number, own = self.machines[name].node, {"authority": self.authority, "free_bytes": 1 << 40}
         node = ServiceFacts(
             installed_id=str(number),
+            is_active=self.machines[name].is_running,
             data_id=number * bool(self.machines[name].data),
             settings=f"node = {number % 1000}",
             **own,
@@ -188,7 +193,9 @@ class World:
         return self.responding
 
     def state(self):
-        leader = SimpleNamespace(keyspaces={"default": {"members": {"voters": self.voters}}}, addresses={})
+        leader = SimpleNamespace(
+            keyspaces={"default": {"members": {"voters": self.voters}}}, addresses={}, status={}
+        )
         return SimpleNamespace(leader=leader)
 
     def wait(self, *_) -> None: ...
@@ -276,7 +283,7 @@ def test_restore_fails_as_long_as_a_keyspace_is_missing(world, monkeypatch):
         with pytest.raises(CommandError, match="lacks the restored keyspaces orders"):
             world.restore()
     found = [SimpleNamespace(name="orders", shards=[{"keys": 1}])]
-    monkeypatch.setattr(restore, "keyspace_statuses", lambda _: found)
+    monkeypatch.setattr(restore_steps, "keyspace_statuses", lambda _: found)
     world.restore()
     assert "has finished already" in world.plan().result
     assert world.machines["host1"].aside == ["old"]
@@ -301,7 +308,7 @@ def test_blank_host_gets_the_program_for_a_bucket_before_the_restore_asks(world,
 
     monkeypatch.setattr(agent, "call", call)
     monkeypatch.setattr(programs.Release, "at", lambda _: SimpleNamespace(program="comity"))
-    monkeypatch.setattr(programs, "survey", lambda *_: SimpleNamespace(contents=None))
+    monkeypatch.setattr(programs, "survey", lambda *_: programs.Programs())
     monkeypatch.setattr(programs, "check", lambda *_: None)
     monkeypatch.setattr(programs, "put", lambda host, *_: installed.append(host))
     deployment = Deployment(world.directory, shown.append, 1)

@@ -17,7 +17,7 @@ from comity.backup.targets import local_path_of, target_at
 from comity.ops.backup_common import archive_at
 from comity.ops.deploy import agent, agent_program
 from comity.ops.deploy.host import Host
-from comity.ops.deploy.restore_choice import Backups, NoProgramError, time_and_age
+from comity.ops.deploy.restore_choice import NoProgramError, read_backups, time_and_age
 from comity.ops.deploy.restore_source import next_target
 from comity.ops.deploy.target_access import Access, key_file
 from comity.ops.errors import CommandError
@@ -50,8 +50,11 @@ class Targets:
             self.access.archive(old).write_object(link.name, link)
         return new
 
+    def read(self, known, past=()):
+        return read_backups(known, [self.access], past, time.time())
+
     def choose(self, known="", at_ms=None, is_in_use=False):
-        return Backups(known or self.first, [self.access]).choose(at_ms, is_in_use=is_in_use)
+        return self.read(known or self.first).choose(at_ms, is_in_use=is_in_use)
 
 
 @pytest.fixture
@@ -147,7 +150,7 @@ def test_earlier_time_selects_the_backup_of_that_time(targets):
 def test_link_without_the_backups_key_is_not_followed(targets, key):
     link = Link(f"{targets.first}-other", targets.write(f"{targets.first}-other"))
     Archive(target_at(targets.first), key).write_object(link.name, link)
-    assert not Backups(targets.first, [targets.access]).found
+    assert not targets.read(targets.first).found
 
 
 def test_bucket_needs_a_program(targets):
@@ -163,21 +166,20 @@ def test_only_older_folders_get_a_warning(targets):
     assert third in warnings[1][0]
 
 
-def test_recovery_point_is_shown_with_its_age(monkeypatch):
-    monkeypatch.setattr(time, "time", lambda: 3 * 86_400 + 5)
-    assert time_and_age(1000) == "1970-01-01 00:00:01.000 UTC (3 days ago)"
+def test_recovery_point_is_shown_with_its_age():
+    assert time_and_age(1000, 3 * 86_400 + 5) == "1970-01-01 00:00:01.000 UTC (3 days ago)"
 
 
 def test_missing_backup_whose_name_has_an_earlier_time_is_not_passed_over(targets):
     targets.follow(targets.first)
     known = next_target(targets.first, "20200101T000000Z")
     with pytest.raises(CommandError, match=f"--from:\n  {known}: "):
-        Backups(known, [targets.access], list(targets.points)).choose(None, is_in_use=False)
+        targets.read(known, list(targets.points)).choose(None, is_in_use=False)
 
 
 def test_past_target_does_not_stand_in_for_a_missing_one(targets):
     known = f"{targets.first}-moved"
-    assert Backups(known, [targets.access], [targets.first]).choose(None, is_in_use=False) == known
+    assert targets.read(known, [targets.first]).choose(None, is_in_use=False) == known
 
 
 def test_clock_that_is_ahead_on_the_spare_hosts_hides_no_fork(targets):
