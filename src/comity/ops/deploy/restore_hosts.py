@@ -50,7 +50,7 @@ def choose_nodes(
         is_installed = deployment.is_ours(deployment.facts(node).node.authority)
         settings = settings_on(deployment, node) if is_installed else {}
         number, old = settings.get("node"), present.get(node.place)
-        is_gateway = number in (each.id for each in deployment.gateways()) or (
+        is_gateway = number in [each.id for each in deployment.gateways()] or (
             settings.get("gateway") and not old
         )
         if is_gateway and not is_practice:
