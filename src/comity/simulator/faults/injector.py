@@ -28,7 +28,7 @@ from comity.replica import (
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.damaged_state import DAMAGE_KINDS, can_be_repaired, damage_state
 from comity.simulator.faults.hung_disk import hang_disk, resume_disk
-from comity.simulator.faults.lost_disk import empty_disk, remount
+from comity.simulator.faults.lost_disk import empty_disk, remount, wipe_gateway
 from comity.simulator.faults.write_bursts import start_write_burst
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.runtime.cluster import Cluster
@@ -259,6 +259,10 @@ class Nemesis:
     def _empty_disk(self, fault: Fault) -> Callable[[], None] | None:
         """Crash all nodes, and restart one on an empty data directory; see `lost_disk`."""
         return empty_disk(self.cluster, fault)
+
+    def _wipe_gateway(self, fault: Fault) -> Callable[[], None]:
+        """Crash a gateway, and restart it on an empty data directory."""
+        return wipe_gateway(self.cluster, fault)
 
     def _crash_voters(self, fault: Fault) -> Callable[[], None]:
         """Make nodes crash just after they vote for another node, and restart soon, while the fault lasts."""

@@ -87,6 +87,16 @@ def replace_disk(victim: Process, seed: int) -> None:
     victim.disk, victim.engine = Disk(SeededRng(seed, victim.volume.name)), MemoryEngine()
 
 
+def wipe_gateway(cluster: Cluster, fault: Fault) -> Callable[[], None]:
+    """Crash a gateway and discard its directory. Return the function that starts it again."""
+    gateway = cluster.processes[fault.nodes[0]]
+    gateway.crash()
+    replace_disk(gateway, cluster.case.seed)
+    gateway.volume.unmounted = None
+    cluster.record_event(gateway.number, "disk lost")
+    return gateway.boot
+
+
 def remount(process: Process) -> None:
     """If a node runs on an empty directory, crash it and give it back its original one."""
     if process.volume.unmounted is not None:

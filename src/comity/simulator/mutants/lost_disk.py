@@ -1,7 +1,8 @@
-"""Mutants that let a member vote although it has lost its disk."""
+"""Mutants that mishandle a member that has lost its disk."""
 
 from __future__ import annotations
 
+from comity.keyspaces import gateways
 from comity.node import WriteAheadLog
 from comity.node.groups.peers import Peers
 from comity.simulator.faults.lost_disk import lost_disk_episode
@@ -31,5 +32,12 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         plan=lost_disks,
         nodes=3,
+    ),
+    Mutant(
+        name="wiped-gateway-repeats-incarnations",
+        wrong="a gateway on an empty disk counts its incarnations from 1 again",
+        rule="a gateway's requests must not share their names with those of its earlier life",
+        replacements=((gateways, "INCARNATIONS_PER_DIRECTORY", 0),),
+        queues=True,
     ),
 )

@@ -1,4 +1,4 @@
-"""Plans the queue part of a seed: a few applications, and a rolling restart of all nodes."""
+"""Plans the queue part of a seed: a few applications, a rolling restart, and sometimes a wiped gateway."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
+from comity.simulator.runtime.volume import WIPE_GATEWAY
 from comity.simulator.settings import Case, Fault, QueueWorker, Settings
 from comity.simulator.simulation import Result
 
 NODES, GATEWAY = (1, 2, 3, 4), 4
 RESTART_MS = 1000
 STOP_DELAYS_MS = (0, 1, 4, 9, 16, 25, 36, 49)
+WIPES_EVERY_SEEDS = 3
 STREAM_PUSH = "XADD @ * job #"
 TAKES = {
     "LPUSH @ #": (
@@ -52,9 +54,21 @@ def queue_case(seed: int) -> Case:
         nodes=len(NODES),
         duration_ms=len(restarts) * RESTART_MS,
         settings=Settings(gateways=(GATEWAY,), fast_path=stream.pick((0.0, 1.0)), listeners=False),
-        faults=tuple(restarts),
+        faults=(*_wipes(stream), *restarts) if (seed + 1) % WIPES_EVERY_SEEDS == 0 else tuple(restarts),
         queues=tuple(workers),
     )
+
+
+def _wipes(stream: SeededRng) -> Iterator[Fault]:
+    """Yield two wipes, which precede the restarts. `amount` is how long clients write before one, in µs."""
+    for _ in range(2):
+        yield Fault(
+            at_ms=0,
+            kind=WIPE_GATEWAY,
+            nodes=(GATEWAY,),
+            duration_ms=stream.pick((1, 300)),
+            amount=stream.between(10_000, 40_000),
+        )
 
 
 def fewer_workers(case: Case, _: Result) -> Iterator[Case]:

@@ -8,7 +8,9 @@ from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.harness.operator import Operator
 from comity.simulator.harness.request_client import Request
 from comity.simulator.queues.plan import RESTART_MS, STREAM_PUSH
+from comity.simulator.queues.wipes import GatewayWipes
 from comity.simulator.queues.worker import Worker
+from comity.simulator.runtime.volume import WIPE_GATEWAY
 from comity.simulator.settings import Case, Fault
 from comity.simulator.simulation import Result, Simulation
 from comity.units import MILLISECOND_NS, SECOND_NS
@@ -33,13 +35,16 @@ class QueueSimulation(Simulation):
             process.boot()
         self._operator.join_gateways()
         self._operator.wait_for_rest()
+        if wipes := [fault for fault in self.case.faults if fault.kind == WIPE_GATEWAY]:
+            GatewayWipes(self, self._operator).run(wipes)
         for worker in self._pushed:
             if worker.plan.push == STREAM_PUSH:
                 self._operator.administer([Request(f"XGROUP CREATE {worker.key} workers 0 MKSTREAM".split())])
             worker.take()
         self.began_ns = self.world.now_ns
         for fault in self.case.faults:
-            self._restart(fault)
+            if fault not in wipes:
+                self._restart(fault)
 
     def _restart(self, fault: Fault) -> None:
         """Stop a node a moment after jobs were sent, and add more at another node until it is back."""

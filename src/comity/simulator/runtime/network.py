@@ -38,6 +38,10 @@ class Machine(Protocol):
     def directory(self) -> str:
         """The name of the node's data directory; "" in cases without a lost disk."""
 
+    @property
+    def incarnation(self) -> int:
+        """The start count in the node's handshakes."""
+
     def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
         """Handle a frame from a peer."""
 
@@ -291,7 +295,7 @@ class Network:
             source.link_lost(source.generation, link.target, True)
             self._redial(link, REDIAL_NS)
         elif source.directory and (
-            reason := target.handshake_rejection(link.source, source.generation, source.directory)
+            reason := target.handshake_rejection(link.source, source.incarnation, source.directory)
         ):
             source.link_refused(link.target, reason)
             self._redial(link, REDIAL_NS)
@@ -299,7 +303,7 @@ class Network:
             link.up = True
             link.dialled = False
             source.link_made(source.generation, link.target)
-            target.on_handshake(target.generation, link.source, source.generation, source.directory)
+            target.on_handshake(target.generation, link.source, source.incarnation, source.directory)
 
     # -- faults
 

@@ -152,6 +152,13 @@ class Process:
         """The name of the data directory in use."""
         return self.volume.name
 
+    @property
+    def incarnation(self) -> int:
+        """The start count in the node's handshakes."""
+        return (
+            self.host.incarnation if self.host is not None and self.host.config.gateway else self.generation
+        )
+
     # -- lifecycle
 
     def boot(self) -> None:
@@ -206,6 +213,7 @@ class Process:
                 if member.node == self.number or member.node not in case.settings.gateways
             ),
             joining=self.joining,
+            gateway=bool(self.directory) and self.number in case.settings.gateways,
             keyspaces=tuple(
                 KeyspaceConfig(name=name, replication=first, options=options) for name in keyspaces
             ),
@@ -232,6 +240,7 @@ class Process:
             cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
             repair=self.repair if case.settings.repairs else None,
             on_replica_created=self._watch_replica,
+            restart=self.restart_soon,
             stored_files=SimulatedFiles(self.disk) if case.settings.scrub_ms else None,
         )
         host = self.host = Host(
@@ -399,6 +408,8 @@ class Process:
     def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
         if self.host is not None:
             self.world.trace(envelopes[0][2])
+            if source in self.host.peers.rejected and source in self.case.settings.gateways:
+                self.environment.network.reset(self.environment.network.links[source, self.number])
             if self._offers_fast_path(generation):
                 self._step(self.host.fast_path.on_frame, source, envelopes)
             else:
@@ -491,9 +502,10 @@ class Process:
             self.deliver(generation, self.host.peers.on_handshake, *hello)
 
     def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
-        return (
-            self.host.peers.directory_rejection(peer, incarnation, directory) if self.host is not None else ""
-        )
+        reason = self.host.peers.directory_rejection(peer, incarnation, directory) if self.host else ""
+        if reason and peer in self.case.settings.gateways:  # The leader acts on such a handshake.
+            self.on_handshake(self.generation, peer, incarnation, directory)
+        return reason
 
     def link_refused(self, peer: int, reason: str) -> None:
         if self.host is not None:

@@ -8,13 +8,16 @@ from comity.store.engines.memory import MemoryEngine
 
 EMPTY_DISK = "empty-disk"
 """The kind of fault that restarts a node on an empty directory, see `comity.simulator.faults.lost_disk`."""
+WIPE_GATEWAY = "wipe-gateway"
+"""The kind of fault that replaces a gateway's directory for good."""
 
 
 class Volume:
     """Names the data directory of one node. Directories have names only in cases that empty a disk."""
 
     def __init__(self, case: Case, node: int) -> None:
-        self.name = f"disk of {node}" if any(fault.kind == EMPTY_DISK for fault in case.faults) else ""
+        is_named = any(fault.kind in (EMPTY_DISK, WIPE_GATEWAY) for fault in case.faults)
+        self.name = f"disk of {node}" if is_named else ""
         self.unmounted: tuple[str, Disk, MemoryEngine] | None = None
         """The original name, log and state, while the node runs on an empty directory."""
         self._recording_write_by_peer: dict[int, int] = {}
