@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
+import sys
+
 import pytest
 import redis
 from tests.support.waiting import until
@@ -81,3 +85,38 @@ def test_gateway_holds_a_stock_client_through_an_outage_but_not_comitys_own() ->
         finally:
             stock.disconnect()
             gateway.kill()
+
+
+def test_wiped_gateway_serves_again_and_stores_no_value_of_an_isolated_database() -> None:
+    network = Loopback(range(1, 3))
+    with Cluster(1, network=network) as cluster:
+        cluster.start()
+        endpoint, data = network.endpoint(2), cluster.directory / "node-2"
+        command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
+        gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
+
+        def run(*words: str) -> str:
+            url = f"redis://{cluster.node(1).endpoint.redis_address}"
+            return subprocess.check_output([sys.executable, "-m", "comity", *words, "--url", url], text=True)
+
+        def push() -> int:
+            gateway.start()
+            until("the gateway is healthy", gateway.healthy, 30)
+            with gateway.client(10.0) as client:
+                return client.rpush("jobs", "a-private-value")
+
+        def stores_value() -> bool:
+            return any(b"a-private-value" in path.read_bytes() for path in data.rglob("*") if path.is_file())
+
+        try:
+            assert push() == 1
+            assert " gateway " in run("member", "list")
+            assert run("keyspace", "isolate").startswith("isolated")
+            gateway.kill()
+            assert stores_value()
+            shutil.rmtree(data)
+            assert push() == 2
+            assert " gateway " in run("status", "--wait")
+        finally:
+            gateway.kill()
+        assert not stores_value()

@@ -98,9 +98,8 @@ class PeerAuthenticator:
         if not self.authenticated.get(node):
             return ""
         peers = self.driver.host.peers
-        if peers.is_gateway(
-            node
-        ):  # It has lost the key with its directory. Send it nothing until readmitted.
+        if peers.is_gateway(node):
+            # It has lost the key with its directory. Send it nothing until it is readmitted.
             directory = peers.jobs.wal.directories.get(node) if hello is None else hello.directory
             if directory and directory != self.authenticated[node]:
                 return ""

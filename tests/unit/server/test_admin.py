@@ -61,7 +61,7 @@ class Admin:
         self.port = AdminPort(cast("AsyncioDriver", driver), bind("127.0.0.1:0", "admin", "--admin"))
         self.number = self.port.server.listener.port
 
-    def administer(self, group: str, operation: Any, done: Callable[[Any], None]) -> None:
+    def administer(self, group: str, operation: Any, done: Callable[[Any], None], as_gateway: bool) -> None:
         self.operations.append(operation)
         done(Done())
 

@@ -356,10 +356,9 @@ class CatalogueReconciler:
         if _leased_state(before) != _leased_state(catalogue):
             self.context.definitions_changed_ns = self.context.now_ns
             self.metadata.library_changes.record(before.libraries, catalogue.libraries)
-        self.acl_lease.on_catalogue_changed()
-        self.write_drain.on_catalogue_changed()
+        for part in (self.acl_lease, self.write_drain, self.gateway_roles):
+            part.on_catalogue_changed()
         self.identities.load_from_catalogue()
-        self.gateway_roles.on_catalogue_changed()
         self.peers.set_locations(self.metadata.catalogue.machines)
         if not self._static_groups:
             everyone = [keyspace.view.everyone() for keyspace in self.metadata.catalogue.keyspaces.values()]

@@ -235,14 +235,6 @@ class Process:
         check_readable(self.engine, self.formats, self.number)
         environment.formats[self.number] = self.formats
         environment.boot_count += 1
-        processor = self.processor
-        hooks = DriverHooks(
-            cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
-            repair=self.repair if case.settings.repairs else None,
-            on_replica_created=self._watch_replica,
-            restart=self.restart_soon,
-            stored_files=SimulatedFiles(self.disk) if case.settings.scrub_ms else None,
-        )
         host = self.host = Host(
             config,
             journal,
@@ -251,7 +243,7 @@ class Process:
             case.seed,
             partial(environment.on_log_event, self.number),
             environment.limits,
-            hooks,
+            self._hooks(),
         )
         self._step_output = CollectedOutput(self._write_now)
         self._connect(host)
@@ -267,6 +259,16 @@ class Process:
         host.start()
         self.environment.record_event(self.number, "boot")
         self._schedule_turn()
+
+    def _hooks(self) -> DriverHooks:
+        case, processor = self.case, self.processor
+        return DriverHooks(
+            cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
+            repair=self.repair if case.settings.repairs else None,
+            on_replica_created=self._watch_replica,
+            restart=self.restart_soon,
+            stored_files=SimulatedFiles(self.disk) if case.settings.scrub_ms else None,
+        )
 
     def _charters(self) -> tuple[bytes, ...]:
         charter = (
