@@ -11,17 +11,21 @@ import zipfile
 from subprocess import CompletedProcess
 
 from tests.deployments import truth as checks
-from tests.deployments.machines import BACKUP, certificate_in, comity
+from tests.deployments.machines import BACKUP, NODE, certificate_in, comity
 from tests.deployments.site import Killed, Site
-from tests.deployments.truth import Truth, call, check_keys, check_verdict, url_of
+from tests.deployments.truth import Gateway, Truth, call, check_keys, check_verdict, url_of
 
 from comity.ops.deploy.host import HostUnreachableError
 from comity.ops.deploy.programs import Release
 from comity.ops.hosts import backup
 from comity.ops.hosts.layout import NODE_SERVICE
+from comity.ops.hosts.nodes import all_hosts
+from comity.server.pki_dir import PkiDirectory
 from comity.version import __version__
 
 ADDRESSES = [f"192.0.2.{number}" for number in range(1, 8)]
+WORKERS = [f"192.0.2.{number}" for number in range(11, 15)]
+"""The hosts for gateways."""
 STEPS = []
 
 
@@ -52,7 +56,7 @@ class Life:
     def __init__(self, root, seed, monkeypatch, interrupted_share=0.4, outdated_share=0.3):
         self.root, self.random, self.numbers = root, random.Random(seed), itertools.count(1)
         self.interrupted_share, self.outdated_share = interrupted_share, outdated_share
-        self.site = Site(root, ADDRESSES, seed, monkeypatch)
+        self.site = Site(root, [*ADDRESSES, *WORKERS], seed, monkeypatch)
         self.machines, self.network = self.site.machines, self.site.network
         self.secrets, self.copies, self.wheel = root / "secrets", [], self._new_wheel()
         self.truth = Truth(ADDRESSES[:3], self._new_target(), Release.at(self.wheel).program)
@@ -74,10 +78,13 @@ class Life:
     def check(self):
         """Compare everything with the truth, and write another key."""
         truth = self.truth
-        check_verdict(truth, is_healthy=True)
+        check_verdict(
+            truth, is_healthy=all(at.is_running or at.is_recorded for at in truth.gateways.values())
+        )
         check_keys(truth.hosts, truth.keys)
         self._write()
         checks.check_nodes(truth, self.machines)
+        checks.check_gateways(truth, self.machines)
         self.check_description()
 
     def _write(self):
@@ -97,6 +104,7 @@ class Life:
 
     def deploy(self, secrets, *words, fault=None):
         self.site.fault = fault
+        gateways = {at: self.network.nodes[at] for at in self.truth.gateways if at in self.network.nodes}
         try:
             done = comity("deploy", *words, "--secrets", secrets, "--yes", "--timeout", 30)
         except Killed:
@@ -105,6 +113,9 @@ class Life:
             self.site.fault = None
         text = f"$ deploy {' '.join(map(str, words))} --secrets {secrets}\n{done.stdout}{done.stderr}"
         print(f"{text.replace(str(self.root), '')}exit code {done.returncode}")
+        for address, process in gateways.items():
+            is_announced = re.search(rf"(?m)^warning: gateway \d+ on {address} ", done.stdout)
+            assert process.is_alive or is_announced or words[0] == "uninstall", f"silent restart: {address}"
         time.sleep(1)
         return done
 
@@ -179,6 +190,10 @@ class Life:
 
     def _member(self):
         return self.machines[self.random.choice(self.truth.hosts)]
+
+    def _managed_hosts(self):
+        gateways = (at for at, each in self.truth.gateways.items() if each.is_managed and each.is_running)
+        return [*self.truth.hosts, *gateways]
 
     def _retire(self, machine):
         """Expect the host's node to leave, and return its ID."""
@@ -264,6 +279,164 @@ class Life:
         self.failing_task("add", *spare, "--package", self.wheel)
         self.network.hidden.clear()
 
+    def _change_address(self, old, new):
+        """Follow the manual."""
+        machine = self.machines[old]
+        node = machine.processes[NODE].id
+        self._by_hand("certs", "issue", f"{node}={new}", "--secrets", self.secrets)
+        machine.stop(NODE)
+        self.machines[new].wipe()
+        self.site.swap_addresses(old, new)
+        for name in ("node.crt", "node.key"):
+            machine.write(
+                f"{NODE_SERVICE.secrets}/{name}", (self.secrets / f"node-{node}" / name).read_bytes()
+            )
+        machine.write(
+            NODE_SERVICE.settings, machine.read(NODE_SERVICE.settings).replace(f"{old}:", f"{new}:").encode()
+        )
+        machine.start(NODE)
+        time.sleep(3)
+        self._by_hand(
+            "member", "update", node, f"{new}:6479", f"{new}:6379", "--url", url_of(self.truth.hosts)
+        )
+        for records in (self.truth.ids, self.truth.timeouts_s, self.truth.gateways):
+            if old in records:
+                records[new] = records.pop(old)
+        self.truth.hosts[:] = [new if each == old else each for each in self.truth.hosts]
+        self._record_changes()
+
+    def _by_hand(self, *words):
+        done = comity(*words)
+        assert not done.returncode, done
+        return done.stdout + done.stderr
+
+    def _record_changes(self):
+        """Only the newest secrets know of a certificate that was issued by hand."""
+        time.sleep(3)
+        done = self.deploy(self.secrets, "renew")
+        assert not done.returncode, f"failed task: renew: {done.stderr}"
+
+    @step
+    def change_address(self):
+        self._change_address(self._member().address, *self._spare_hosts(1))
+
+    # -- gateways
+
+    def _spare_worker(self):
+        return self.random.choice([each for each in WORKERS if each not in self.truth.gateways])
+
+    def _gateway(self, *, must_run=False):
+        """Return the address of a gateway, which is added if there is none."""
+        while not (
+            found := [at for at, each in self.truth.gateways.items() if each.is_running or not must_run]
+        ):
+            self.add_gateway()
+        return self.random.choice(found)
+
+    def _make_room_for_gateway(self):
+        if len(self.truth.gateways) == len(WORKERS) - 1:
+            self.remove_gateway()
+
+    def _reinstall_worker(self, address):
+        self.machines[address].wipe()
+        self.site.switched_off.discard(address)
+
+    def _install_gateway(self, address, *options, has_own_key=True):
+        self.task("add", "--gateway", address, "--package", self.wheel, *options)
+        node, before = self.network.nodes[address].id, self.truth.gateways.get(address)
+        is_recorded = not before or before.id != node or before.is_recorded
+        self.truth.gateways[address] = Gateway(node, has_own_key=has_own_key, is_recorded=is_recorded)
+
+    @step
+    def add_gateway(self):
+        self._make_room_for_gateway()
+        self._install_gateway(self._spare_worker(), *self.random.choice(((), ("--move-database-0",))))
+
+    @step
+    def add_learner_as_gateway(self, *, is_managed=True):
+        """Set up a gateway without `comity deploy`: with an installer, or with `comity serve --gateway`."""
+        self._make_room_for_gateway()
+        address, truth = self._spare_worker(), self.truth
+        node = 1 + max(each % 1000 for each in all_hosts(PkiDirectory(self.secrets)))
+        self._by_hand("certs", "issue", f"{node}={address}", "--secrets", self.secrets)
+        text = self._by_hand(
+            "member", "add", node, f"{address}:6479", f"{address}:6379", "--url", url_of(truth.hosts)
+        )
+        machine = self.machines[address]
+        machine.releases, machine.selected = {truth.program.removesuffix("/bin/comity")}, truth.program
+        machine.install(
+            self.secrets / f"node-{node}", join_token=re.search(r"--join-token ([\w.]+)", text)[1]
+        )
+        if not is_managed:
+            machine.path(f"{NODE_SERVICE.secrets}/installed-id").unlink()
+            time.sleep(3)
+            machine.options = ["--gateway"]
+            machine.systemctl("restart", NODE_SERVICE)
+        truth.gateways[address] = Gateway(node, is_managed, has_own_key=False, is_recorded=not is_managed)
+        self._record_changes()
+
+    @step
+    def start_gateway_by_hand(self):
+        self.add_learner_as_gateway(is_managed=False)
+
+    @step
+    def stop_gateway(self):
+        self.machines[address := self._gateway(must_run=True)].stop(NODE)
+        self.truth.gateways[address].is_running = False
+
+    @step
+    def switch_off_gateway(self):
+        self.machines[address := self._gateway(must_run=True)].power_off()
+        self.site.switched_off.add(address)
+        self.truth.gateways[address].is_running = False
+
+    @step
+    def wipe_gateway(self):
+        self._reinstall_worker(address := self._gateway())
+        self.truth.gateways[address].is_running = False
+        self.truth.gateways[address].has_own_key = True
+
+    @step
+    def empty_gateway(self):
+        (machine := self.machines[self._gateway(must_run=True)]).power_off()
+        shutil.rmtree(machine.path(NODE_SERVICE.data))
+        self.truth.gateways[machine.address].is_running = False
+
+    @step
+    def repair_gateways(self):
+        self._gateway()
+        self.site.switched_off.clear()
+        for address, gateway in list(self.truth.gateways.items()):
+            if not gateway.is_managed:
+                self._reinstall_worker(address)
+            self._install_gateway(address, has_own_key=gateway.has_own_key or not gateway.is_managed)
+        if any(self.machines[each].selected != self.truth.program for each in self.truth.gateways):
+            self.task("upgrade", self.wheel)
+
+    def _take_out_gateway(self, address, task, *words):
+        gateway, machine = self.truth.gateways[address], self.machines[address]
+        if machine.path(NODE_SERVICE.secrets).exists():
+            self.truth.revoked.add(certificate_in(machine.path(NODE_SERVICE.secrets)).serial_number)
+        self.task(task, gateway.id, *words)
+        assert not (gateway.is_managed and machine.is_active(NODE)), f"false success: {task}"
+        self.truth.retired_ids.add(self.truth.gateways.pop(address).id)
+        self._reinstall_worker(address)
+
+    @step
+    def remove_gateway(self):
+        self._take_out_gateway(self._gateway(), "remove")
+
+    @step
+    def replace_gateway(self):
+        self._take_out_gateway(
+            self._gateway(), "replace", new := self._spare_worker(), "--package", self.wheel
+        )
+        self.truth.gateways[new] = Gateway(self.network.nodes[new].id)
+
+    @step
+    def change_address_of_gateway(self):
+        self._change_address(self._gateway(must_run=True), self._spare_worker())
+
     # -- settings, programs and keys
 
     @step
@@ -308,13 +481,13 @@ class Life:
 
     @step
     def restart(self):
-        before = list(self.network.nodes.values())
+        before = [self.network.nodes[each] for each in self._managed_hosts()]
         self.task("restart")
         assert not any(each.is_alive for each in before), "false success: restart"
 
     @step
     def renew(self):
-        folders = [self.machines[each].path(NODE_SERVICE.secrets) for each in self.truth.hosts]
+        folders = [self.machines[each].path(NODE_SERVICE.secrets) for each in self._managed_hosts()]
         before = set(map(certificate_in, folders))
         self.task("renew", "--within", 10_000)
         assert before.isdisjoint(map(certificate_in, folders)), "false success: renew"
@@ -378,9 +551,9 @@ class Life:
 
     # -- restores
 
-    def _restore(self, first_time=()):
+    def _restore(self, first_time=(), *, names_hosts=True):
         truth = self.truth
-        words = "restore", *truth.hosts, "--package", self.wheel
+        words = "restore", *(truth.hosts if names_hosts else ()), "--package", self.wheel
         may_need_again = bool(truth.replaced_targets) and not first_time
         if not self.task(*words, first_time=first_time, may_refuse=self.has_fork or may_need_again):
             source = ("--from", truth.target) if self.has_fork else ()
@@ -388,15 +561,21 @@ class Life:
         self.truth.replaced_targets.append(truth.target)
         truth.keys, truth.target, truth.ids = set(truth.backed_up_keys), None, {}
         truth.retired_ids.clear()  # It is a new cluster.
+        former, truth.gateways = truth.gateways, {}
+        for address, gateway in former.items():
+            if gateway.is_managed and gateway.is_running:
+                self._install_gateway(address)
+            else:
+                self._reinstall_worker(address)
 
     @step
     def restore(self):
-        self._restore(["--again"])
+        self._restore(["--again"], names_hosts=False)
 
     @step
     def lose_all_data(self):
         self._lose_data([self.machines[each] for each in self.truth.hosts], wipes=False)
-        self._restore()
+        self._restore(names_hosts=False)
 
     @step
     def lose_all_hosts(self):
@@ -456,7 +635,7 @@ class Life:
     def practise_restore(self):
         """Restore a copy of the secrets on spare hosts, from a machine that cannot reach the cluster."""
         truth, spare = self.truth, self._spare_hosts(self.random.choice((1, 3)))
-        self.network.hidden.update(truth.hosts)
+        self.network.hidden.update(truth.hosts, truth.gateways)
         words = "restore", *spare, "--package", self.wheel, "--from", truth.target, "--again"
         done = self.deploy(self._copy(self.secrets), *words)
         assert not done.returncode, f"failed task: practice: {done.stderr}"

@@ -124,6 +124,7 @@ class Machine:
         for folder in ("/etc/systemd/system", "/var/lib", "/run"):
             self.path(folder).mkdir(parents=True)
         self.enabled, self.releases, self.selected, self.previous = set(), set(), "", ""
+        self.options = []
 
     # -- files
 
@@ -161,6 +162,9 @@ class Machine:
             self.start(name)
 
     def each_second(self):
+        if self.is_active(NODE) and self.processes[NODE].is_restart_due:
+            self.stop(NODE)
+            self.start(NODE)
         for name, due_s in list(self.retry_s.items()):
             if time.monotonic() >= due_s:
                 self.start(name)
@@ -193,7 +197,7 @@ class Machine:
         file = self.local_settings(self.read(NODE_SERVICE.settings))
         variables = self.environment(JOIN_FILE) | {"COMITY_RESERVE_BYTES": "0"}
         with patch("comity.server.node.serve", serve):
-            return comity("serve", "--config", file, variables=variables)
+            return comity("serve", "--config", file, *self.options, variables=variables)
 
     def _start_backup(self):
         def serve(service):

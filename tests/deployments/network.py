@@ -52,6 +52,8 @@ class NodeProcess:
         self.network, self.settings, self.id = network, settings, settings.node
         self.links, self.wanted_links, self.clients = {}, {}, {}
         self.node = Node(settings, self._on_event)
+        self.is_restart_due = False
+        self.node._restart = lambda: setattr(self, "is_restart_due", True)
         asyncio.run(self._open())
         network.nodes[settings.peer.rpartition(":")[0]] = self
         self.enter(self.host.start)

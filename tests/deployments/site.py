@@ -31,6 +31,7 @@ class Site:
         self.network = Network()
         self.machines = {each: Machine(self.network, root / each, each) for each in addresses}
         self.network.each_second = lambda: [each.each_second() for each in self.machines.values()]
+        self.switched_off = set()
         self.fault = None
         """Called with a host's address before and after each request that may change it."""
         self.network.attach(monkeypatch)
@@ -41,9 +42,14 @@ class Site:
         for each in self.machines.values():
             each.power_off()
 
+    def swap_addresses(self, one, other):
+        machines = self.machines
+        machines[one], machines[other] = machines[other], machines[one]
+        machines[one].address, machines[other].address = one, other
+
     def _request(self, action, *, is_change=True):
         def request(host, *arguments, **options):
-            if str(host) in self.network.hidden:
+            if str(host) in self.network.hidden | self.switched_off:
                 raise HostUnreachableError(f"ssh {host} failed: no route to host")
             if self.fault:
                 self.fault(str(host), is_change)

@@ -19,6 +19,17 @@ VERDICT_WITHIN_S = 90
 
 
 @dataclass
+class Gateway:
+    id: int
+    is_managed: bool = True
+    """Whether an installer has set it up, so that tasks keep it up to date."""
+    has_own_key: bool = True
+    is_running: bool = True
+    is_recorded: bool = True
+    """Whether the cluster knows its role. Otherwise its absence counts like that of a server."""
+
+
+@dataclass
 class Truth:
     """It follows from the operator's steps. Only the names that a task chooses are read from the hosts."""
 
@@ -26,6 +37,7 @@ class Truth:
     target: str | None
     """The backup's URL. It is None until that of a restored cluster has been seen."""
     program: str
+    gateways: dict[str, Gateway] = field(default_factory=dict)
     is_backup_wanted: bool = True
     keys: set[str] = field(default_factory=set)
     backed_up_keys: set[str] = field(default_factory=set)
@@ -80,7 +92,8 @@ def check_keys(hosts, keys):
 
 def check_nodes(truth, machines):
     running = {at for at, each in machines.items() if each.is_active(NODE)}
-    assert running == set(truth.hosts), f"wrong nodes: {sorted(running)} run, not {truth.hosts}"
+    wanted = {*truth.hosts, *(at for at, each in truth.gateways.items() if each.is_running)}
+    assert running == wanted, f"wrong nodes: {sorted(running)} run, not {sorted(wanted)}"
     for address in truth.hosts:
         machine = machines[address]
         node, secrets = machine.processes[NODE], machine.path(NODE_SERVICE.secrets)
@@ -100,7 +113,26 @@ def check_nodes(truth, machines):
     for address in truth.hosts:
         host = machines[address].processes[NODE].host
         voters = set(host.default.core.members.voters)
-        assert voters == host.peers.members == set(truth.ids.values()), f"wrong members: {host.peers.members}"
+        assert voters == set(truth.ids.values()), f"wrong voters: {voters}"
+        gateways = {each.id for each in truth.gateways.values()}
+        assert host.peers.members == voters | gateways, f"wrong members: {host.peers.members}"
+
+
+def check_gateways(truth, machines):
+    for address, gateway in truth.gateways.items():
+        if not gateway.is_running:
+            continue
+        machine = machines[address]
+        check_keys([address], truth.keys)
+        assert machine.processes[NODE].id == gateway.id, f"changed ID: {address}"
+        if gateway.is_managed:
+            assert machine.started_with[NODE] == truth.program, f"wrong program: {address}"
+            assert truth.revoked <= revoked_in(machine.path(NODE_SERVICE.secrets)), (
+                f"lost revocation: {address}"
+            )
+        if gateway.has_own_key:
+            keys = [each.read(f"{NODE_SERVICE.secrets}/master.key") for each in (machine, *machines.values())]
+            assert keys[1:].count(keys[0]) == 1, f"shared master key: {address}"
 
 
 def running_backups(machines):
@@ -120,8 +152,11 @@ def check_description(truth, secrets, machines):
     """Check the description in the secrets, and its copies on the hosts and in the backup."""
     text = (secrets / "deployment.json").read_text()
     found = json.loads(text)
-    assert {each["address"]: each["id"] for each in found["members"]} == truth.ids, "wrong record: members"
-    for member in found["members"]:
+    servers = [each for each in found["members"] if not each.get("is_gateway")]
+    assert {each["address"]: each["id"] for each in servers} == truth.ids, "wrong record: members"
+    gateways = {each["address"]: each["id"] for each in found["members"] if each not in servers}
+    assert gateways == {at: each.id for at, each in truth.gateways.items()}, "wrong record: gateways"
+    for member in servers:
         recorded = member["settings"].get("stop_timeout_s")
         assert recorded == truth.timeouts_s.get(member["address"], recorded), "wrong record: settings"
     backups = found["backups"]
