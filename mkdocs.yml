@@ -89,6 +89,7 @@ nav:
       - Standby cluster: operating/standby.md
       - Exporting data: operating/exporting-data.md
       - Scaling: operating/scaling.md
+      - Gateways: operating/gateways.md
       - Scrubbing and repair: operating/scrubbing-and-repair.md
       - Replacing or rebuilding a node: operating/replacing-a-node.md
       - Disaster recovery: operating/disaster-recovery.md
