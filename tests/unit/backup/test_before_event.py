@@ -19,6 +19,7 @@ from comity.node.runtime.backup_messages import ResumeWrites
 from comity.store.engines.memory import MemoryEngine
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "flush",
@@ -41,6 +42,7 @@ def test_replay_separates_two_flushes_between_the_same_recovery_points(flush, no
             assert contents(found, keyspace) == dict.fromkeys(KEYS, value)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("setup", [[], ["KEYSPACE CREATE :db1"]])
 @pytest.mark.parametrize(
     "flush",
@@ -151,6 +153,7 @@ def test_replay_stops_at_a_swap_and_restores_other_databases_to_its_time():
         assert contents(found, keyspace) == dict.fromkeys(KEYS, str(database))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_responding", [True, False])
 @pytest.mark.parametrize(
     ("keyspace", "mode", "command"),

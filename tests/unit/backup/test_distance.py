@@ -202,6 +202,7 @@ def test_many_groups_share_round_trips(mode: str) -> None:
     assert len(image_contents(backup.image(backup.moment()))) == 32
 
 
+@pytest.mark.slow
 def test_leaderless_keyspace_of_distant_members_is_copied() -> None:
     backup = start(("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos"), ("SET", "k:a", 1))
     backup.cluster.delay_ms = lambda *_: 100

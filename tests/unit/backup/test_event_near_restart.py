@@ -20,6 +20,7 @@ def take_snapshots(backup):
     assert backup.taker.fetch_snapshot_piece() is None
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("database", "keyspace"), [(0, "default"), (1, ":db1")])
 @pytest.mark.parametrize("restarted", ["node", "backup"])
 def test_event_between_new_snapshots_and_their_first_recovery_point_is_exact(restarted, database, keyspace):

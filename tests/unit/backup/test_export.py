@@ -33,6 +33,7 @@ def record(key, value):
     return b"\0%c%b%c%b" % (len(key), key, len(value), value)
 
 
+@pytest.mark.slow
 def test_file_has_each_database_and_function_and_no_probe_key(backup, tmp_path, monkeypatch):
     monkeypatch.setattr(rdb_file, "PART_BYTES", 16)
     code = b"#!lua name=l\nredis.register_function('f',function() end)"
@@ -64,6 +65,7 @@ def test_field_ttl_makes_the_file_specific_to_its_flavor(backup, tmp_path):
     assert b"\x18\1h" + at + b"\1\1\1f\1v" in files[Flavor.REDIS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["chain", "quorum"])
 def test_export_takes_no_changes_away_from_a_running_backup(backup, tmp_path, mode):
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", mode)
@@ -85,6 +87,7 @@ def test_export_without_a_quorum_fails_and_leaves_no_files(backup, tmp_path, mon
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_export_sessions_are_limited_and_end_with_their_connections(backup):
     cluster, host = backup.cluster, backup.cluster.hosts[1]
     greeting = ("COMITY.BACKUP", encode(GetCatalogue(EXPORT_RUN, 0, {}, Progress())))

@@ -48,7 +48,7 @@ def assert_only_client_writes_are_stored(backup: BackupHarness, probe_key: bytes
     assert [image_contents(backup.image(name)) for name in (first, second)] == [{key: b"1"}, {key: b"2"}]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_probe_writes_and_reads_store_nothing_until_a_client_writes(kind: str) -> None:
     backup = start_backup()

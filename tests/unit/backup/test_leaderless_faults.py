@@ -94,6 +94,7 @@ def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lo
     assert image_contents(backup.image(backup.moment())) == {b"k:n": b"3"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("args", ["gossip", "quorum OPTION r 1 OPTION w 1"])
 def test_recovery_point_names_a_partitioned_replica_until_it_is_back(args):
     backup = with_keyspace(args)

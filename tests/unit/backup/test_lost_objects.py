@@ -151,6 +151,7 @@ def test_reports_agree_with_restores_after_random_losses(monkeypatch, tmp_path, 
     assert damaged > rounds // 3
 
 
+@pytest.mark.slow
 def test_housekeeping_is_no_loss_and_a_check_makes_two_requests(monkeypatch, tmp_path) -> None:
     monkeypatch.setattr(housekeeping, "BUNDLE_SEGMENTS", 2)
     site = Site(tmp_path)

@@ -29,7 +29,7 @@ from comity.replica import TransferLeadership
 MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES)
 def test_recovery_point_has_earlier_acknowledged_writes_after_a_node_crash(kind: str) -> None:
     backup = start_backup()
@@ -78,6 +78,7 @@ def test_backup_reads_from_a_follower_and_needs_no_snapshot_when_it_crashes() ->
     assert not any(isinstance(request, ReadSnapshot) for _, request in backup.asked)
 
 
+@pytest.mark.slow
 def test_backup_falls_back_to_a_snapshot_when_the_log_buffer_overflows(monkeypatch):
     monkeypatch.setattr("comity.node.commands.backup_fetch.oldest_index", lambda group: group.machine.applied)
     backup = start_backup(bounds=NodeLimits(backup_bytes=4000, snapshot_chunk_bytes=300))

@@ -114,6 +114,7 @@ def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(source: 
     assert image_contents(backup.image(backup.moment())) == {b"k:a": b"7"}
 
 
+@pytest.mark.slow
 def test_write_is_backed_up_after_its_replica_restarts_and_loses_its_dirty_keys() -> None:
     backup = start_backup()
     cluster = backup.cluster

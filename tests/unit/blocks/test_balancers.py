@@ -10,6 +10,7 @@ from comity.blocks import LoadBalancer, RoundRobinLB
 from comity.placement.balancers import BALANCERS
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("calls_overlap", [False, True])
 @pytest.mark.parametrize("algorithm", BALANCERS)
 @pytest.mark.filterwarnings("ignore:.* ignores the key")

@@ -8,6 +8,7 @@ from comity.blocks import _cluster_inspection
 from comity.blocks.cluster import CommandError, IndeterminateError, SimulatedCluster
 
 
+@pytest.mark.slow
 def test_minority_rejects_a_read():
     cluster = SimulatedCluster()
     cluster.partition(1)

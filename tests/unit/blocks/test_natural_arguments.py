@@ -145,6 +145,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind in KINDS for name in KINDS[kind][0]])
 def test_argument_works_like_its_plain_form_or_is_rejected(kind, name):
     calls, equivalents, rejected = KINDS[kind]

@@ -25,6 +25,7 @@ def moves_in_ranges(ranges, point_of):
     ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("kind", [ConsistentHashPartitioner, HashPartitioner, RangePartitioner])
 def test_change_reports_what_moves(kind, seed):

@@ -310,6 +310,7 @@ def test_forked_child_neither_lends_nor_closes_the_connections_of_its_parent():
     assert pool.get_connection() is idle
 
 
+@pytest.mark.slow
 def test_busy_threads_never_share_a_connection():
     pool = ConnectionPool(threading.Lock, 3, timeout_s=30)
 

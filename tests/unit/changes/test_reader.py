@@ -81,6 +81,7 @@ def pauses(monkeypatch):
     return found
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(30))
 def test_copy_converges_despite_writes_failures_and_restarts_during_the_listing(seed):
     rng, node = random.Random(seed), ScriptedNode()

@@ -42,6 +42,7 @@ def test_each_anomaly_is_counted_under_one_name(
     assert {name: count for name, count in found.items() if count} == counted
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

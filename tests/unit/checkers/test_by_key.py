@@ -153,6 +153,7 @@ def test_oversized_key_is_unknown_and_does_not_hide_other_violations(
 TWO_KEYS = [("txn", None, [["w", "a", 1], ["w", "b", 1]])]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("operations", "args", "message"),
     [
@@ -204,6 +205,7 @@ def test_peak_memory_is_far_below_loading_the_whole_history(
     assert peaks[0] < peaks[1] / 3
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("depth", "code"), [(100, 1), (101, 2), (900, 2), (100_000, 2)])
 def test_value_nesting_limit_is_enforced(
     file: Path, capsys: pytest.CaptureFixture[str], depth: int, code: int

@@ -62,6 +62,7 @@ def test_log_without_events_or_with_a_damaged_one_is_rejected(read, lines, reaso
         read(log(lines))
 
 
+@pytest.mark.slow
 def test_json_array_and_keywords_give_the_history_of_json_lines(read):
     events = [
         {"process": 0, "type": kind, "f": "txn", "value": [["append", ":key]", number]]}

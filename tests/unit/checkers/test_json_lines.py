@@ -99,6 +99,7 @@ def test_corrupted_line_parses_consistently_or_raises_history_error(seed: int) -
     assert event is None or parse_event(encode_event(event)) == event
 
 
+@pytest.mark.slow
 def test_overlong_line_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "long.jsonl"
     path.write_bytes(b'{"f":"' + b"x" * (LINE_LIMIT_BYTES + 10))

@@ -181,6 +181,7 @@ def test_out_of_order_dequeue_has_a_four_operation_witness() -> None:
     assert len(report.verdicts[0].witness) == 4
 
 
+@pytest.mark.slow
 def test_deep_stack_is_decided_without_search() -> None:
     # All pushes precede all pops, so the stack reaches the full depth.
     depth, rng = 2000, random.Random("deep")

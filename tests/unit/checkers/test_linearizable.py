@@ -194,6 +194,7 @@ def hard_history(operations: int = 60) -> History:
     return History.of(events)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("limits", "limit"),
     [

@@ -52,6 +52,7 @@ def broken_key(writes: int = 200) -> list[Event]:
     ]
 
 
+@pytest.mark.slow
 def test_hard_key_does_not_hide_violation_on_another_key() -> None:
     report = check_history(History.of([*hard_key(), *broken_key()]), "kv", LIMITS)
     assert report.status is Status.VIOLATION

@@ -124,6 +124,7 @@ def test_metadata_group_may_have_more_voters_than_keyspace_has_replicas(run: Run
     assert (found["crash_faults"], found["voters"]) == (2, 5)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

@@ -63,6 +63,7 @@ def test_unusable_backup_target_creates_nothing(tmp_path, target):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("node", "target"), [("1=*.db", "/srv/backup"), ("1=a", "/etc/comity-backup")])
 def test_backup_that_could_not_run_gets_no_folder(tmp_path, node, target):
     init(tmp_path, [node])

@@ -39,6 +39,7 @@ def test_diagram_matches_docs(capsys: Capture, tmp_path: Path, words: str, name:
     assert (tmp_path / "new.svg").read_bytes() == (ROOT / f"docs/images/lab-{name}.svg").read_bytes()
 
 
+@pytest.mark.slow
 def test_suggested_replay_has_witnesses_for_both_decisions(capsys: Capture) -> None:
     words = lab(capsys, "flp deterministic --steps 40 --seed 3")[1].partition("comity lab ")[2]
     report = json.loads(lab(capsys, f"{words} --json")[1])

@@ -44,6 +44,7 @@ def test_every_cited_page_and_section_exists() -> None:
         assert manual.read(reference).startswith("#")
 
 
+@pytest.mark.slow
 def test_no_message_cites_a_page_by_its_path_in_the_repository() -> None:
     assert [text for text in texts_for_users("docs/") if REPOSITORY_PAGE.search(text)] == []
 

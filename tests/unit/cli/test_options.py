@@ -168,6 +168,7 @@ def test_every_command_has_an_example_in_its_help(capsys: pytest.CaptureFixture[
     assert f"comity {name}" in example[1]
 
 
+@pytest.mark.slow
 def test_help_imports_no_command() -> None:
     code = "import sys, atexit; from comity.cli.main import main; "
     code += "atexit.register(lambda: print(*sys.modules)); main(['--help'])"

@@ -9,6 +9,7 @@ def no_connection(monkeypatch):
     monkeypatch.setattr("comity.cli.shell.open_shell", lambda url: pytest.fail("it connected"))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "options",
     ["-h one", "--raw -h one -p 1", "-p 1", "-n 2", "-a secret", "-asecret", "--pass=secret", "-3", "--scan"],

@@ -64,6 +64,7 @@ def test_counter_overflow_advances_wall_time_by_one_tick() -> None:
     assert HybridTime(TICK_NS, COUNTER_LIMIT - 1).tick(0) == HybridTime(2 * TICK_NS, 0)
 
 
+@pytest.mark.slow
 @given(times, times)
 def test_packing_preserves_order_and_round_trips(a: HybridTime, b: HybridTime) -> None:
     assert (a < b) == (a.pack() < b.pack())

@@ -54,6 +54,7 @@ def test_membership_converges_regardless_of_update_order(gossip: list[Update], o
     assert tables[0] == tables[1]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 5)), min_size=3, max_size=3))
 def test_overriding_is_a_strict_total_order(gossip: list[tuple[int, int]]) -> None:
     (a, i), (b, j), (c, k) = gossip
@@ -63,6 +64,7 @@ def test_overriding_is_a_strict_total_order(gossip: list[tuple[int, int]]) -> No
         assert overrides(a, i, c, k)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 10**12), st.integers(1, 10), st.integers(0, 10), st.integers(0, 10))
 def test_a_suspicion_timeout_lies_between_its_bounds_and_falls_with_confirmations(
     min_ns: int, factor: int, confirmations: int, wanted: int
@@ -96,6 +98,7 @@ def test_retransmit_count_is_lambda_log_n() -> None:
     assert [times_to_send(3, members) for members in (1, 3, 10, 100, 1000)] == [3, 5, 8, 14, 21]
 
 
+@pytest.mark.slow
 @given(messages)
 def test_messages_round_trip(message: Message) -> None:
     assert CODEC.decode(CODEC.encode(message)) == message

@@ -75,7 +75,7 @@ def test_each_reduction_lowers_state_count(run: Run) -> None:
     assert one["commuted"] > none["commuted"] == 0
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["depth 6", "states 100", "seconds 0", "memory 1"])
 def test_search_stopped_by_a_limit_is_undecided_and_names_it(run: Run, limit: str) -> None:
     code, out = run(f"--mutant forgets-vote --{limit}")
@@ -98,6 +98,7 @@ def test_a_mutant_that_survives_is_a_failure(run: Run) -> None:
     assert [run(f"election --mutants --crashes {crashes}")[0] for crashes in (0, 1)] == [1, 0]
 
 
+@pytest.mark.slow
 def test_example_in_guide_fails_as_documented_and_is_drawn(run: Run, tmp_path: Path) -> None:
     guide = (ROOT / "docs/verifying/model-checker.md").read_text()
     (tmp_path / "lock.py").write_text(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0])
@@ -222,6 +223,7 @@ def test_step_that_loops_or_exits_neither_hangs_nor_passes(
     assert (ended, message in out) == (code, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [
@@ -247,6 +249,7 @@ MODEL = Idle()
     assert run(f"{tmp_path}/idle.py --timeouts 2")[0] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("subject", "given"), [("commit", "--crashes 0"), ("--replication raft", "--nodes 1 --operations 1")]
 )

@@ -109,6 +109,7 @@ def test_every_bit_flip_is_detected() -> None:
             parser.feed(first)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=400), st.lists(st.integers(0, 400), max_size=5))
 def test_arbitrary_bytes_raise_nothing_but_frame_errors(data: bytes, cuts: list[int]) -> None:
     edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]

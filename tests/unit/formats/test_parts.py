@@ -10,6 +10,7 @@ from comity.formats.errors import FormatError
 from comity.formats.parts import Parts
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=200), st.integers(1, 50)), max_size=5))
 def test_consecutive_messages_are_reassembled(wholes: list[tuple[bytes, int]]) -> None:
     parts = Parts(200)

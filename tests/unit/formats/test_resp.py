@@ -112,6 +112,7 @@ def test_boolean_round_trips(value: bool, protocol: int) -> None:
 keys = st.lists(st.binary(max_size=20), max_size=10, unique=True)
 
 
+@pytest.mark.slow
 @given(keys, protocols)
 def test_aggregates_round_trip(items: list[bytes], protocol: int) -> None:
     encoded = [resp.bulk(item) for item in items]

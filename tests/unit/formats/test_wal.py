@@ -163,6 +163,7 @@ def block_parts(start: int, end: int) -> list[tuple[int, int]]:
     return list(itertools.pairwise(edges))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("shift", [*range(0, 512, 37), *range(480, 512)])
 @pytest.mark.parametrize("value", [b"v" * 900, bytes(900), b"v" * 3, b"\0"])
 def test_a_last_frame_with_any_of_its_blocks_unwritten_is_torn(value: bytes, shift: int) -> None:

@@ -59,6 +59,7 @@ def test_explanation_is_json_and_fits_a_terminal(kind: str, replicas: int) -> No
         assert text == as_text(json.loads(json.dumps(found))), "a program can print what it was sent"
 
 
+@pytest.mark.slow_after_first
 @kinds
 @pytest.mark.parametrize("replicas", [1, 3, 5])
 def test_text_starts_with_a_summary_of_at_most_ten_lines(kind: str, replicas: int) -> None:

@@ -37,6 +37,7 @@ HEARTBEAT, PHI, PLAIN, LIFEGUARD = CONTENDERS
 every = pytest.mark.parametrize("contender", CONTENDERS, ids=lambda contender: contender.name)
 
 
+@pytest.mark.slow_after_first
 @every
 @pytest.mark.parametrize("nodes", [3, 12])
 def test_every_member_detects_crash(contender: Contender, nodes: int) -> None:
@@ -142,6 +143,7 @@ def test_traffic_is_measured_over_the_given_duration() -> None:
     assert traffic(PLAIN, 3, 1, SECOND // 4) != traffic(PLAIN, 3, 1)
 
 
+@pytest.mark.slow
 def test_member_falsely_declared_dead_is_revived() -> None:
     cluster = DetectorCluster(PLAIN, SLOW, 10, 120 * SECOND, 2)
     run = cluster.simulate()

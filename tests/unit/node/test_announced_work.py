@@ -18,6 +18,7 @@ def cluster() -> Cluster:
     return cluster
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("owner", "name"), [(CatalogueReconciler, "tick"), (StorageJobs, "tick"), (StorageJobs, "start_next_job")]
 )

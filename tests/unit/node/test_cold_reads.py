@@ -88,6 +88,7 @@ def test_cold_commands_do_not_read_on_the_loop(case: str) -> None:
             assert reader.fetched == reader.hold_counts == reader.reading == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("MGET", *KEYS), MSET, ("ZUNIONSTORE", "y", 1, "z")], ids=["read", "write", "rows"]
 )
@@ -151,6 +152,7 @@ def test_a_read_waits_for_a_committed_entry_whose_records_are_being_fetched() ->
     assert cluster.received(1, reader) == b"$3\r\nnew\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("read", "write", "reply"),
     [
@@ -176,6 +178,7 @@ def test_a_record_fetched_before_a_write_is_not_used_after_it(
     assert cluster.received(1, early) == cluster.complete(read) == reply
 
 
+@pytest.mark.slow
 def test_a_write_does_not_time_out_while_its_records_keep_arriving(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_reads, "READER_THREADS", 1)
     cluster = cold_node()
@@ -186,6 +189,7 @@ def test_a_write_does_not_time_out_while_its_records_keep_arriving(monkeypatch: 
     assert cluster.received(1, writer) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("LRANGE", "l", 0, -1), ("LREM", "l", 0, "x")], ids=["read", "write"])
 def test_the_rows_of_a_long_command_are_read_in_parallel(command: tuple) -> None:
     cluster = filled([], [("RPUSH", "l", *range(12_000))], 1)

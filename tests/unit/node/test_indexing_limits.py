@@ -35,7 +35,7 @@ def found(client):
     return client("FT.SEARCH i word7 LIMIT 0 0")[0]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [multi, script])
 @pytest.mark.parametrize("on", WRITES)
 @pytest.mark.parametrize("elsewhere", [[], ["SET other:k 1"]])
@@ -63,6 +63,7 @@ def test_any_amount_of_indexing_is_accepted_and_seen_by_the_next_search(run, on,
     assert found(client) == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("run", [multi, script])
 def test_indexing_has_no_limit_in_format_10(run):
     client = indexed(formats=Formats(1, 10))

@@ -38,6 +38,7 @@ def test_other_clients_write_during_a_long_read(cluster, read, level):
     assert cluster.received(1, connection) == REPLY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_pipeline_keeps_its_order_around_a_long_read(cluster, level):
     length = ("LLEN", "big")
@@ -219,6 +220,7 @@ def test_long_read_estimates_its_memory(cluster, read):
     assert len(REPLY) // 2 <= sizes[-1][1] <= 20 * len(REPLY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_pipeline_of_reads_that_are_almost_long_yields_after_a_slice(cluster, monkeypatch, level):
     host, times_ns, list_tree = cluster.hosts[1], [], list_commands.list_tree

@@ -144,6 +144,7 @@ def test_waiting_commands_are_rejected_if_the_acl_lease_is_not_renewed(cluster):
     assert b"check permissions" in cluster.call(follower, ("SCARD", "big"), within_ms=3000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("GET", "a"), ("SET", "a", "1")])
 def test_overdue_request_times_out_as_soon_as_the_extension_ends(command):
     cluster = settled_cluster(Cluster(3, bounds=NodeLimits(request_deadline_ns=100 * MILLISECOND_NS)))

@@ -52,6 +52,7 @@ def test_shards_share_the_limit_and_a_busy_one_takes_what_idle_ones_leave(mode):
     assert 1000 * busy > POOL_BYTES // 4
 
 
+@pytest.mark.slow
 def test_rows_of_large_collections_count_toward_the_limit():
     host, client = node_with_keyspaces()
     elements = [f"{number:0200}" for number in range(500)]
@@ -81,6 +82,7 @@ def test_cached_size_of_a_small_value_is_close_to_its_memory(command):
     assert 0.6 < size / cache.hot_bytes < 1.2
 
 
+@pytest.mark.slow
 def test_access_tracking_of_all_shards_has_one_limit():
     host, client = node_with_keyspaces(key_tracking_bytes=100_000)
     for number in range(8):

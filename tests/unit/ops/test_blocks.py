@@ -99,7 +99,7 @@ def test_values_of_blocks_are_read_back(destination):
         assert sorted(target.report.different) == [(0, b"k:0"), (0, b"k:1")]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", ["-restore", "-comity.restore -mset -set", "-comity.routes"])
 def test_keys_arrive_without_the_commands_for_blocks(destination, rules):
     destination.change(f"ACL SETUSER default {rules}")

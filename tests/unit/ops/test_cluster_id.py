@@ -56,6 +56,7 @@ def reserve(behind, monkeypatch, tmp_path):
     return labels
 
 
+@pytest.mark.slow
 def test_backup_keeps_the_id_that_its_node_has_missed(behind, monkeypatch, tmp_path):
     assert reserve(behind, monkeypatch, tmp_path) == ["first"]
     assert behind.call("CONFIG", "GET", ID) == [ID.encode(), b"first"]

@@ -49,6 +49,7 @@ def test_a_stream_entry_that_was_delivered_and_deleted_between_two_sends_stays_p
     assert following.copies == 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("kind", "commands"),
     [

@@ -116,6 +116,7 @@ def test_correct_store_causes_no_false_alarm(pool: ThreadPoolExecutor, tmp_path:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [DefiniteFailureError("no leader"), IndeterminateError("no answer")])
 def test_unavailability_is_measured_but_is_no_violation(
     pool: ThreadPoolExecutor, tmp_path: Path, error: Exception
@@ -207,7 +208,7 @@ class ReplicatedStore:
         return cast("Session", Fake())
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("honours_tokens", [True, False])
 def test_probe_detects_whether_nodes_honour_session_tokens(
     pool: ThreadPoolExecutor, tmp_path: Path, honours_tokens: bool

@@ -101,6 +101,7 @@ def cluster(monkeypatch, tmp_path):
     return FakeCluster(monkeypatch, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("idle_rate", "expected"), [(None, RATE), (IDLE_RATE, IDLE_RATE)])
 def test_idle_cluster_is_probed_at_the_idle_rate_only_if_one_is_given(cluster, idle_rate, expected):
     cluster.start(idle_rate)

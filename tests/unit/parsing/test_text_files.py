@@ -48,6 +48,7 @@ READERS = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", READERS)
 def test_reader_gives_the_same_result_for_every_saved_form(tmp_path, name):
     text, read = READERS[name]

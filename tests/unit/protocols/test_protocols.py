@@ -89,7 +89,7 @@ def test_unknown_option_is_rejected() -> None:
             msgspec.convert({"heartbeats": 1}, protocol.options)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", protocols.load().values(), ids=lambda protocol: protocol.name)
 @given(data=st.binary(max_size=60))
 @example(b"")

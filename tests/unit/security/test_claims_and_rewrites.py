@@ -19,7 +19,7 @@ def clients_of(cluster, *rules: str) -> list[Client]:
     return clients
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["EVALSHA", "EVALSHA_RO", "FCALL"])
 def test_script_that_a_replica_hands_back_is_checked_as_it_was_sent(name: str) -> None:
     cluster = started()

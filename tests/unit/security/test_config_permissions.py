@@ -6,6 +6,7 @@ from tests.support.acl_cluster import AclCluster
 CHANGES = [("SET", "timeout", 300), ("SETON", 1, "timeout", 400), ("RESET", 1, "timeout"), ("UNDO", 1)]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("rules", "denied"),
     [

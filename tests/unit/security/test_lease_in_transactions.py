@@ -64,7 +64,7 @@ def logged_in(cluster: AclCluster, node: int) -> Client:
     return client
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("last", ["EXEC", "CLIENT ONCE c 1 EXEC"])
 @pytest.mark.parametrize("late", [1, 2, 3])
 def test_command_that_waits_too_long_for_the_lease_aborts_its_transaction(monkeypatch, late: int, last: str):

@@ -104,6 +104,7 @@ def test_allowed_wrapped_command_does_not_authorize_a_denied_one(wrapper):
     assert permissions.denial(find(words[0]), [*words, b"GETDEL", b"key"]) is not None
 
 
+@pytest.mark.slow
 def test_script_is_denied_other_keys_after_its_command_was_allowed():
     cluster = AclCluster()
     cluster.run_ok(1, "ACL", "SETUSER", "app", "on", "nopass", "~a:*", "+@all")

@@ -154,6 +154,7 @@ def test_no_command_reveals_data_while_permissions_may_be_stale() -> None:
     assert leaking_commands(cluster, while_in_use=False) == set()
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("rules", "starts", "has_log"),
     [
@@ -190,6 +191,7 @@ def test_quoted_keys_are_removed_from_messages(key: bytes) -> None:
     }
 
 
+@pytest.mark.slow
 def test_crashed_survivor_knows_the_users_and_shows_its_status_but_no_data() -> None:
     cluster = started(3)
     admin = Client(cluster)

@@ -94,6 +94,7 @@ def request(line: str, body: bytes = b"", **headers: str) -> bytes:
     return f"{line} HTTP/1.1\r\n{head}\r\n".encode() + body
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("sent", "status", "output"),
     [

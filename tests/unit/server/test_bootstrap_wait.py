@@ -3,6 +3,7 @@
 import asyncio
 
 import msgspec
+import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.server import bootstrap_wait
@@ -35,6 +36,7 @@ def test_new_node_rejects_writes_until_it_has_recorded_every_member(monkeypatch)
     assert cluster.call(3, ("SET", "key", 1)) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_new_node_serves_without_a_late_member_after_the_timeout(monkeypatch):
     monkeypatch.setattr(bootstrap_wait, "TIMEOUT_S", 0)
     cluster, host = new_node()

@@ -241,6 +241,7 @@ def test_full_disk_is_reported_and_write_is_retried(monkeypatch: pytest.MonkeyPa
     assert [call for call in disk.calls if call[0] == "append"] == [("append", 7)] * 3
 
 
+@pytest.mark.slow
 def test_host_is_notified_of_low_space_and_of_recovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -359,6 +360,7 @@ def test_timer_fires_while_a_write_hangs_on_the_thread() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_jobs_run_in_order_and_errors_are_reported() -> None:
     def fails() -> None:
         raise ValueError("no such thing")

@@ -213,6 +213,7 @@ def test_configured_address_is_tried_when_membership_address_is_wrong() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_node_that_once_presented_key_is_rejected_without_it() -> None:
     async def body() -> None:
         one, two = Node(1, KEY, directory="d1"), Node(2, KEY, directory="d2")

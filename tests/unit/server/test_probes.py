@@ -93,6 +93,7 @@ def test_unknown_name_gets_the_same_response_as_a_known_one() -> None:
     assert (response.status, response.body) == (503, b"not ready\n")
 
 
+@pytest.mark.slow
 def test_node_that_starts_without_a_majority_is_ready_once_it_stops_waiting_for_one() -> None:
     cluster = cluster_with("KEYSPACE CREATE carts REPLICATION gossip")
     isolate_first_node(cluster)

@@ -26,6 +26,7 @@ def engine(request, tmp_path):
     engine.close()
 
 
+@pytest.mark.slow
 def test_intact_files_pass_and_a_changed_byte_anywhere_is_found(engine, tmp_path):
     files, stream = DataDirectoryFiles(str(tmp_path), str(tmp_path), engine), random.Random(2)
     listed = files.engine_files()

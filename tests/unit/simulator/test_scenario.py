@@ -52,6 +52,7 @@ def test_excluding_fault_kind_leaves_rest_of_case_unchanged() -> None:
     assert cases(without="rot") == spared != usual
 
 
+@pytest.mark.slow
 def test_frame_latency_follows_topology() -> None:
     case = (
         ScenarioOptions(faults="none", topology="three-regions")

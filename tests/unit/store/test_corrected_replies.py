@@ -47,6 +47,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_corrected", [False, True])
 @pytest.mark.parametrize(("commands", "path", "before", "after"), CASES, ids=lambda each: str(each)[-40:])
 def test_reply_is_corrected_from_format_10(commands, path, before, after, is_corrected):

@@ -283,6 +283,7 @@ def test_random_commands_give_the_same_replies_and_state_with_predictions(is_lon
     assert bool(deferred) != is_long
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("length", [0, 3, 100, 400])
 def test_list_predictions_match_the_handlers_at_both_ends(length):
     lua, text, draw = Lua(print), b"return {redis.pcall(unpack(ARGV))}", random.Random(length)

@@ -128,6 +128,7 @@ def assert_renewed_is_new(overlay: Overlay, below) -> None:
     assert {name: state for name, state in renewed.items() if state != new[name]} == {}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", ["GET", "LLEN", "ZCARD", "HGET", "SADD", "XADD"])
 def test_renewed_overlay_keeps_nothing_of_any_command(name):
     trial, reused = Trial(name, 0), 0

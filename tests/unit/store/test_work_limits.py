@@ -54,6 +54,7 @@ CHEAP = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", CHEAP)
 def test_cheap_command_on_large_input_is_accepted_only_from_format_8(monkeypatch, command):
     assert filled(monkeypatch, SUPPORTED.newest).run(words(command)) == [CHEAP[command]]
@@ -96,6 +97,7 @@ def test_command_is_rejected_without_effect_until_the_entry_has_a_higher_limit(m
     assert replica.run(words(command))[0][:1] != b"-"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", REMOVALS)
 def test_removal_has_no_limit_alone_or_in_a_transaction(monkeypatch, command):
     (reply,) = filled(monkeypatch, SUPPORTED.newest).run(words(command))

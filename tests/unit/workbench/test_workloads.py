@@ -84,6 +84,7 @@ def run_workload(workload: str, answer: Callable[[str, Body], Body | None], **op
     return build_result("test", bench, None, {})
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_correct_store_passes_despite_lost_requests_and_replies(workload: str) -> None:
     store, stream = Store(workload), SeededRng(0, "losses")
@@ -99,6 +100,7 @@ def test_correct_store_passes_despite_lost_requests_and_replies(workload: str) -
     assert all(result.history.outcomes().values())
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("workload", sorted(WORKLOADS.keys() - {"echo"}))
 def test_unreplicated_nodes_fail_with_a_diagram(workload: str, tmp_path: Path) -> None:
     stores = {node: Store(workload) for node in Settings().names}

@@ -47,6 +47,7 @@ def digests(module, expression, defaults):
     return [digest(module.codec, module(expression), defaults, limit) for limit in (None, *range(12))]
 
 
+@pytest.mark.slow_after_first
 @every_kind
 @either_name
 def test_unused_field_is_invisible_to_old_code(kind, name):
@@ -62,6 +63,7 @@ def test_unused_field_is_invisible_to_old_code(kind, name):
         assert digests(old, value, defaults) == digests(new, value, defaults)
 
 
+@pytest.mark.slow_after_first
 @every_kind
 @either_name
 def test_used_field_is_never_dropped(kind, name):
@@ -166,6 +168,7 @@ def test_constant_factory_gives_fresh_defaults(template, factory):
     assert digests(old, value, {}) == digests(new, value, {})
 
 
+@pytest.mark.slow_after_first
 @with_factory
 @pytest.mark.parametrize(
     "factory",

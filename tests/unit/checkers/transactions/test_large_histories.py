@@ -155,7 +155,7 @@ def test_store_satisfies_exactly_its_level_and_injected_anomaly_is_located(
     check_valid_then_violated(model, data_type, TRANSACTIONS, 1)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "data_type"), [(model, BOTH[1 - place % 2]) for place, model in enumerate(TRANSACTIONAL_MODELS)]
 )

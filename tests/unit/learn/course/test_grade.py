@@ -81,6 +81,7 @@ def test_typical_mistake_fails_with_diagram(grade: Grader, name: str) -> None:
         assert any("saves [" in step or "saves {" in step for step in task["steps"])
 
 
+@pytest.mark.slow
 def test_error_outside_class_is_attributed_to_loading_the_file(
     grade: Grader, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -158,6 +159,7 @@ def test_solution_that_sleeps_is_undecided(grade: Grader) -> None:
     assert (report["verdict"], report["points"]) == ("undecided", 0)
 
 
+@pytest.mark.slow
 def test_state_is_isolated_between_nodes_and_restarts() -> None:
     source = b"import sys\ndef first(value): return vars(sys).setdefault('kept', value)"
     with closing(Sandboxes(source, 300)) as sandboxes:

@@ -40,6 +40,7 @@ def test_matching_keys_come_first_only_in_a_record_that_is_cut():
     assert long.startswith("del orders:1 other:0 other:1 ")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "is_rejected"),
     [(command, True) for command in ("GET a", "SET a 1", "ACL SETUSER app", "KEYSPACE CREATE k")]

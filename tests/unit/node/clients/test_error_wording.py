@@ -68,6 +68,7 @@ def test_errors_and_status_name_the_keyspace_of_a_shard() -> None:
     assert not GROUP_NAME.search(cluster.call(1, ("COMITY.STATUS", "TEXT")))
 
 
+@pytest.mark.slow
 def test_monitoring_commands_show_no_internal_commands() -> None:
     cluster = Cluster(4)
     cluster.elect()

@@ -257,6 +257,7 @@ def test_shard_boundaries_are_escaped(cluster: Cluster) -> None:
     assert shard_starts(cluster)["o"] == ["", r"o:\n2"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("rules", "start"),
     [

@@ -92,6 +92,7 @@ def test_watched_keys_are_limited_in_bytes() -> None:
     assert replies == b"+OK\r\n-ERR watched keys are too large: at most 1000 bytes\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("waits", ["half a request", "behind a read"])
 def test_buffered_input_of_all_clients_is_bounded(waits: str) -> None:
     cluster = Cluster(3, bounds=NodeLimits(waiting_bytes=4 << 20))

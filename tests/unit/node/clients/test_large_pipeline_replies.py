@@ -60,7 +60,7 @@ def replies_to(cluster, node, commands):
     return parse_replies(cluster.received(node, connection))
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "definition",
     [

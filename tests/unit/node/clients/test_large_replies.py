@@ -46,6 +46,7 @@ def test_comity_at_read_keeps_its_reply_when_later_reads_are_deferred() -> None:
     assert cluster.received(leader, connection) == b"".join(map(bulk, large.values())) + bulk(b"small")
 
 
+@pytest.mark.slow
 def test_reads_after_a_write_are_not_logged_and_are_spread_over_turns() -> None:
     value = b"x" * MEBIBYTE
     cluster, leader = cluster_with({"k": value})
@@ -77,6 +78,7 @@ def test_reads_between_pipelined_writes_see_only_earlier_writes() -> None:
         assert got == b"+OK\r\n$1\r\n1\r\n+OK\r\n$1\r\n2\r\n$1\r\n2\r\n:3\r\n"
 
 
+@pytest.mark.slow
 def test_applying_pauses_while_the_engine_flush_is_behind() -> None:
     cluster = Cluster(1, bounds=NodeLimits(unflushed_bytes=1 << 20, flush_bytes=1 << 30, log_bytes=1 << 40))
     cluster.elect()

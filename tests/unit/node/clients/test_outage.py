@@ -113,6 +113,7 @@ def test_blocked_clients_and_watches_miss_nothing_that_the_majority_wrote():
     assert watcher.receive() == [None]
 
 
+@pytest.mark.slow
 def test_held_command_is_authorized_when_it_runs_and_dropped_if_its_client_has_left():
     cluster = waiting_cluster("ACL SETUSER app on >secret ~* &* +@all")
     leader = cluster.elect()
@@ -167,7 +168,7 @@ def test_client_that_keeps_sending_stays_connected(layout, delay_ms):
     assert [(each.receive(0), is_closed(each)) for each in clients] == [([*range(1, 9)], False)] * 3
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["recovery", "departure", "limit"])
 def test_pipeline_waits_for_its_only_unavailable_shard(ending):
     cluster = waiting_cluster("CONFIG SET comity-balance no", "KEYSPACE CREATE k REPLICAS 1")

@@ -107,6 +107,7 @@ def test_value_limit_applies_to_open_connections_and_to_strings_that_grow(cluste
     assert cluster.call(node, ("STRLEN", "k"), within_ms=1000) == b":1048577\r\n"
 
 
+@pytest.mark.slow
 def test_oversized_command_aborts_its_transaction(cluster):
     configure(cluster, "client-query-buffer-limit", "1mb")
     half = b"x" * 600_000
@@ -140,6 +141,7 @@ def test_request_without_room_is_rejected_and_connection_stays_open():
     assert cluster.received(1, connection) == OVERLOADED + PONG
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("large", range(4))
 def test_value_over_the_output_limit_is_returned_among_small_ones_from_other_nodes(large):
     cluster = settled_cluster(Cluster(3, bounds=NodeLimits(connection_output_bytes=64_000)))
@@ -170,6 +172,7 @@ def test_dump_and_restore_carry_a_string_over_8_mb():
     assert cluster.call(1, ("GETRANGE", "copy", 9 * MEBIBYTE, -1)) == b"$3\r\nend\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain"])
 def test_stalled_node_keeps_its_roles_during_a_large_request(cluster, mode):
     assert cluster.call(1, ("KEYSPACE", "CREATE", "o", "REPLICATION", mode), within_ms=4000) == OK
@@ -225,6 +228,7 @@ def test_extension_lasts_until_the_large_write_times_out(cluster):
     assert not host.context.timeout_extension.ns
 
 
+@pytest.mark.slow
 def test_batches_wait_at_the_leader_behind_a_large_entry(monkeypatch):
     cluster = settled_cluster(Cluster(3, fast_path=False))  # The fast path takes no truly large entry.
     monkeypatch.setattr(proposer, "LARGE_ENTRY_BYTES", 1000)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from tests.support.replies import INCOMPLETE, ReplyParser
 
 from comity.simulator.runtime.cluster import Cluster
@@ -69,6 +70,7 @@ def test_quorum_sizes_are_validated_against_the_replica_count() -> None:
     assert "a number of replicas" in str(replies[6])
 
 
+@pytest.mark.slow
 def test_unsupported_consistency_level_is_rejected_with_the_reason() -> None:
     replies = _run_commands((*CREATE, *WEAK), ("COMITY.AT", "linearizable", "GET", "q:1"))
     assert "R+W = 2 <= N = 3" in str(replies[1])

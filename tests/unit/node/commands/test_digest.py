@@ -8,6 +8,7 @@ import pytest
 from tests.support.memory_client import Client, started
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("name", "database"), [("k", 0), (":db1", 1)])
 def test_digest_finds_a_keyspace_after_a_migration(name: str, database: int) -> None:
     cluster = started()

@@ -110,6 +110,7 @@ def test_subscriber_is_disconnected_after_a_gap():
     assert (setup.heard(), setup.is_closed) == ([], True)
 
 
+@pytest.mark.slow
 def test_broadcast_tracking_follows_acls_and_costs_nothing_afterwards():
     setup = Listening()
     assert setup.writer("ACL SETUSER app on >secret ~k:a* +@all") == OK
@@ -123,6 +124,7 @@ def test_broadcast_tracking_follows_acls_and_costs_nothing_afterwards():
     assert not any(host.context.changes.enabled for host in setup.cluster.hosts.values())
 
 
+@pytest.mark.slow
 def test_consumer_that_a_read_or_claim_creates_is_announced_once():
     setup = Listening()
     setup.writer.pipeline("XADD k:s 1-1 f v", "XGROUP CREATE k:s g 0")
@@ -238,6 +240,7 @@ def test_events_of_a_shard_that_the_node_never_routed_to_are_not_lost_silently(
     pytest.fail("the subscriber has missed a notification")
 
 
+@pytest.mark.slow
 def test_subscriber_stays_if_its_node_learns_late_of_a_cancelled_migration(monkeypatch):
     setup = Listening()
     stall(monkeypatch, "freeze")

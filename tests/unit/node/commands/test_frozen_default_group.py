@@ -31,6 +31,7 @@ def frozen(cluster: Cluster) -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "reply"),
     [

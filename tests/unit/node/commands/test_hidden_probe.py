@@ -78,6 +78,7 @@ def test_eviction_spares_probe_keys(cluster, policy):
     assert info(cluster, 1)["evicted_keys"] == "1"
 
 
+@pytest.mark.slow
 def test_full_keyspace_rejects_writes_if_only_probe_keys_have_a_ttl(cluster):
     replies(cluster, 1, ("SET", PROBE_KEY, "1", "EX", 10), ("SET", "large", "x" * 30_000))
     replies(cluster, 1, ("CONFIG", "SET", "maxmemory", 20_000, "maxmemory-policy", "volatile-lru"))

@@ -97,6 +97,7 @@ def test_queued_operations_time_out_at_their_own_deadline() -> None:
     assert _group(cluster).idle
 
 
+@pytest.mark.slow
 def test_pipelined_session_writes_execute_in_order() -> None:
     """Otherwise another client could see the second write without the first, violating monotonic writes."""
     cluster = cluster_with(("k", "REPLICATION", "quorum"))

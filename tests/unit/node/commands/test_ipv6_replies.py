@@ -49,6 +49,7 @@ def test_client_filter_finds_ipv6_client(cluster: Ipv6Cluster, words: tuple[str,
     assert cluster.ask("CLIENT", "KILL", *words) == "1"
 
 
+@pytest.mark.slow
 def test_limits_by_address_apply_to_ipv6_clients(cluster: Ipv6Cluster) -> None:
     settings = ("comity-allow", "fd00::/64", "comity-connections-per-address", 1)
     assert cluster.ask("CONFIG", "SET", *settings) == "OK"

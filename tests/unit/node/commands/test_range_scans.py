@@ -48,6 +48,7 @@ def cluster() -> Cluster:
     return cluster
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("args", [("REPLICATION", "raft"), ("REPLICATION", "chain", "REPLICAS", 1)])
 def test_every_node_lists_existing_and_new_keys_in_order(
     cluster: Cluster, args: tuple[str | int, ...]

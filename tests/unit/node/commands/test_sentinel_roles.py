@@ -40,6 +40,7 @@ def ports(client, command):
     return {int(row[row.index("port") + 1]) for row in client.call(f"SENTINEL {command}")}
 
 
+@pytest.mark.slow
 def test_sentinel_names_the_ports_that_report_each_role(cluster):
     open_ports(cluster, cluster.hosts)
     leader = cluster.elect()

@@ -12,6 +12,7 @@ from tests.support.settled_cluster import settled_cluster
 from comity.node.runtime.errors import PARK_TIMEOUT
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("protocol", ["gossip", "quorum", "paxos"])
 def test_node_without_a_replica_merges_session_tokens(protocol: str) -> None:
     cluster = settled_cluster(Cluster(3))

@@ -53,7 +53,7 @@ def test_reads_count_a_hit_or_miss_for_each_key_alone_pipelined_and_in_multi(clu
     assert lookups(cluster, 1) == (0, 0)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [("REPLICATION", "quorum"), ("REPLICATION", "gossip"), ("SHARDS", 3)])
 def test_reads_and_calls_count_once_in_every_kind_of_keyspace(cluster, options):
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", *options), within_ms=5000) == b"+OK\r\n"

@@ -70,6 +70,7 @@ def test_ended_subscription_is_no_longer_counted(cluster, ending):
     assert TextClient(cluster, 3).call("PUBSUB CHANNELS") == []
 
 
+@pytest.mark.slow
 def test_node_scope_and_cluster_port_count_only_local_subscribers(cluster):
     subscriber(cluster, 1)
     remote = subscriber(cluster, 2, "SUBSCRIBE news more")
@@ -215,7 +216,7 @@ def test_single_node_confirms_and_counts_at_once():
     assert TextClient(cluster, 1).call("PUBLISH news m") == 1
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["CHANNELS", "CHANNELS *[13]", "NUMSUB c4 absent c1 c4 c0", "CHANNELS *[cd]*1"]
 )

@@ -39,6 +39,7 @@ def test_swap_applies_on_all_nodes_and_survives_restarts():
     assert values(cluster, 1, 2, 5) == {(b"2", None, b"1")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [3, 1], ids=["local replica", "proxy"])
 def test_node_with_a_stale_catalogue_neither_reads_nor_writes_through_the_old_mapping(replicas):
     cluster = started()
@@ -80,6 +81,7 @@ def test_swap_wakes_blocked_clients_aborts_watchers_and_invalidates_caches():
     assert watcher.pipeline("WATCH k", "MULTI", "GET k", "EXEC")[-1] == [b"2"]
 
 
+@pytest.mark.slow
 def test_concurrent_swaps_all_take_effect_and_lose_no_write():
     cluster = with_two_databases()
     swappers, counter = [Client(cluster, node) for node in (1, 2, 3)], Client(cluster, 2, 1)
@@ -104,6 +106,7 @@ def test_swap_with_an_unavailable_database_is_cancelled():
     assert client.pipeline("GET k", "SET k 2") == [b"1", OK]
 
 
+@pytest.mark.slow
 def test_database_0_is_swapped_only_without_named_keyspaces():
     cluster = with_two_databases()
     client = Client(cluster, 2)

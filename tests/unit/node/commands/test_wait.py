@@ -61,7 +61,7 @@ def separate(cluster: Cluster, node: int, others: tuple[int, ...]) -> None:
     cluster.cut |= {(node, other) for other in others} | {(other, node) for other in others}
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", ASYNC, "gossip"])
 def test_healthy_replicas_are_all_counted_on_every_node(mode: str) -> None:
     cluster = cluster_with(mode, 4)
@@ -91,6 +91,7 @@ def test_every_kind_of_write_is_awaited(is_proxied: bool) -> None:
         assert client(run_ms=400) == b":2\r\n", kind
 
 
+@pytest.mark.slow
 def test_gossip_write_is_awaited_until_it_has_spread() -> None:
     cluster = cluster_with("gossip")
     client = Client(cluster, 1)
@@ -237,6 +238,7 @@ def test_copy_that_an_asynchronous_group_has_lost_is_not_confirmed() -> None:
     assert client("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", ASYNC])
 def test_keys_that_a_new_keyspace_has_taken_are_counted_there(mode: str) -> None:
     cluster = settled_cluster(Cluster(3))

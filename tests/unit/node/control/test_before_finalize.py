@@ -100,6 +100,7 @@ def test_script_on_a_follower_with_a_newer_format_than_its_leader_is_retried():
     assert call(cluster, "HGET h f") == b"$1\r\n2\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stored", "value"), [("70", b"70"), ("soon", b"5000")])
 def test_setting_stored_under_an_alias_applies_until_it_is_set_or_reset(stored, value):
     cluster = settled_cluster(Cluster(1))
@@ -116,6 +117,7 @@ def test_setting_stored_under_an_alias_applies_until_it_is_set_or_reset(stored, 
     assert not metadata.catalogue.settings
 
 
+@pytest.mark.slow
 def test_running_backup_keeps_the_old_format_and_stores_idle_points_until_finalization():
     cluster = UpgradedCluster()
     backup = BackupHarness(cluster, packer=IdleAwarePacker)

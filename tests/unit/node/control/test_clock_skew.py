@@ -106,6 +106,7 @@ def report(cluster):
     return json.loads(call(cluster, 1, "COMITY.CLUSTER").split(b"\r\n")[1])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("count", [1, 3])
 def test_reset_restores_expiry_after_all_clocks_were_ahead(offsets, count):
     cluster = Cluster(count)

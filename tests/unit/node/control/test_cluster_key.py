@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.creation import KeyspaceSpec
@@ -32,6 +33,7 @@ def test_key_survives_a_leader_change_and_a_restart() -> None:
     }
 
 
+@pytest.mark.slow
 def test_key_and_static_keyspaces_proposed_together_are_all_committed() -> None:
     specs: tuple[KeyspaceSpec, ...] = (KeyspaceSpec(name="a"), KeyspaceSpec(name="b", replication="gossip"))
     cluster = Cluster(3, proposals=PROPOSALS, wanted=dict.fromkeys(PROPOSALS, specs))

@@ -17,6 +17,7 @@ def cluster_and_roles() -> tuple[Cluster, int, int, int]:
     return cluster, leader, follower, absent
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_hung", [False, True], ids=["killed", "hung"])
 def test_user_change_without_one_node_is_stored_and_names_only_that_node(is_hung: bool) -> None:
     cluster, leader, follower, absent = cluster_and_roles()
@@ -31,6 +32,7 @@ def test_user_change_without_one_node_is_stored_and_names_only_that_node(is_hung
     assert cluster.call(follower, SET_USER, within_ms=3000) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_keyspace_change_through_a_follower_names_the_hung_node() -> None:
     cluster, _, follower, absent = cluster_and_roles()
     assert cluster.call(follower, ("KEYSPACE", "CREATE", "carts"), within_ms=3000) == b"+OK\r\n"

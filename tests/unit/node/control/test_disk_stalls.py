@@ -68,6 +68,7 @@ class HangingCluster(Cluster):
         return {name: each.text for name, each in self.hosts[node].metadata_group.catalogue.alerts.items()}
 
 
+@pytest.mark.slow
 def test_stalled_leader_withdraws_raises_an_alert_and_returns() -> None:
     cluster = HangingCluster()
     sick = cluster.elect()
@@ -137,6 +138,7 @@ def test_writes_resume_in_every_mode(mode: str) -> None:
     assert len(digests) == 1 or mode == "paxos", "only Paxos leaves a minority behind"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("count", [1, 3])
 def test_leader_and_reads_stay_when_all_disks_stall(count: int) -> None:
     cluster = HangingCluster(count)

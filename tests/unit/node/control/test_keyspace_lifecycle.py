@@ -66,6 +66,7 @@ def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
     assert all(FIRST_GROUP_ID not in segment.highest_index_by_group for segment in journal._segments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raft", "gossip"])
 def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)

@@ -84,6 +84,7 @@ def test_keyspace_is_not_reopened_after_its_drop_is_acknowledged() -> None:
     assert cluster.call(1, ("GET", "k:a")) == b"$3\r\nnew\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_frozen_drop_stays_frozen_when_its_worker_dies(mode: str) -> None:
     cluster = SlowCluster()

@@ -147,6 +147,7 @@ def test_node_that_first_met_the_empty_directory_takes_the_name_in_the_catalogue
     assert not late.rejected
 
 
+@pytest.mark.slow
 def test_empty_member_that_one_peer_refuses_does_not_vote_with_a_peer_that_never_met_it():
     cluster = two_of_three()
     cluster.kill(2)

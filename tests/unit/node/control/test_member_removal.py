@@ -222,6 +222,7 @@ def test_node_id_with_an_empty_data_directory_cannot_be_added_again() -> None:
     administer(cluster, AddMember(cluster.members[gone - 1]))
 
 
+@pytest.mark.slow
 def test_removal_notice_from_a_lagging_member_is_ignored() -> None:
     cluster = Cluster(3)
     cluster.elect()
@@ -258,6 +259,7 @@ def test_database_created_by_a_write_grows_with_the_cluster_until_it_is_altered(
     assert cluster.hosts[gone].router.key_size(1, b"k") > 0
 
 
+@pytest.mark.slow
 def test_leader_learns_the_outcome_of_its_own_removal_despite_a_slow_follower():
     cluster = DelayedCluster(3)
     leader = cluster.elect()

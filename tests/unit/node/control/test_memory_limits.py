@@ -46,6 +46,7 @@ def test_a_shard_is_limited_to_its_share_where_the_other_shards_are_unknown():
     assert (budget.excess_bytes(shard), budget.is_full(shard)) == (-200, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_a_shard_uses_free_memory_of_other_shards_until_they_need_it(mode):
     db = cache(mode, 2)
@@ -64,6 +65,7 @@ def test_a_full_keyspace_rejects_wrapped_and_pipelined_writes_at_a_node_without_
     assert run(scenario, ["memory-limit"]) == {"memory-limit": WORKS}
 
 
+@pytest.mark.slow
 def test_keys_of_a_keyspace_dropped_with_keep_count_toward_the_limit_of_default():
     db = Deployment("raft", 1)
     fill(db, "", 40)
@@ -83,7 +85,7 @@ def test_maxmemory_of_default_applies_after_default_is_sharded():
     assert 16 <= db("DBSIZE") <= 19
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["gossip", "quorum", "paxos"])
 def test_leaderless_eviction_continues_with_a_replica_down_and_keeps_the_newest_keys(mode):
     db = cache(mode, 1)

@@ -261,6 +261,7 @@ def test_late_reply_from_a_removed_local_replica_updates_the_session() -> None:
     assert int.from_bytes(seen, "big") >= log(cluster, node).machine.applied
 
 
+@pytest.mark.slow
 def test_read_after_watch_is_not_older_than_the_watched_version() -> None:
     cluster = cluster_with(4)
     leading = leader(cluster)
@@ -285,6 +286,7 @@ def test_read_after_watch_is_not_older_than_the_watched_version() -> None:
     assert cluster.received(node, connection) == ONE
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("word", ["WATCH", "watch", "Watch"])
 def test_watch_is_proxied_in_any_letter_case(word: str) -> None:
     cluster = cluster_with()

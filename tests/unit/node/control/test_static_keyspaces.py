@@ -118,7 +118,7 @@ def test_only_keys_of_a_missing_keyspace_are_rejected() -> None:
     assert cluster.call(3, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "reason"),
     [
@@ -171,6 +171,7 @@ def test_unspecified_fields_are_no_mismatch() -> None:
     assert describe_mismatch(protocols, found, same) == ""
 
 
+@pytest.mark.slow
 def test_too_few_members_is_reported_once_and_blocks_no_other_keyspace() -> None:
     spec = KeyspaceSpec(name="carts", replication="gossip", replicas=4)
     cluster = Cluster(wanted=everywhere(spec, CHAT))
@@ -207,6 +208,7 @@ def restart_all(cluster: Cluster) -> None:
         cluster.run(2000)
 
 
+@pytest.mark.slow
 def test_static_keyspace_migrates_existing_keys() -> None:
     cluster = Cluster()
     cluster.elect()

@@ -57,6 +57,7 @@ def test_pushes_pops_and_a_returning_worker_share_one_entry():
     assert elements(queue.served) == [None]
 
 
+@pytest.mark.slow
 def test_push_to_a_quiet_queue_takes_no_pop_into_an_outage():
     queue = Queue()
     queue.cluster.run(20)

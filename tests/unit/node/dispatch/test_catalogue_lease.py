@@ -59,6 +59,7 @@ def test_lagging_follower_sees_an_acknowledged_change(pair, change, commands, ex
     assert call_after_missed_change(*pair, change, *commands) == expected
 
 
+@pytest.mark.slow
 def test_change_back_is_not_skipped_by_a_follower_that_missed_the_first(pair):
     admin, user = pair
     setting = "CONFIG", "SET", "maxmemory"
@@ -88,6 +89,7 @@ def test_steady_calls_do_not_wait_for_the_lease(pair, monkeypatch):
     assert [call(user, FCALL) for _ in range(50)] == [1] * 50
 
 
+@pytest.mark.slow
 def test_isolated_node_shows_its_settings_but_not_its_functions(pair):
     _, user = pair
     user.cluster.cut |= {link for node in (1, 2, 3) for link in ((node, user.node), (user.node, node))}
@@ -96,6 +98,7 @@ def test_isolated_node_shows_its_settings_but_not_its_functions(pair):
     assert isinstance(Client(user.cluster, user.node)("FUNCTION LIST", within_ms=20_000), str)
 
 
+@pytest.mark.slow
 def test_lease_works_once_the_metadata_group_holds_no_keys(pair):
     admin, user = pair
     assert admin("KEYSPACE ALTER default PARTITION hash SHARDS 2") == OK

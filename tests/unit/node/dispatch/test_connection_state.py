@@ -78,6 +78,7 @@ def test_refused_tracking_closes_the_connection():
     assert is_closing(client)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("text", ["SELECT 20;SET k v", "MULTI;SELECT 20;SET k v;EXEC"])
 def test_select_on_a_lagging_node_catches_up_before_it_rejects_a_database(text):
     cluster, admin, client = cluster_with_follower()

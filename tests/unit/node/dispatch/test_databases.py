@@ -41,6 +41,7 @@ def test_select_rejects_bad_indexes_and_reset_returns_to_database_0():
     assert clustered.pipeline("SELECT 0", "SELECT 1") == [OK, "ERR SELECT is not allowed in cluster mode"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flushall", ["FLUSHALL", "CLIENT ONCE me 1 FLUSHALL"])
 def test_flushdb_empties_one_database_and_flushall_all_but_named_keyspaces(flushall):
     cluster = started()
@@ -145,6 +146,7 @@ def test_notifications_monitor_and_info_name_the_database():
     assert client("INFO keyspace").split()[2:] == [b"db3:keys=1,expires=1,avg_ttl=0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exists", [False, True])
 def test_tracked_key_is_invalidated_by_a_write_to_its_database(exists):
     cluster = started()

@@ -159,7 +159,7 @@ def test_a_single_request_is_parsed_as_by_the_parser_or_not_at_all():
     assert accepted > 500
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "is_direct"),
     [

@@ -49,7 +49,7 @@ def test_node_without_a_majority_answers_probes_and_rejects_held_commands_at_the
     assert client("DBSIZE") == 0
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["GET t:k", "MGET t:k other:k", "INCR other:k", "DBSIZE"])
 def test_restarted_node_that_has_served_one_key_serves_all(command, monkeypatch):
     cluster = started()

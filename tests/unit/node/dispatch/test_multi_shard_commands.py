@@ -183,7 +183,7 @@ def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> N
     assert cluster.received(2, connection) == counted + rest
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
 def test_pipelined_reads_go_to_all_shards_in_parallel_and_reply_in_order(kind: str) -> None:
     cluster = sharded(kind)
@@ -212,6 +212,7 @@ def test_pipelined_reads_over_the_output_limit_all_get_replies() -> None:
     assert cluster.received(1, connection).count(b":1") == COUNT - 1, "reads are parallel again"
 
 
+@pytest.mark.slow
 def test_connection_closes_while_large_reads_are_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -80,7 +80,7 @@ def test_rerouted_retry_of_a_proxied_write_is_not_executed_twice(command):
     assert client("LLEN far:l") == 2
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [HELD, OVERLOADED])
 @pytest.mark.parametrize("command", ["FLUSHALL", "FLUSHDB"])
 def test_flush_that_is_rejected_after_emptying_one_shard_is_indeterminate(command, error, monkeypatch):

@@ -40,7 +40,7 @@ def migrate(cluster: Cluster, mode: str) -> None:
     assert call(cluster, 1, "KEYSPACE", "LIST")[1][:2] == [b"k", mode.encode()]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_created(mode: str) -> None:
     cluster = with_long_key(mode, replicas=2)
@@ -68,7 +68,7 @@ def test_a_long_key_is_repaired_on_a_replica_that_missed_it(mode: str) -> None:
     assert any(cluster.run(100) or cells.get(CLIENT + KEY) for _ in range(300))
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("source", "target"), list(zip(MODES, [*MODES[1:], MODES[0]], strict=True)))
 def test_a_long_key_survives_a_migration(source: str, target: str) -> None:
     cluster = with_long_key(source)
@@ -84,7 +84,7 @@ def test_a_string_over_the_gossip_limit_survives_a_migration_into_gossip() -> No
     assert call(cluster, 2, "STRLEN", "k:large") == (5 << 20) + 1
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_a_long_key_is_in_a_backup(mode: str) -> None:
     backup = BackupHarness(with_long_key(mode))

@@ -201,6 +201,7 @@ def test_denied_command_fails_alone():
     assert Client(client.cluster)("GET q") is None
 
 
+@pytest.mark.slow
 def test_transaction_that_shares_a_commit_with_mset_gets_its_own_replies():
     leader = new_client(4)
     setter, counter = Client(leader.cluster, leader.node), Client(leader.cluster, leader.node)

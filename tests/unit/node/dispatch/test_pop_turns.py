@@ -96,7 +96,7 @@ def test_jobs_that_arrive_together_wait_for_no_turn(pop, count):
     assert min(shares[node] for node in workers.at) >= 3
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("pop", [each for each in PUSHES if "COUNT 5" in each or "news" in each])
 def test_workers_that_take_several_jobs_at_once_take_turns(pop):
     workers = Workers(pop)

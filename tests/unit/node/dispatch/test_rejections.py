@@ -25,6 +25,7 @@ def test_node_replies_loading_until_its_wal_is_open() -> None:
     assert reply == b"-LOADING comity is starting: its write-ahead log is not open yet\r\n+PONG\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [

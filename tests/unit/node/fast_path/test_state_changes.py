@@ -46,6 +46,7 @@ def test_renewal_of_the_acl_lease_leaves_the_fast_path():
     assert len(calls_during_ten_writes(cluster, Leader, "_append")) >= 8
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", ["SUBSCRIBE news", "SUBSCRIBE +switch-master", "PSUBSCRIBE news.*"])
 def test_writes_need_no_turn_beside_an_idle_subscriber(name):
     cluster = SteppedCluster()

@@ -29,6 +29,7 @@ def test_write_is_read_once_for_all_readers_and_answers_only_those_of_its_prefix
         assert brief(consumer.receive()) == [(b"set", prefix.encode(), b"2")]
 
 
+@pytest.mark.slow
 def test_flush_wakes_the_readers_of_all_prefixes():
     cluster, client = cluster_with_feed(nodes=1)
     client.pipeline("CONFIG SET flushall-keyspaces yes", "SET o:k 1")

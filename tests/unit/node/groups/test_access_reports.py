@@ -102,6 +102,7 @@ def test_stream_whose_last_write_is_hidden_from_watch_is_evicted():
     assert cache.run_all(1, ("EXISTS", "c:stream")).startswith(b":0")
 
 
+@pytest.mark.slow
 def test_new_leader_knows_the_reads_that_the_old_one_served():
     cache = Cache(policy="volatile-lfu")
     leader = cache.hosts[1].router.by_name[b"c"].core.leader

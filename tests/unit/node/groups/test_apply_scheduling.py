@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 import msgspec
+import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import NodeLimits
@@ -32,6 +33,7 @@ def record_turns(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]
     host.turn = recording_turn  # type: ignore[method-assign]
 
 
+@pytest.mark.slow
 def test_frames_and_wal_writes_go_out_before_large_entries_are_applied() -> None:
     cluster = Cluster(3, bounds=NodeLimits(apply_later_bytes=1), fast_path=False)
     leader = cluster.elect()

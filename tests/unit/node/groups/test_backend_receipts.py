@@ -116,6 +116,7 @@ def test_transactions_and_scripts_outlast_an_outage_with_outage_wait(cluster: Cr
     assert sorted(cluster.received(3, each)[-3:] for each in connections) == [b"a\r\n", b"b\r\n", b"c\r\n"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", [12], indirect=True)
 def test_outcome_stays_unknown_if_the_receipt_cannot_tell(cluster: CrashingCluster) -> None:
     connection = cluster.crash_during(("INCR", "far:n"))

@@ -132,7 +132,7 @@ def test_commit_checks_what_was_only_read(
     assert len(commits) == 3
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @NODES_WITH_AND_WITHOUT_REPLICA
 @pytest.mark.parametrize(("max_rows", "commit_count"), [(400, 1), (10, 20)])
 def test_pipelined_scripts_share_a_commit_if_it_fits(node: int, max_rows: int, commit_count: int) -> None:
@@ -200,6 +200,7 @@ def test_command_beyond_a_limit_is_refused_whole_and_spares_its_neighbours() -> 
     assert pipe(cluster, "DBSIZE") == b":1\r\n"
 
 
+@pytest.mark.slow
 def test_full_backend_still_reads_and_deletes(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -277,6 +278,7 @@ def test_push_and_pop_cost_about_the_same_on_a_long_list(element: str) -> None:
     assert costs[1] <= 2 * costs[0], costs
 
 
+@pytest.mark.slow
 def test_value_of_an_earlier_release_is_divided_by_its_first_change(cluster: BackendCluster) -> None:
     push = [b"RPUSH", b"far:q", *[b"%d" % number for number in range(5000)]]
     value, _ = Registers().change(payload_of(2, [push], b"far:q"), None, 1)
@@ -299,6 +301,7 @@ def test_replaced_collection_leaves_no_rows(cluster: BackendCluster, removal: st
     assert cluster.places <= {place_of(b"far:q"), place_of(b"far:text")}
 
 
+@pytest.mark.slow
 def test_migration_verifies_values_that_together_exceed_one_read(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -98,7 +98,7 @@ def replies_of(client):
     return found
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2])
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_only_searches_wait_for_a_large_document(cluster, node, level):

@@ -110,6 +110,7 @@ def test_replica_that_cannot_read_the_format_stops_until_it_is_upgraded() -> Non
     assert cluster.log(4).digest() == cluster.log(1).digest()
 
 
+@pytest.mark.slow
 def test_format_stays_and_service_goes_on_while_too_few_replicas_support_it() -> None:
     cluster = ByzantineCluster(formats=Formats(1, NEWEST - 1))
     for node in (1, 2):
@@ -121,6 +122,7 @@ def test_format_stays_and_service_goes_on_while_too_few_replicas_support_it() ->
     assert {cluster.log(node).core.roster.charter.version for node in cluster.hosts} == {1}
 
 
+@pytest.mark.slow
 def test_honest_replica_votes_only_for_the_format_that_the_operator_signed() -> None:
     cluster = ByzantineCluster()
     core, first = cluster.log(1).core, cluster.versions[0]
@@ -156,6 +158,7 @@ def test_restore_replays_each_block_in_its_own_format() -> None:
     assert restored.read([[b"GET", b"vault:a"]], 2) == [b"$1\r\n2\r\n"]
 
 
+@pytest.mark.slow
 def test_format_cannot_be_lowered() -> None:
     cluster = ByzantineCluster()
     raise_format(cluster)

@@ -34,6 +34,7 @@ def test_keyspace_serves_and_restarts_without_the_metadata_group() -> None:
     assert cluster.call(1, ("GET", "vault:n")) == b"$2\r\n29\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("open_", "reply"), [(False, b"-NOPERM"), (True, b"+OK")])
 def test_unsigned_writes_require_an_open_charter(open_: bool, reply: bytes) -> None:
     cluster = ByzantineCluster(open_=open_)
@@ -124,6 +125,7 @@ def test_replacement_replica_gets_the_state_from_its_peers() -> None:
     assert cluster.order("LLEN vault:list") == b":40\r\n"
 
 
+@pytest.mark.slow
 def test_keyspace_starts_with_corrupt_metadata_on_disk() -> None:
     cluster = ByzantineCluster()
     cluster.order("SET vault:a 1")

@@ -75,6 +75,7 @@ def test_follower_without_clients_applies_with_the_commit_notice(cluster):
     assert len({host.default.digest() for host in cluster.hosts.values()}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "is_announced"), [(1, False), (20, True)])
 def test_commit_of_a_large_script_batch_is_announced_without_delay(cluster, count, is_announced):
     leader, follower = (cluster.hosts[node] for node in (cluster.leader, cluster.follower))

@@ -131,6 +131,7 @@ def test_follower_that_reaches_only_its_leader_reads_through_it(is_link_down):
     assert cluster.asked()
 
 
+@pytest.mark.slow
 def test_shard_has_time_for_its_own_round_after_a_long_wait_for_a_query():
     cluster = ShardedCluster()
     host, connection = cluster.hosts[2], cluster.connect(2)

@@ -8,6 +8,7 @@ from tests.support.settled_cluster import settled_cluster
 LIMIT, VALUE, WRITES = 1 << 20, "v" * 2000, 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pause_ms", "max_evictions", "min_share"), [(1, 15, 0.96), (110, WRITES, 0.995)])
 def test_only_close_writes_share_evictions(pause_ms, max_evictions, min_share):
     cluster = settled_cluster(Cluster(1))

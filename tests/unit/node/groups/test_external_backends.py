@@ -40,7 +40,7 @@ def cluster(request: pytest.FixtureRequest) -> BackendCluster:
     return cluster
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_write_delayed_past_the_cutover_executes_at_the_new_location(cluster: BackendCluster) -> None:
     connection, cluster.delayed = cluster.connect(3), []
     cluster.send(3, connection, ("SET", "far:a", "late"))
@@ -51,6 +51,7 @@ def test_write_delayed_past_the_cutover_executes_at_the_new_location(cluster: Ba
     assert cluster.ask("GET far:a") == b"$4\r\nlate\r\n"
 
 
+@pytest.mark.slow
 def test_read_does_not_share_a_backend_call_that_began_before_it(cluster: BackendCluster) -> None:
     first, second, cluster.delayed = cluster.connect(3), cluster.connect(3), []
     cluster.send(3, first, ("GET", "far:a"))
@@ -63,7 +64,7 @@ def test_read_does_not_share_a_backend_call_that_began_before_it(cluster: Backen
     assert (cluster.received(3, first), cluster.received(3, second)) == (b"$1\r\n1\r\n", b"$1\r\n2\r\n")
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "reported"),
     [
@@ -117,6 +118,7 @@ def test_migration_aborts_if_the_backend_loses_a_key(
     assert cluster.ask("GET far:a") == b"$1\r\n1\r\n"
 
 
+@pytest.mark.slow
 def test_migration_aborts_and_names_a_key_too_large_for_the_backend(cluster: BackendCluster) -> None:
     cluster.change("ALTER far REPLICATION raft")
     cluster.ask("SETRANGE far:large 100000 x")
@@ -125,6 +127,7 @@ def test_migration_aborts_and_names_a_key_too_large_for_the_backend(cluster: Bac
     assert "far:large' is too large" in reported["trouble"]
 
 
+@pytest.mark.slow
 def test_wiped_backend_is_an_error_and_not_an_empty_keyspace(cluster: BackendCluster) -> None:
     cluster.foreign.fences.clear()
     cluster.run(2100)
@@ -144,7 +147,7 @@ def test_corrupt_row_returns_an_error_and_can_be_overwritten(cluster: BackendClu
     assert cluster.ask("SET far:a 2") == OK
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("roots", "held"),
     [
@@ -172,6 +175,7 @@ def test_pattern_too_costly_for_a_long_key_fails_only_the_command(cluster: Backe
     assert b"too many character classes" in cluster.ask(f"KEYS far:*{'[ab]' * 500}*")
 
 
+@pytest.mark.slow
 def test_proxied_write_between_two_fenced_listings_executes_once(cluster: BackendCluster) -> None:
     cluster.change("ALTER far REPLICAS 1 NODES 3")
     connection, cluster.delayed = cluster.connect(1), []
@@ -227,6 +231,7 @@ def test_expired_keys_are_deleted_from_the_backend_in_the_background(cluster: Ba
     assert len(cluster.places) == 1
 
 
+@pytest.mark.slow_after_first
 def test_restore_adopts_external_data_only_when_replacing_the_old_cluster(cluster: BackendCluster) -> None:
     image, _ = salvage([cluster.hosts[1]], MemoryEngine())
     assert (list(image.shard_maps), list(image.external_keyspaces)) == (["default"], ["far"])
@@ -242,6 +247,7 @@ def test_external_backends_require_finalize() -> None:
     assert b"comity upgrade finalize" in cluster.ask(f"KEYSPACE CREATE far {ENGINE}")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("times", [1, 200])
 def test_password_in_a_url_appears_in_neither_error_nor_slowlog(cluster: BackendCluster, times: int) -> None:
     cluster.ask("CONFIG SET slowlog-log-slower-than 0")
@@ -253,6 +259,7 @@ def test_password_in_a_url_appears_in_neither_error_nor_slowlog(cluster: Backend
     assert b"hunter2" not in rejection + shown
 
 
+@pytest.mark.slow
 def test_explain_in_a_transaction_leaves_the_replies_in_order(cluster: BackendCluster) -> None:
     connection = cluster.connect(1)
     cluster.send(1, connection, ("MULTI",), ("KEYSPACE", "EXPLAIN", "far"), ("EXEC",), ("PING",))
@@ -261,6 +268,7 @@ def test_explain_in_a_transaction_leaves_the_replies_in_order(cluster: BackendCl
     assert [reply[:4] for reply in replies] == [b"+OK", b"-ERR", b"-EXE", b"+PON"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", ["SET far:a small", "DEL far:a"])
 def test_size_of_a_large_value_is_forgotten_once_it_is_gone(cluster: BackendCluster, command: str) -> None:
     router = cluster.hosts[1].router

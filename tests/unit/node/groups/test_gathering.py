@@ -58,6 +58,7 @@ def test_batch_waits_only_briefly_for_a_node_that_has_stopped() -> None:
     assert load.is_answered(load.first)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("reason", ["few commands", "large batch", "others idle"])
 def test_batch_does_not_wait(reason: str) -> None:
     load = Load(MIN_BUSY_COMMANDS - (reason == "few commands"))

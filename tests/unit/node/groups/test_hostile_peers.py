@@ -142,7 +142,7 @@ def test_replica_that_is_asked_to_discard_committed_entries_stops_and_keeps_them
         assert cluster.call(node, ("GET", "k"), ("SET", "k", "v")) == b"$1\r\nv\r\n+OK\r\n"
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])
 def test_follower_that_falsely_acknowledged_entries_is_sent_them_again(kind: str) -> None:
     cluster = Cluster(3)

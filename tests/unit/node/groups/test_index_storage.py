@@ -48,6 +48,7 @@ def test_idle_leaders_finish_indexing_and_then_rest(monkeypatch):
     assert len({each.digest() for each in machines(cluster)}) == 1
 
 
+@pytest.mark.slow
 def test_eviction_frees_the_entries_of_its_keys_and_no_more_than_it_must():
     client = Client(started(1))
     assert client(CREATE) == OK
@@ -71,6 +72,7 @@ def test_an_index_that_runs_out_of_row_numbers_is_built_anew():
     assert 0 < machine.context.search_indexes[number].nodes.last_row < 1000
 
 
+@pytest.mark.slow
 def test_a_scrub_finds_a_damaged_index():
     cluster = settled_cluster(ScrubbingCluster(3))
     client = Client(cluster)

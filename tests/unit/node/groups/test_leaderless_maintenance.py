@@ -91,6 +91,7 @@ def test_a_replica_that_missed_a_newer_write_does_not_delete_it(mode):
     assert [nodes.ask(3, "GET", f"k:{number}") for number in range(6)] == [MARK.encode()] * 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("conflicts=siblings",)])
 def test_reclaiming_in_quorum_does_not_bring_back_an_older_value(options):
     nodes = Nodes("quorum", *(word for option in options for word in ("OPTION", *option.split("="))))
@@ -137,6 +138,7 @@ def test_a_keyspace_without_ttls_has_no_timer_and_inspects_no_write(mode):
     assert not nodes.replica(1).reclaimer.indexes_writes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["paxos", "quorum"])
 def test_keys_are_reclaimed_after_their_coordinator_has_died(mode):
     nodes = Nodes(mode)
@@ -153,6 +155,7 @@ def test_keys_are_reclaimed_where_the_coordinator_holds_no_copy():
     nodes.until(lambda: not nodes.stored())
 
 
+@pytest.mark.slow
 def test_no_new_message_is_sent_before_the_upgrade_is_finalized():
     nodes = Nodes("paxos", formats=Formats(SUPPORTED.oldest, WITH_ENTRY_FORMATS - 1))
     fill(nodes, [0], "PX", 100)
@@ -189,7 +192,7 @@ def test_a_quorum_keyspace_with_fewer_copies_than_nodes_lists_all_keys():
     assert [nodes.scan(node) for node in (1, 2, 3)] == [names(range(20))] * 3
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_a_node_that_has_just_joined_lists_all_keys(mode):
     nodes = Nodes(mode)
@@ -203,6 +206,7 @@ def test_a_node_that_has_just_joined_lists_all_keys(mode):
     assert all(map(nodes.replica, nodes.hosts))
 
 
+@pytest.mark.slow
 def test_without_a_quorum_a_listing_fails_unless_it_is_eventual():
     nodes = Nodes("paxos")
     fill(nodes, range(3))

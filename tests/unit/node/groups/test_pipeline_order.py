@@ -50,7 +50,7 @@ def test_pipeline_replies_as_if_its_commands_were_sent_one_by_one(mode: str) -> 
             assert cluster.received(node, connection) == expected, (level, node)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 3])
 @pytest.mark.parametrize(
     ("mode", "level", "started"),
@@ -82,6 +82,7 @@ def test_eventual_gossip_read_stays_behind_a_write_that_waits_for_its_session() 
     assert cluster.received(2, second) == OK * 3 + resp.bulk(b"2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_transactions", [True, False])
 def test_engine_writes_no_key_before_the_previous_one(has_transactions: bool) -> None:
     cluster, calls = settled_cluster(Cluster(3)), []

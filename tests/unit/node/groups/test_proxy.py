@@ -132,6 +132,7 @@ def exchange(cluster: Cluster, node: int, connection: int, *command: bytes | str
     return cluster.received(node, connection)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])
 def test_proxied_transaction_executes_at_the_replica(kind: str) -> None:
     cluster = cluster_with("REPLICATION", kind, "REPLICAS", "1")
@@ -160,6 +161,7 @@ def test_proxied_transaction_aborts_if_a_watched_key_changed() -> None:
     assert cluster.call(remote.replica_nodes[0], ("GET", "k:a")) == b"$6\r\ntheirs\r\n"
 
 
+@pytest.mark.slow
 def test_lost_reply_is_indeterminate_for_exec_and_a_definite_failure_for_watch() -> None:
     cluster = cluster_with("REPLICATION", "raft", "REPLICAS", "1")
     node, remote = find_proxy(cluster)

@@ -119,6 +119,7 @@ def test_command_returned_by_other_nodes_is_indeterminate_when_rejected_locally(
     assert len(connection.maybe_executed) == 1
 
 
+@pytest.mark.slow
 def test_rejected_command_with_a_node_client_id_is_indeterminate() -> None:
     cluster = Cluster(1)
     cluster.elect()

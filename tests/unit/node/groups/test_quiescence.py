@@ -100,7 +100,7 @@ def is_briefly_cut_off(cluster: IdleCluster, node: int) -> None:
     cluster.run(QUIET_MS)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "happens", [writes, reads, transfers_leadership, restarts, is_cut_off, is_briefly_cut_off]
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 
 from comity.node import NodeLimits
@@ -33,6 +34,7 @@ def test_timed_out_command_is_not_executed_later_with_the_rest_of_its_batch() ->
     assert cluster.call(leader, ("MGET", "early", "late")) == b"*2\r\n$-1\r\n$1\r\n1\r\n"
 
 
+@pytest.mark.slow
 def test_keys_expire_on_an_idle_cluster_after_an_expiry_entry_was_lost() -> None:
     cluster = Cluster(3, bounds=NodeLimits(batches_in_flight=50, batch_ahead_commands=1))
     leader = cluster.elect()

@@ -13,6 +13,7 @@ SHORT_LOG = NodeLimits(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "chain"])
 def test_write_that_a_snapshot_overtakes_gets_its_reply(mode):
     cluster = started(bounds=SHORT_LOG)

@@ -165,6 +165,7 @@ def test_replicas_without_an_agreeing_majority_are_left_alone(cluster):
     assert [host.repairs.status().own for host in cluster.hosts.values()] == [None] * 3
 
 
+@pytest.mark.slow
 def test_two_damaged_nodes_take_turns_and_keep_their_votes(cluster):
     before = {node: (host.default.core.term, host.default.core.vote) for node, host in cluster.hosts.items()}
     followers = sorted(cluster.hosts.keys() - {cluster.hosts[1].default.core.leader})
@@ -178,6 +179,7 @@ def test_two_damaged_nodes_take_turns_and_keep_their_votes(cluster):
     }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("obstacle", "reason"),
     [

@@ -28,6 +28,7 @@ def test_setting_applies_on_every_node_and_survives_a_restart(cluster: Cluster) 
         )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("args", "reason"),
     [
@@ -99,6 +100,7 @@ def test_noeviction_rejects_writes_with_oom_until_keys_are_deleted(cluster: Clus
     assert cluster.call(2, ("SET", "more", 1)) == OK
 
 
+@pytest.mark.slow
 def test_volatile_policy_evicts_nothing_under_the_limit_and_replies_oom_without_ttl_keys(
     cluster: Cluster,
 ) -> None:

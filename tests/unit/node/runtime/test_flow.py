@@ -58,7 +58,7 @@ class Wire:
         return self.sent.total() * 8 / (seconds * megabits * 1e6), queue_ns // MS
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("megabits", "round_trip_ms"), list(product((10, 200), (0, 20, 200))))
 def test_window_fills_the_link_with_a_short_queue(megabits: int, round_trip_ms: int) -> None:
     wire = Wire(CLIENTS)
@@ -68,6 +68,7 @@ def test_window_fills_the_link_with_a_short_queue(megabits: int, round_trip_ms: 
     assert queue_ms < 70 + round_trip_ms
 
 
+@pytest.mark.slow
 def test_long_turns_do_not_collapse_the_window() -> None:
     wire = Wire(CLIENTS)
     wire.run(2, 200, 20, turn_ms=60)

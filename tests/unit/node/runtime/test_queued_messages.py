@@ -38,6 +38,7 @@ def test_overtaken_proxied_request_is_not_taken_for_a_duplicate(monkeypatch: pyt
     assert cluster.received(2, connection) == OK
 
 
+@pytest.mark.slow
 def test_proxied_call_may_overtake_its_script() -> None:
     cluster, script = with_keyspaces_on_node_1(), b"return 7 --" + b"x" * 300_000
     sha = sha1(script).hexdigest()
@@ -57,6 +58,7 @@ def stop_gracefully(cluster: NarrowCluster, node: int) -> None:
     cluster.run(300)
 
 
+@pytest.mark.slow
 def test_stopping_node_first_sends_the_reply_to_a_proxied_write() -> None:
     cluster = with_keyspaces_on_node_1()
     assert cluster.call(1, ("SET", "a:k", bytes(MB))) == OK
@@ -66,6 +68,7 @@ def test_stopping_node_first_sends_the_reply_to_a_proxied_write() -> None:
     assert len(cluster.received(2, connection)) > MB
 
 
+@pytest.mark.slow
 def test_stopping_node_first_sends_its_publications() -> None:
     cluster = with_keyspaces_on_node_1()
     cluster.send(2, subscriber := cluster.connect(2), ("SUBSCRIBE", "c"))

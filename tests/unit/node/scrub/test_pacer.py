@@ -7,6 +7,7 @@ from tests.support.settled_cluster import settled_cluster
 from comity.node.scrub import pacer
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("reads", "factor"), [(0, pacer.IDLE_PAUSE_FACTOR), (1, pacer.PAUSE_FACTOR)])
 def test_follower_without_clients_is_throttled_while_the_leader_has_some(reads, factor):
     cluster = settled_cluster(ScrubbingCluster(3))

@@ -60,6 +60,7 @@ def test_equal_replicas_agree_and_report_their_largest_keys_without_an_election(
     assert b"list" not in cluster.call(1, ("COMITY.SCRUB", "STATUS"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leader", [False, True])
 def test_value_changed_behind_a_replicas_back_is_found_despite_its_cache(cluster, is_leader):
     node = cluster.hosts[1].default.core.leader if is_leader else follower_of(cluster)
@@ -120,6 +121,7 @@ def test_marker_during_a_flush_pauses_applying_for_a_limited_time(cluster, stall
     assert cluster.hosts[node].default.has_key(b"later")
 
 
+@pytest.mark.slow
 def test_writes_during_a_sliced_digest_do_not_reach_it(cluster, monkeypatch):
     monkeypatch.setattr(stored_digest, "SLICE_BYTES", 1)
     cluster.call(1, ("COMITY.SCRUB", "START"))

@@ -71,6 +71,7 @@ def test_user_needs_access_to_both_indexes_of_an_alias():
     assert {client(command).split()[0] for command in denied} == {"NOPERM"}
 
 
+@pytest.mark.slow
 def test_concurrent_alterations_all_apply_and_no_search_is_partial(monkeypatch):
     monkeypatch.setattr(indexer, "STEP_VISITS", 50)
     create = "FT.CREATE i PREFIX 1 o: SCHEMA n NUMERIC"

@@ -95,6 +95,7 @@ FLUSHES = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("flush", FLUSHES)
 def test_flush_drops_the_indexes_before_the_next_command(flush):
     cluster, client = cluster_with_index(documents=2)

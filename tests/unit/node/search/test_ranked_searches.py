@@ -1,8 +1,10 @@
 """A node adds up the statistics of its shards before they score their matches."""
 
+import pytest
 from tests.support.searching import cluster_with_index, write_documents
 
 
+@pytest.mark.slow
 def test_scores_do_not_depend_on_the_shards():
     replies = []
     for setup in ((), ("KEYSPACE CREATE o SHARDS 4",)):

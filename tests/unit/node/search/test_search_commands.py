@@ -41,6 +41,7 @@ def test_index_is_created_and_dropped_at_every_node_once_acknowledged():
     assert (indexed_groups(cluster), clients[0]("DBSIZE")) == ([], 3)
 
 
+@pytest.mark.slow
 def test_exactly_one_of_the_clients_that_create_or_drop_an_index_at_once_succeeds():
     cluster = started(3)
     clients = [Client(cluster, node) for node in (1, 2, 2, 3)]
@@ -86,6 +87,7 @@ def test_dropping_the_keyspace_of_a_database_drops_its_indexes():
     assert client("FT._LIST") == []
 
 
+@pytest.mark.slow
 def test_number_and_size_of_indexes_are_limited(monkeypatch):
     client = Client(started(1))
     creations = [f"FT.CREATE i{number} PREFIX 1 p{number} SCHEMA n NUMERIC" for number in range(66)]
@@ -166,6 +168,7 @@ def logged_in(cluster, rules, database=0):
     return client
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("rules", "may_read", "may_delete"),
     [

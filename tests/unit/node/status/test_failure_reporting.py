@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.observe.log import level_of
 
 
+@pytest.mark.slow
 def test_lost_leader_peer_and_quorum_are_logged_and_counted() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

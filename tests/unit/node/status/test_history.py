@@ -208,6 +208,7 @@ def test_reset_counters_give_no_negative_rate() -> None:
     assert Counts([5, *empty], 1).since(Counts([90, *empty], 7)).traffic(10) == Traffic(0.5, 0.1, 0.03, 0.05)
 
 
+@pytest.mark.slow
 def test_gray_failures_of_different_nodes_have_separate_markers(cluster: SampledCluster) -> None:
     for degraded in (2, 3):
         cluster.hosts[1].context.log_event("gray failure", node=degraded, reason="slow disk", detail="")

@@ -106,6 +106,7 @@ def test_sampling_traces_one_request_in_n(cluster: Cluster) -> None:
     assert 18 <= len(requests(cluster, 2)) - before <= 22
 
 
+@pytest.mark.slow
 def test_default_sampling_traces_at_most_four_requests_a_second(cluster: Cluster) -> None:
     cluster.call(2, ("CONFIG", "SET", "comity-trace-one-in", "1000"))
     connection = cluster.connect(2)
@@ -184,6 +185,7 @@ def test_hot_keys_do_not_favour_a_position_in_the_pipeline(depth, trace_one_in, 
     assert shares == pytest.approx({"first": 1 / 3, "last": 2 / 3}, abs=0.15)
 
 
+@pytest.mark.slow
 def test_idle_client_with_a_pending_trace_does_not_cause_sampling_of_others(cluster: Cluster) -> None:
     idle = cluster.connect(2)
     cluster.send(2, idle, ("COMITY.TRACE", PARENT))

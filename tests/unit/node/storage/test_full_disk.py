@@ -8,6 +8,7 @@ from tests.support.memory_cluster import Cluster
 from comity.node import NodeLimits
 
 
+@pytest.mark.slow
 def test_leader_that_cannot_write_its_wal_steps_down() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

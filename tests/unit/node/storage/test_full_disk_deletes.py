@@ -53,7 +53,7 @@ def test_deletions_succeed_and_additions_fail_in_every_mode(mode: str, layout: t
     assert reply_codes(cluster, 1, ("DBSIZE",)) == [b":0"]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [(), ("REPLICAS", 1), ("SHARDS", 3), ("REPLICAS", 1, "SHARDS", 3)])
 def test_a_transaction_is_accepted_only_if_it_adds_nothing(layout: tuple[str | int, ...]) -> None:
     cluster = full_cluster(*layout)
@@ -67,12 +67,14 @@ def test_a_transaction_is_accepted_only_if_it_adds_nothing(layout: tuple[str | i
     assert reply_codes(cluster, 1, ("DEL", *(f"k:{number}" for number in range(4, 10)))) == [b":6"]
 
 
+@pytest.mark.slow
 def test_client_once_is_admitted_according_to_its_inner_command() -> None:
     cluster = full_cluster()
     assert reply_codes(cluster, 1, ("CLIENT", "ONCE", "c", 1, "DEL", "0")) == [b":1"]
     assert reply_codes(cluster, 1, ("CLIENT", "ONCE", "c", 2, "SET", "0", 1)) == [b"-MISCONF"]
 
 
+@pytest.mark.slow
 def test_a_deletion_is_rejected_while_the_log_cannot_be_written() -> None:
     cluster = full_cluster()
     cluster.hosts[1].disk.on_wal_failed("No space left on device")

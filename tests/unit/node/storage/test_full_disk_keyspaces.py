@@ -35,7 +35,7 @@ def test_leaderless_replication_does_not_pile_up_in_memory(kind: str) -> None:
     assert cluster.call(victim, ("GET", "k:299"), within_ms=500).startswith(b"$1000\r\n")
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["chain", "primary-backup"])
 def test_replica_with_a_full_disk_is_removed_from_the_view(kind: str) -> None:
     cluster, victim, other = cluster_with(kind)

@@ -128,6 +128,7 @@ def test_fields_of_a_large_hash_cost_no_round_trip_each(node, step):
     assert cluster.wall_ms - began_ms < 60 * (11 if node == GATEWAY else 3)
 
 
+@pytest.mark.slow
 def test_pipelines_of_scripts_on_the_same_keys_share_a_commit():
     cluster = sharded()
     clients = [Client(cluster) for _ in range(3)]
@@ -146,6 +147,7 @@ def test_concurrent_attempts_of_one_request_take_effect_once():
     assert clients[0].pipeline("LLEN k:a", "LLEN k:b") == [3, 1]
 
 
+@pytest.mark.slow
 def test_lagging_replica_gives_no_stale_result():
     cluster = sharded()
     leader = cluster.hosts[1].router.tables[0].route_key(b"k:a").leader

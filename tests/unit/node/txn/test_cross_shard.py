@@ -113,6 +113,7 @@ def test_only_commands_on_locked_keys_wait_for_the_outcome() -> None:
     assert cluster.call(3, ("SET", "a:y", 1)) == OK
 
 
+@pytest.mark.slow
 def test_commands_behind_a_lock_wait_keep_their_order() -> None:
     cluster = cluster_of(*NAMES)
     leader = cluster.hosts[1].router.by_name[b"a"].core.leader
@@ -131,6 +132,7 @@ def test_commands_behind_a_lock_wait_keep_their_order() -> None:
     assert cluster.call(1, ("GET", "a:x")) == b"$5\r\nfirst\r\n"
 
 
+@pytest.mark.slow
 def test_conflicting_transactions_all_commit_serially() -> None:
     cluster = cluster_of(*NAMES)
     clients = [(node, cluster.connect(node)) for node in (1, 2, 3) for _ in range(8)]
@@ -263,6 +265,7 @@ def test_commands_forbidden_in_a_transaction_are_also_rejected_across_keyspaces(
     assert call_each(cluster, ("GET", "a:y")) == b"$1\r\n1\r\n"
 
 
+@pytest.mark.slow
 def test_flushall_in_a_script_across_keyspaces_empties_only_default() -> None:
     cluster = cluster_of(*NAMES)
     script = "redis.call('SET', KEYS[1], 1) return redis.call('FLUSHALL')"
@@ -270,6 +273,7 @@ def test_flushall_in_a_script_across_keyspaces_empties_only_default() -> None:
     assert call_each(cluster, ("EXISTS", "x"), ("EXISTS", "a:x")) == b":0\r\n:1\r\n"
 
 
+@pytest.mark.slow
 def test_sort_waits_for_locks_on_the_keys_that_it_looks_up() -> None:
     cluster = cluster_of(*NAMES)
     assert call_each(cluster, ("SET", "a:x", 100), ("RPUSH", "a:l", "x")) == OK + b":1\r\n"
@@ -327,6 +331,7 @@ def last_indexes(cluster: Cluster) -> list[int]:
     return [cluster.hosts[1].router.by_name[name.encode()].core.log.last for name in NAMES]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_read_only_transaction_writes_no_log_entry(node: int) -> None:
     cluster = cluster_of(*NAMES)
@@ -496,6 +501,7 @@ def test_backoff_of_a_key_is_not_extended_by_other_keys() -> None:
     assert begun == [b"x"]
 
 
+@pytest.mark.slow
 def test_reads_with_a_stale_shard_map_version_get_moved() -> None:
     cluster = Cluster()
     cluster.elect()

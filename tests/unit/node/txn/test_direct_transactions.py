@@ -153,6 +153,7 @@ def test_limit_on_queued_commands_applies():
     assert client.pipeline("MULTI", *["INCR k"] * 3, "EXEC")[-1].startswith("EXECABORT")
 
 
+@pytest.mark.slow
 def test_keys_of_queued_commands_are_sampled_alike():
     cluster = started(1)
     client, hot_keys = Client(cluster), cluster.hosts[1].clients.sampler.hot_keys

@@ -173,6 +173,7 @@ def test_range_in_a_transaction_covers_all_shards():
     assert client.pipeline(*pipeline) == expected
 
 
+@pytest.mark.slow
 def test_lower_case_transactions_work_at_nodes_without_a_replica():
     cluster = started(3)
     assert Client(cluster)("KEYSPACE CREATE k REPLICATION raft SHARDS 8 REPLICAS 1") == OK

@@ -107,7 +107,7 @@ def test_busy_script_aborts_transactions_while_they_are_queued_or_executed(clust
     assert cluster.call(1, ("EXISTS", "k")) == b":0\r\n"
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["busy-reply-threshold", "lua-time-limit"])
 def test_busy_script_rejects_its_shard_only_and_is_killed_without_effect(cluster, setting):
     create_keyspace(cluster, "q")
@@ -159,6 +159,7 @@ def test_long_script_is_not_starved_by_writes_to_its_key_on_other_nodes(cluster)
     assert not any(host.context.script_rejections for host in cluster.hosts.values())
 
 
+@pytest.mark.slow
 def test_long_script_starts_again_when_a_collection_that_it_reads_changes(cluster):
     cluster.call(1, ("RPUSH", "l", *range(1000)))
     text = (
@@ -187,6 +188,7 @@ def test_hold_of_a_crashed_node_lapses(cluster):
     assert reply_of(cluster, other, writer) == b":2\r\n"
 
 
+@pytest.mark.slow
 def test_long_script_across_keyspaces_commits_in_both(cluster):
     create_keyspace(cluster, "q")
     text = "redis.call('INCR', KEYS[2])" + SLOW_INCREMENT
@@ -210,6 +212,7 @@ def test_proxied_long_script_outlasts_the_request_deadline(monkeypatch):
     assert reply_of(cluster, node, client) == b":1\r\n"
 
 
+@pytest.mark.slow
 def test_transaction_of_many_short_scripts_runs_in_slices(cluster):
     client = start(cluster, 1, ("MULTI",), *[("EVAL", "return redis.call('INCR', 'n')", 0)] * 1500)
     cluster.run(5)
@@ -236,6 +239,7 @@ def test_long_array_is_passed_to_a_script_in_slices(cluster):
     assert reply_of(cluster, 1, client) == b":11999\r\n"
 
 
+@pytest.mark.slow
 def test_long_result_is_encoded_in_slices_and_its_writes_commit_once(cluster):
     text = "redis.call('INCR', 'n') local l = {} for n = 1, 20000 do l[n] = n end return l"
     client = start(cluster, 1, ("EVAL", text, 0))

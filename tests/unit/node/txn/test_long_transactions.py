@@ -119,6 +119,7 @@ def test_time_to_live_is_current_in_an_idle_group(cluster):
     assert 99_300 < int(cluster.received(1, connection).rpartition(b":")[2]) <= 99_500
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("change", [None, ("SET", "key1", "new"), ("SET", "missing", 1), "expiry"])
 def test_watches_are_checked_when_the_view_is_taken(cluster, change):
     assert cluster.call(1, ("SET", "brief", 1, "PX", 200 if change == "expiry" else 100_000)) == OK

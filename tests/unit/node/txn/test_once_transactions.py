@@ -45,7 +45,7 @@ def test_concurrent_transactions_on_one_key_share_log_entries(extra):
     assert machine_of(cluster, b"n").applied - before < 16
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", SHAPES.values(), ids=SHAPES)
 def test_transactions_of_a_client_take_one_session_with_the_last_64_replies(commands):
     client = Client(cluster := started(1))

@@ -19,6 +19,7 @@ def run(commands, pipelined):
     return cluster.received(1, client), counts
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "text",
     [

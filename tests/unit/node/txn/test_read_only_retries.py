@@ -51,6 +51,7 @@ def test_conflicting_reader_sees_the_write_without_a_second_proposal(cluster, va
     assert run_behind_a_write(cluster, node, READ) == ([NEW], 1)
 
 
+@pytest.mark.slow
 def test_reader_that_writes_in_its_second_run_is_logged_and_unseen_until_then(cluster, validation):
     take = ("EVAL", "if redis.call('GET', 'k') then return redis.call('DEL', 'k') end", 1, "k")
     assert run_behind_a_write(cluster, 2, take, READ) == ([b":1\r\n", NEW], 2)
@@ -102,6 +103,7 @@ def test_reader_is_logged_if_it_depends_on_the_time_or_lists_keys(cluster, write
     assert entries_for(cluster, 2, ("EVAL", f"return redis.call({call})", 1, "k")) == (b":1\r\n", 1)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("writes", "call"),
     [

@@ -34,6 +34,7 @@ def transfer(cluster, node, key):
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", ["earlier transaction", "one prepare"])
 def test_slow_coordinator_commits_after_another_node_has_recovered_a_transaction(late):
     cluster = started(keyspaces=("default", "a", "b"))

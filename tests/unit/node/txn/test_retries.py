@@ -52,6 +52,7 @@ def test_read_only_transaction_may_have_more_commands_than_one_proxied_request(c
     assert replies[-1] == [b"1", *[b"2"] * 9]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", ["EVAL return(1) 1 k", "WATCH k", "MGET k far:k", "MSET k 1 far:k 2"])
 def test_held_command_is_counted_and_monitored_once(cluster, monkeypatch, command):
     client, monitor, host = Client(cluster), Client(cluster), cluster.hosts[1]

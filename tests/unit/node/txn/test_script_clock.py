@@ -32,6 +32,7 @@ def test_script_on_a_node_whose_clock_is_ahead_does_not_take_an_unexpired_lock()
     assert cluster.received(node, client) == b"$-1\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("writes", "read"),
     [

@@ -26,6 +26,7 @@ def integers(numbers):
     return b"".join(b":%d\r\n" % number for number in numbers)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_pipelined_scripts_share_one_log_entry(cluster, node):
     machine = cluster.hosts[node].default.machine
@@ -90,6 +91,7 @@ def test_merged_writes_reach_every_replica_after_an_alter_and_a_restart(cluster,
         assert cluster.call(node, ("LRANGE", "k:{q}done", 0, -1), within_ms=5000) == expected
 
 
+@pytest.mark.slow
 def test_merged_writes_leave_out_those_of_an_aborted_script(cluster):
     long = ("EVAL", "local n = redis.call('INCR', 'n') for _ = 1, 4e6 do end return n", 0)
     client = cluster.connect(1)
@@ -114,6 +116,7 @@ def test_turn_that_commits_a_batch_sends_its_replies_before_the_next_batch_runs(
     assert cluster.received(1, second) == b":21\r\n"
 
 
+@pytest.mark.slow
 def test_pipeline_keeps_its_order_around_errors_commands_and_a_long_script(cluster):
     long = ("EVAL", "local n = redis.call('INCR', 'n') for _ = 1, 4e6 do end return n", 0)
     missing = ("EVALSHA", "0" * 40, 0)
@@ -126,6 +129,7 @@ def test_pipeline_keeps_its_order_around_errors_commands_and_a_long_script(clust
     assert cluster.received(1, client) == integers([1, 2]) + error + integers(range(3, 8))
 
 
+@pytest.mark.slow
 def test_conflicting_pipelines_on_all_nodes_run_each_script_once_and_in_order(cluster):
     clients = [(node, cluster.connect(node)) for node in (1, 2, 3) for _ in range(2)]
     for node, client in clients:

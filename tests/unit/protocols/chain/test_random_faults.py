@@ -23,7 +23,7 @@ def test_chain_survives_random_faults_over_many_seeds(batch: int) -> None:
         FaultRun(seed).run()
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", SCENARIOS, ids=lambda plan: plan.__name__)
 def test_targeted_scenarios_pass_without_mutants(plan: Callable[[int], None]) -> None:
     for seed in range(3):

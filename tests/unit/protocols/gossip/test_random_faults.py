@@ -24,6 +24,7 @@ def test_gossip_survives_random_faults_over_many_seeds(plan: str) -> None:
         FaultRun(2000 + seed, **PLANS[plan]).verify()
 
 
+@pytest.mark.slow
 def test_some_causal_history_is_not_sequential() -> None:
     for seed in range(20):
         history = FaultRun(seed, **PLANS["causes"]).run()

@@ -94,6 +94,7 @@ def test_committed_state_appears_at_once_and_survives_restart_without_peers() ->
     assert len(converged(cluster)) == KEYS
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("members", [(1,), (1, 2), (1, 2, 4)])
 @pytest.mark.parametrize("has_reset", [False, True])
 def test_keyspace_recovers_when_source_of_unstaged_transfers_is_removed(
@@ -200,6 +201,7 @@ def test_replica_removed_during_its_first_transfer_revives_nothing(saw_removal: 
     assert converged(cluster) == {}
 
 
+@pytest.mark.slow
 def test_new_replica_does_not_empty_those_whose_salvage_waits_for_an_unreachable_one() -> None:
     cluster = in_transfer(staged=False)
     cluster.crash(3)
@@ -254,6 +256,7 @@ def test_confirmed_replica_serves_alone_after_a_restart() -> None:
     assert isinstance(cluster.do(2, "SET", "new", "kept"), Answered)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_finalized", [False, True])
 def test_new_replica_that_was_cut_off_does_not_empty_those_that_have_reset(is_finalized: bool) -> None:
     cluster = in_transfer(staged=False)

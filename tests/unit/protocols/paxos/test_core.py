@@ -137,6 +137,7 @@ def test_operations_above_waiting_limit_are_rejected() -> None:
     assert all(isinstance(o, Refused) and o.reason == "overloaded" for o in outcomes.values())
 
 
+@pytest.mark.slow
 def test_duelling_proposers_all_complete() -> None:
     for seed in range(10):
         duel(Cluster(seed))

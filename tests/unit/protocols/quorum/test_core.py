@@ -197,6 +197,7 @@ def test_hints_expire_on_time_after_a_restart() -> None:
     assert hints.count == 0
 
 
+@pytest.mark.slow
 def test_anti_entropy_brings_a_replica_that_missed_everything_up_to_date() -> None:
     cluster = Cluster(1, options=fast(merkle_depth=8, sync_keys=16))
     cluster.crash(3)

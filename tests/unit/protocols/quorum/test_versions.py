@@ -36,6 +36,7 @@ def some_copies(resolver: Resolver, seed: int, count: int) -> list[Copy]:
     return copies
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("resolver", [LastWriterWins(), Siblings(16)], ids=["last-writer-wins", "siblings"])
 def test_merging_is_commutative_associative_and_idempotent(resolver: Resolver) -> None:
     for seed in range(5):

@@ -768,6 +768,7 @@ def _configurations(*held: tuple[int, Members]) -> Callable[[RaftCore], None]:
     return tamper
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("number", "tamper"),
     [

@@ -63,6 +63,7 @@ def test_no_features_yield_only_plain_commands():
     assert names <= forms.DATA_COMMANDS.keys() - {"EXPIRE", "SETEX", "MOVE", "KEYS", "FLUSHALL"}
 
 
+@pytest.mark.slow
 def test_commands_and_options_can_be_left_out():
     features = Features(without=frozenset({"GET", "SET NX"}))
     commands = [step.words for step in steps_of(1, features, 2000)]

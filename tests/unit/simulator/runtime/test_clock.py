@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ drifts = st.integers(-200_000, 200_000)
 times = st.integers(0, 3600 * SECOND_NS)
 
 
+@pytest.mark.slow
 @given(drifts, times, times)
 def test_virtual_time_of_is_earliest_time_clock_reaches_value(drift: int, now: int, ahead: int) -> None:
     clock = NodeClock(0, 12_345, 0, drift)
@@ -19,6 +21,7 @@ def test_virtual_time_of_is_earliest_time_clock_reaches_value(drift: int, now: i
     assert clock.monotonic(due - 1) < wanted
 
 
+@pytest.mark.slow
 @given(drifts, drifts, times, times)
 def test_monotonic_time_never_goes_back(drift: int, other: int, change: int, later: int) -> None:
     clock = NodeClock(0, 0, 0, drift)

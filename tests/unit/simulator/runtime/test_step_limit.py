@@ -22,6 +22,7 @@ def violation_with(case: Case, event: Callable[[EventLoop], None]) -> Violation:
     return result.violation
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize(("delay_ns", "reason"), [(0, "time did not advance"), (1, "has not ended")])
 def test_endless_events_are_a_violation(case: Case, delay_ns: int, reason: str, monkeypatch) -> None:

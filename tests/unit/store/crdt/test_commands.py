@@ -335,6 +335,7 @@ def test_string_leaves_no_element_of_the_collection_that_it_replaces(commands: l
     assert b"member" not in CRDT.collect(replica.state)
 
 
+@pytest.mark.slow
 def test_total_collection_size_is_bounded() -> None:
     replica = Replica(1)
     for start in range(60):
@@ -405,6 +406,7 @@ def test_multi_key_command_is_rejected() -> None:
     assert Replica(1).do("MSET", "a", "1", "b", "2").startswith(b"-ERR a gossip keyspace executes")
 
 
+@pytest.mark.slow
 def test_plain_set_and_get_give_the_same_as_the_command_handlers() -> None:
     """Only the spellings `SET`, `set`, `GET` and `get` bypass the handlers."""
     others = ("INCR k", "DEL k", "PEXPIRE k 30", "SET k 5 PX 20", "HSET k f v", "SADD k m", "PERSIST k")

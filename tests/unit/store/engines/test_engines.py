@@ -205,6 +205,7 @@ def test_large_write_makes_room_only_if_memory_is_short(tmp_path, monkeypatch, i
     assert bool(trimmed) == trims
 
 
+@pytest.mark.slow
 def test_memtables_are_flushed_only_between_writes(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path / "state"), flush_bytes=100_000)
     for number in range(3):  # Too few to trigger a compaction during the copy.
@@ -352,6 +353,7 @@ def test_memory_engine_rejects_checkpoints() -> None:
         MemoryEngine().checkpoint("/nowhere")
 
 
+@pytest.mark.slow
 def test_corrupt_database_raises_instead_of_losing_keys(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     engine.write([(b"%06d" % number, b"%d" % number * 20) for number in range(20_000)])

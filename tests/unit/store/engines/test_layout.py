@@ -26,6 +26,7 @@ def test_engine_key_is_group_generation_family_hash_and_key() -> None:
     assert layout.origin_key(prefix, 9).hex() == "010203040506" + "04" + "0000000000000009"
 
 
+@pytest.mark.slow
 @given(st.binary(), natural, natural)
 def test_cells_round_trip(data: bytes, version: int, expires_ms: int) -> None:
     cell = (data, version, expires_ms)
@@ -33,6 +34,7 @@ def test_cells_round_trip(data: bytes, version: int, expires_ms: int) -> None:
     assert decode_cell(encode_cell_of_format_1(cell), ROWS) == cell
 
 
+@pytest.mark.slow
 @given(natural, st.binary(), natural, st.binary())
 def test_the_expiry_index_sorts_by_time_then_key(
     left_ms: int, left: bytes, right_ms: int, right: bytes

@@ -81,7 +81,7 @@ def check(seed, entry_count):
     assert other.machine.digest() == plain.machine.digest()
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 60))]
 )

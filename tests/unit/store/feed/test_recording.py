@@ -165,6 +165,7 @@ def test_a_rewind_records_new_expiry_times_and_does_not_prolong_retention():
     assert summary(replica) == "expired lock"
 
 
+@pytest.mark.slow
 def test_probe_keys_are_not_recorded():
     replica = recording()
     replica.run([b"SET", make_probe_key(b"p"), b"1"], words("SET a 1"))

@@ -99,6 +99,7 @@ def test_existing_keys_are_indexed_in_steps_that_survive_restarts(monkeypatch):
     assert replica.machine.next_expiry_ms() is None
 
 
+@pytest.mark.slow
 def test_entries_with_commands_take_small_steps_and_finish_every_index():
     replica = Replica(Log())
     replica.run(*documents(1000), configure(1, 1))
@@ -165,6 +166,7 @@ def test_work_on_large_indexed_values_is_announced_in_advance_where_it_cannot_be
     assert len([elements for elements in reports if elements > 3000]) == 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("on", "field", "write"),
     [

@@ -35,7 +35,7 @@ def write(replica, rng):
     replica.run(*[words(text.format(rng.randrange(60), rng.randrange(60))) for text in texts])
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("cache_bytes", [300, 20_000, 1 << 20])
 @pytest.mark.parametrize("seed", range(3))
 def test_reply_is_unaffected_by_later_writes_and_flushes(seed, cache_bytes):

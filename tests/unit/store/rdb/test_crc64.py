@@ -11,6 +11,7 @@ def test_checksum_matches_the_published_check_value():
     assert crc64.crc64(b"123456789") == 0xE9C6D914C4B8D9CA
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", [8193, 64 * 200, 4096 * 129, 540_001])
 def test_shortening_keeps_the_checksum(size, monkeypatch):
     data = random.Random(size).randbytes(size)

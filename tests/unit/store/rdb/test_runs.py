@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from comity.formats.errors import FormatError
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import RdbFile
@@ -37,6 +39,7 @@ def contents(chunks, in_runs):
     return found, count
 
 
+@pytest.mark.slow
 def test_runs_have_the_same_keys_and_errors_as_entries():
     total = 0
     for random in map(Random, range(300)):

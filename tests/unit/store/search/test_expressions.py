@@ -58,6 +58,7 @@ def test_expression_has_the_value_that_redis_gives(text, expected):
     assert evaluate(text) == expected
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("error", "text"),
     [
@@ -98,6 +99,7 @@ def generated(rng, depth):
     return b"%b(%b)" % (name, b",".join(generated(rng, depth - 1) for _ in range(count)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "inputs",
     [2000, pytest.param(20_000, marks=pytest.mark.slow), pytest.param(10**7, marks=pytest.mark.soak)],

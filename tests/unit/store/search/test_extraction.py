@@ -174,6 +174,7 @@ def test_json_value_is_indexed_as_in_redis(field, found, expected):
     assert repr(FAILURE if extracted is None else extracted.values[0]) == repr(expected)
 
 
+@pytest.mark.slow
 def test_json_beyond_a_limit_is_not_indexed():
     assert extract(json_index("$ NUMERIC"), *stored_json([0] * MAX_FIELD_VALUES))
     assert not extract(json_index("$ NUMERIC"), *stored_json([0] * (MAX_FIELD_VALUES + 1)))

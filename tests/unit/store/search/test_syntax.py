@@ -251,6 +251,7 @@ def test_query_beyond_a_limit_is_rejected(query, what):
         parsed(query)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", [1, 2])
 def test_each_word_of_a_phrase_counts_once_for_each_field(dialect):
     phrase = '"' + "a " * (limits.MAX_QUERY_TERMS // 2 + 1) + '"'

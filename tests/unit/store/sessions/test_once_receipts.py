@@ -114,6 +114,7 @@ def test_entry_in_format_7_after_one_in_format_8_still_finds_the_receipt():
     assert once(replica, "me 5 INCR n") == b":1\r\n"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(8))
 def test_random_retries_merges_and_restarts_never_repeat_or_fake_a_write(seed):
     draw = random.Random(seed)

@@ -33,6 +33,7 @@ def attempt(replica, form, number, **options):
     return reply
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_evicted", [False, True])
 @pytest.mark.parametrize("logged_format", [13, 14])
 @pytest.mark.parametrize("suffix", ["", "~comity-txn"])

@@ -23,6 +23,7 @@ from comity.store.state.deletions import decode_words, encode_words
 from comity.store.state.write_back_cache import ABOVE_ALL_HASHES
 
 
+@pytest.mark.slow
 def test_cache_stays_within_size_limit() -> None:
     bound = 100_000
     replica = Replica(Log(), limits=StoreLimits(cache_bytes=bound))
@@ -135,7 +136,7 @@ def test_buckets_are_written_big_endian() -> None:
     assert decode_words(encode_words([0, 7, 1 << 60])).tolist() == [0, 7, 1 << 60]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory", "rocksdb"])
 def test_reads_stay_correct_while_another_thread_flushes(kind: str, tmp_path: Path) -> None:
     """Frequent thread switches and a tiny cache make races likely."""

@@ -277,6 +277,7 @@ def test_truncated_payload_is_rejected():
         assert reply.startswith("ERR Bad data format")
 
 
+@pytest.mark.slow
 def test_damaged_payload_or_header_is_rejected_or_gives_a_working_filter():
     chooser, replica = random.Random(1), prepared()
     originals = {"RESTORE new 0": PAYLOAD[:-FOOTER_BYTES], "BF.LOADCHUNK new 1": chunks(replica, "k")[0][1]}

@@ -136,6 +136,7 @@ def test_export_and_import_keep_every_type(samples, tmp_path, flavor, small_byte
     assert samples.contents("k") == samples.wanted
 
 
+@pytest.mark.slow
 def test_export_warns_of_each_type_that_needs_a_module(tmp_path):
     nodes = Samples().backup.other_reader()
     with take_snapshot(nodes, ["1"], tmp_path, lambda: None) as taken:
@@ -156,6 +157,7 @@ def test_live_import_keeps_every_type_that_has_a_reader(samples):
     assert samples.contents("k") == samples.wanted
 
 
+@pytest.mark.slow
 def test_migration_keeps_every_type(samples):
     samples.do("KEYSPACE", "ALTER", "k", "REPLICATION", "chain", "SHARDS", 2)
     run_until_settled(samples.backup.cluster, within_ms=10_000)

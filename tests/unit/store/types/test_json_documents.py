@@ -145,6 +145,7 @@ def test_errors_do_not_depend_on_possessive_groups_which_early_python_3_11_gets_
     assert not [each for each in patterns if re.search(rb"\)([*+?]|\{[0-9,]+\})\+", each)]
 
 
+@pytest.mark.slow
 def test_limits_on_bytes_and_values_are_exact(monkeypatch):
     assert len(parse(b'"%b"' % (b"a" * (documents.MAX_BYTES - 2)))) == documents.MAX_BYTES - 2
     with pytest.raises(LimitError, match="16777216 bytes"):

@@ -68,6 +68,7 @@ def test_generated_patterns_match_what_python_matches():
             assert matching(pattern, strings, test) == [s for s in strings if find(pattern, s)], pattern
 
 
+@pytest.mark.slow
 def test_re2_accepts_whatever_is_translated():
     rng = random.Random(2)
     pieces = [*"()[]{}^$|*+?\\-,019ab.\0", "(?i)", "{0}", "{031}", r"\b", r"\x{110000}", r"\ud800", "(?<n>"]

@@ -44,6 +44,7 @@ def finish(cluster: Cluster) -> None:
     run_until(cluster.run, is_over, within_ms=20_000)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", ["GET k", "SET k x"])
 @pytest.mark.parametrize("via_leader", [True, False])
 def test_node_is_idle_only_without_traffic(command: str, via_leader: bool) -> None:
@@ -114,6 +115,7 @@ def test_long_copy_survives_a_pause_of_its_worker(
     assert Client(cluster)("GET k:1") == b"x"
 
 
+@pytest.mark.slow
 def test_new_controller_waits_for_the_report_of_a_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, worker = stalled_split(monkeypatch)
     controller = cluster.hosts[cluster.elect()].reconciler.controller
@@ -140,6 +142,7 @@ def test_migration_starts_again_when_its_backlog_overflows(
     assert [client(f"GET k:{number}") for number in range(10)] == [b"y"] * 10
 
 
+@pytest.mark.slow
 def test_targets_share_one_cache_until_the_cutover(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, worker = stalled_split(monkeypatch)
     targets = [worker.router.replicas[number].machine for number in worker.migration.targets]

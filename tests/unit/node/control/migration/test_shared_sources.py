@@ -48,6 +48,7 @@ def test_deleted_keys_stay_deleted_when_a_change_overlaps_a_creation(stage, seco
     assert (client("GET a:1"), client("DBSIZE")) == (None, 10)
 
 
+@pytest.mark.slow
 def test_copy_restarts_if_its_worker_is_replaced(monkeypatch):
     """A controller of an earlier release lets creations overlap."""
     monkeypatch.setattr(migrations, "may_begin", lambda catalogue, name: name not in catalogue.migrations)

@@ -71,6 +71,7 @@ def test_stalled_migration_buffers_only_the_names_of_written_keys(
     assert cursor.next(512) == []
 
 
+@pytest.mark.slow
 def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> None:
     cluster = Cluster(3)
     cluster.elect()
