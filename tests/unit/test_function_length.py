@@ -41,7 +41,6 @@ EXCEPTIONS = {
     "node/groups/peers.py:Peers.__post_init__": 74,
     "node/runtime/context.py:NodeContext.__init__": 136,
     "node/txn/execute/replica.py:ReplicaExecutor._speculate": 83,
-    "observe/metrics.py:_Collector._node_metrics": 128,
     "ops/deploy/install.py:plan_install": 79,
     "server/node.py:Node.open": 87,
     "server/node.py:serve": 72,

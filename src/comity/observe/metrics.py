@@ -96,6 +96,8 @@ class _Collector:
         yield from self._feed_metrics()
         yield from self._vector_metrics()
         yield from self._node_metrics()
+        yield from self._data_safety_metrics()
+        yield from self._load_metrics()
         yield from self._integrity_metrics()
 
     def _request_metrics(self) -> Iterable[Metric]:
@@ -369,6 +371,9 @@ class _Collector:
             "Limit on queued commands per keyspace on this node.",
             value=host.config.bounds.commands_waiting,
         )
+
+    def _data_safety_metrics(self) -> Iterable[Metric]:
+        host = self.host
         holds = GaugeMetricFamily(
             "comity_promise_holds",
             "0 if the consistency probe detected a violation in the last hour, otherwise 1. Present only if "
@@ -425,6 +430,9 @@ class _Collector:
         for node in sorted({host.config.node, *recorded}):
             outdated.add_metric([str(node)], node in recorded)
         yield outdated
+
+    def _load_metrics(self) -> Iterable[Metric]:
+        host = self.host
         yield GaugeMetricFamily(
             "comity_hottest_key_share",
             "Fraction of this node's commands that access its hottest key; 0 if no key is hot.",
@@ -433,7 +441,7 @@ class _Collector:
         yield CounterMetricFamily(
             "comity_processor_lacked_seconds",
             "Time this node was runnable but waiting for a CPU.",
-            value=resources.lacked_ns / 1e9,
+            value=host.cluster_status.resources().lacked_ns / 1e9,
         )
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield CounterMetricFamily(
