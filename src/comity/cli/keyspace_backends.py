@@ -27,11 +27,12 @@ def stored(backend: Backend, as_json: AsJson = False) -> None:
     from comity.keyspaces.backends.datasets import UNDESCRIBED, survey
     from comity.placement import slot_of
     from comity.protocols.engine.contract import EngineError
-    from comity.protocols.engine.options import EngineOptions
+    from comity.server.backend_url import public_url
     from comity.server.external import connect
 
     try:
-        with closing(connect(EngineOptions(url=backend).url)) as engine:
+        public_url(backend)  # This rejects a URL whose password an error could show.
+        with closing(connect(backend, trusted=True)) as engine:
             datasets = survey(engine)
     except (EngineError, ValueError) as error:
         fail("keyspace", f"cannot list the backend: {error}", 1)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Mapping
 from typing import Any
 
 from comity.keyspaces import feeds
 from comity.node.runtime.dynamic_config import SETTINGS, SettingError, parse_setting
-from comity.protocols.engine.options import EXAMPLES, URL, has_password
+from comity.security.users import DEFAULT_USER, apply_rules, serialize
+from comity.server.backend_url import public_url
 from comity.server.errors import SettingsError
 
+REQUIREPASS = "requirepass"
+"""Given like a runtime setting, as in Redis, but it defines a user and must stay out of the catalogue."""
 _NO_PEERS = "this process has no peers"
 REJECTED_SETTINGS = {
     **dict.fromkeys(("joining", "gateway", "invitation"), _NO_PEERS),
@@ -43,15 +47,25 @@ def parse_runtime_settings(given: object, source: str) -> dict[str, str]:
         try:
             if not isinstance(value, str | int):
                 raise SettingError("it must be text, a whole number or a boolean")
+            if word.lower() == REQUIREPASS:
+                if not value or not isinstance(value, str):  # An unset variable must not open the port.
+                    raise SettingError("it must be text, and not empty; leave it out to admit everyone")
+                found[REQUIREPASS] = value
+                continue
             name, text = parse_setting(word.replace("_", "-"), str(value))
         except SettingError as error:
             if str(error):
                 raise SettingsError(f"set.{word} from {source} is invalid: {error}") from None
-            close = difflib.get_close_matches(word, SETTINGS, 1)
+            close = difflib.get_close_matches(word, [*SETTINGS, REQUIREPASS], 1)
             hint = f"did you mean {close[0]!r}?" if close else ""
             raise SettingsError(f"unknown runtime setting {word!r} in {source}", hint) from None
         found[name] = text or ""
     return found
+
+
+def users_with_password(password: str) -> dict[bytes, bytes]:
+    """Return the ACL users that `requirepass` stands for."""
+    return {b"default": serialize(apply_rules(DEFAULT_USER, [b">" + os.fsencode(password)]))}
 
 
 def check_backend_settings(values: Mapping[str, Any], shown_names: Mapping[str, str]) -> None:
@@ -60,14 +74,16 @@ def check_backend_settings(values: Mapping[str, Any], shown_names: Mapping[str, 
         if values.get("set"):
             raise SettingsError("set requires backend", "in a cluster, use `comity config set`")
         return
-    if has_password(str(url)):
+    try:
+        # An empty URL, as from an unset shell variable, must not start a node that stores keys locally.
+        public_url(str(url))
+    except ValueError as error:
+        raise SettingsError(f"backend: {error}") from None
+    if values.get("secrets") and REQUIREPASS in values.get("set", {}):
         raise SettingsError(
-            "backend: the URL contains a password, which clients could see",
-            "put it into PGPASSWORD, ~/.pgpass or ETCDCTL_PASSWORD",
+            "requirepass cannot be used with secrets, which defines the users",
+            "put the password into its users.acl",
         )
-    # An empty URL, as from an unset shell variable, must not start a node that stores keys locally.
-    if not URL.fullmatch(str(url)):
-        raise SettingsError(f"backend: the URL must look like {EXAMPLES}")
     reasons = {name: reason for name, reason in REJECTED_SETTINGS.items() if values.get(name)}
     if "," in str(values.get("members", "")):
         reasons["members"] = _NO_PEERS

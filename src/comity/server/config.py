@@ -23,7 +23,13 @@ from comity.placement import Machine
 from comity.protocols.raft import RaftOptions
 from comity.replica import Member
 from comity.security.users import RuleError, User, apply_rules, serialize
-from comity.server.backend_config import check_backend_settings, parse_runtime_settings
+from comity.server.backend_config import (
+    REQUIREPASS,
+    check_backend_settings,
+    parse_runtime_settings,
+    users_with_password,
+)
+from comity.server.backend_url import public_url
 from comity.server.ballast import RESERVE_BYTES
 from comity.server.charters import charters_in
 from comity.server.config_file import read_config_file
@@ -138,8 +144,9 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     bounds: dict[str, Any] = {}
     raft: dict[str, Any] = {}
     # The URL of an external backend that stores all keys. The node then has no data directory and no peers.
+    # It may have secrets, so show only `backend_url`.
     backend: str = ""
-    # With `backend`, the runtime settings.
+    # With `backend`, the runtime settings and `requirepass`.
     set: dict[str, str] = {}
     # Join as a gateway, which neither votes nor stores keyspaces.
     gateway: bool = False
@@ -152,6 +159,16 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     def budget(self) -> MemoryBudget:
         """The node's memory budget."""
         return MemoryBudget(self.memory_bytes)
+
+    @property
+    def backend_url(self) -> str:
+        """`backend` without its password and parameters."""
+        return self.backend and public_url(self.backend)
+
+    @property
+    def runtime_settings(self) -> dict[str, str]:
+        """`set` without the password."""
+        return {name: text for name, text in self.set.items() if name != REQUIREPASS}
 
     def host_config(self, version: str) -> HostConfig:
         """Derive the sans-I/O node's configuration. Raises `SettingsError`."""
@@ -207,6 +224,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def _users(self) -> dict[bytes, bytes]:
         """Return the ACL users that a new cluster starts with."""
+        if REQUIREPASS in self.set:
+            return users_with_password(self.set[REQUIREPASS])
         return read_users_file(os.path.join(self.secrets, USERS_FILE)) if self.secrets else {}
 
     def audit_path(self) -> str:
@@ -367,7 +386,8 @@ def load(
             sources[name] = source
     for name in values:
         if name not in ServerConfig.__struct_fields__:
-            raise SettingsError(f"unknown setting {name!r} in {sources[name]}{_spelling_hint(name)}")
+            hint = _spelling_hint(name, has_backend="backend" in values)
+            raise SettingsError(f"unknown setting {name!r} in {sources[name]}{hint}")
     for name in ("protocol", "admin_hosts"):
         if isinstance(values.get(name), str):
             values[name] = [part.strip() for part in values[name].split(",") if part.strip()]
@@ -396,8 +416,13 @@ def _resolve_aliases(found: Mapping[str, Any]) -> dict[str, Any]:
     return plain | {field: found[name] for name, field in ALIASES.items() if name in found}
 
 
-def _spelling_hint(name: str) -> str:
-    if (runtime_name := name.lower().replace("_", "-")) in SETTINGS:
+def _spelling_hint(name: str, *, has_backend: bool) -> str:
+    runtime_name = name.lower().replace("_", "-")
+    for known in (runtime_name, f"comity-{runtime_name}"):
+        if has_backend and known in (*SETTINGS, REQUIREPASS):
+            variable = f"{ENV_PREFIX}SET_{known.upper().replace('-', '_')}"
+            return f"; it is a runtime setting, so use --set {known}=VALUE or {variable}"
+    if runtime_name in SETTINGS:
         return f"; it is a runtime setting, so run CONFIG SET {runtime_name} VALUE on the cluster"
     close = difflib.get_close_matches(name, [*ServerConfig.__struct_fields__, *ALIASES], 1)
     return f"; did you mean {close[0]!r}?" if close else ""
@@ -484,7 +509,8 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
         ):
             raise SettingsError(
                 f"--{name} {text} is reachable from other machines, but TLS is not required; run "
-                "`comity init` and start with --secrets, or pass --insecure on a trusted network"
+                "`comity init` and start with --secrets, or pass --insecure on a trusted network "
+                "(COMITY_INSECURE=true)"
             )
     for host in settings.admin_hosts:
         if not _HOST_NAME.fullmatch(host):

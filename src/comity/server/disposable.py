@@ -8,6 +8,7 @@ They therefore share their rows as the nodes of a cluster do.
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -19,6 +20,7 @@ from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import Description
 from comity.keyspaces.backends.shared import catalogue_of, open_spaces
 from comity.node import HostConfig
+from comity.node.groups.processes.exchange import Exchange
 from comity.node.runtime.dynamic_config import SETTINGS
 from comity.protocols.engine.contract import (
     VALUES,
@@ -37,6 +39,8 @@ from comity.server.external import connect
 
 START_TIMEOUT_S, RETRY_S = 30.0, 0.5
 """How long a starting process waits for its backend, which may be starting too, and how often it tries."""
+GREETING_TIMEOUT_S = 5.0
+"""A process that cannot store its greeting, as in a read-only backend, serves after this time."""
 
 
 async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable[..., None]) -> HostConfig:
@@ -57,16 +61,16 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
             break
         except TakenOver as error:
             raise StartError(
-                f"a cluster has attached databases of {settings.cluster!r} at {settings.backend}",
+                f"a cluster has attached databases of {settings.cluster!r} at {settings.backend_url}",
                 "attach the others to it too, or pass another --cluster name to start without keys",
             ) from error
         except EngineError as error:
             if isinstance(error, Rejected) or time.monotonic() >= deadline_s:
-                raise StartError(f"cannot use the backend at {settings.backend}: {error}") from error
+                raise StartError(f"cannot use the backend at {settings.backend_url}: {error}") from error
             if reported != (reported := str(error)):
                 log("waiting for the backend", reason=reported)
         await asyncio.sleep(RETRY_S)
-    log("backend opened", url=settings.backend, cluster=settings.cluster, has_keys=has_keys)
+    log("backend opened", url=settings.backend_url, cluster=settings.cluster, has_keys=has_keys)
     if is_beside_keys:
         log(
             "backend has other keys",
@@ -75,14 +79,23 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
         )
     if settings.secrets and not settings.audit:
         log("no audit log", remedy="pass --audit with a directory that outlives this process, or with none")
-    first = catalogue_of(spaces, settings.backend, settings.node, with_outside(())[0])
-    return replace(config, backend_catalogue=catalogue.encode(replace(first, settings=settings.set)))
+    first = catalogue_of(spaces, settings.backend_url, settings.node, with_outside(())[0])
+    return replace(
+        config, backend_catalogue=catalogue.encode(replace(first, settings=settings.runtime_settings))
+    )
+
+
+async def wait_for_greeting(exchange: Exchange) -> None:
+    """Wait until the other processes send their messages to this one, or have had their time to confirm."""
+    deadline_s = time.monotonic() + GREETING_TIMEOUT_S
+    while exchange.is_greeting and time.monotonic() < deadline_s:
+        await asyncio.sleep(0.01)
 
 
 def _open_spaces(settings: ServerConfig) -> tuple[dict[str, Description], bool, bool]:
     """Return the result of `open_spaces`, whether any database has keys, and whether only other rows do."""
     count = int(settings.set.get("databases", SETTINGS["databases"].default))
-    with closing(connect(settings.backend)) as engine:
+    with closing(connect(settings.backend, trusted=True)) as engine:
         spaces = open_spaces(engine, settings.cluster, count)
         if any(engine.scan(Space(name, 0), VALUES, end_of(VALUES), 1) for name in spaces):
             return spaces, True, False

@@ -62,6 +62,7 @@ class AsyncioDriver(HostLoop):
         audit: AuditLog | None = None,
         headroom: Headroom | None = None,
         peer_addresses: Mapping[int, str] | None = None,
+        backend: str = "",
     ) -> None:
         super().__init__(host, note)
         self.files = files
@@ -89,7 +90,7 @@ class AsyncioDriver(HostLoop):
         )
         self._readers = WorkerPool(self.loop, "comity-disk", partial(self.watchdog.watch, DiskWork.READ))
         self._loop_lock = self.watchdog.loop_lock
-        self._engine_calls = EngineCallPool(self)
+        self._engine_calls = EngineCallPool(self, backend)
         self._audit = audit
         self._sync_policy = SyncPolicy()
         self._unchecked_bytes = 0

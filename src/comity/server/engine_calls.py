@@ -9,11 +9,13 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import PATIENCE_S, Engine, EngineError, Unavailable
+from comity.server.backend_url import public_url
 from comity.server.external import connect
 from comity.server.host_loop import HostLoop
 
@@ -25,8 +27,8 @@ IDLE_TIMEOUT_S = 60.0
 class EngineWorker:
     """The thread pool and connection for one external backend."""
 
-    def __init__(self, driver: HostLoop, url: str) -> None:
-        self.driver, self.url = driver, url
+    def __init__(self, driver: HostLoop, url: str, open_engine: Callable[[], Engine]) -> None:
+        self.driver, self.url, self._open_engine = driver, url, open_engine
         self.pending_calls = self.thread_count = 0
         self.last_used_s = 0.0
         self._queue: SimpleQueue[tuple[float, EngineCall] | None] = SimpleQueue()
@@ -52,7 +54,7 @@ class EngineWorker:
             return call.failed, Unavailable("too many pending calls to the external backend")
         try:
             with self._connect_lock:
-                engine = self._engine = self._engine or connect(self.url)
+                engine = self._engine = self._engine or self._open_engine()
             return call.done, call.call(engine)
         except EngineError as error:
             return call.failed, error
@@ -74,10 +76,14 @@ class EngineWorker:
 
 
 class EngineCallPool:
-    """Dispatches calls to one `EngineWorker` per backend URL, and closes idle workers."""
+    """Dispatches calls to one `EngineWorker` per backend URL, and closes idle workers.
 
-    def __init__(self, driver: HostLoop) -> None:
+    `own_url` is that of `--backend`. The node knows only its `public_url`, and so cannot reveal its secrets.
+    """
+
+    def __init__(self, driver: HostLoop, own_url: str = "") -> None:
         self.driver = driver
+        self._trusted_urls = {public_url(own_url): own_url} if own_url else {}
         self._workers: dict[str, EngineWorker] = {}
 
     def submit(self, call: EngineCall) -> None:
@@ -90,7 +96,9 @@ class EngineCallPool:
                 error = Unavailable(f"this node has reached its limit of {MAX_BACKENDS} external backends")
                 loop.call_soon(lambda: self.driver.deliver(call.failed, error))
                 return
-            workers[call.url] = EngineWorker(self.driver, call.url)
+            own_url = self._trusted_urls.get(call.url)
+            open_engine = partial(connect, own_url or call.url, trusted=bool(own_url))
+            workers[call.url] = EngineWorker(self.driver, call.url, open_engine)
             loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle, workers[call.url])
         workers[call.url].submit(call)
 

@@ -28,9 +28,10 @@ from comity.server.audit import AuditLog
 from comity.server.ballast import BallastFile
 from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
+from comity.server.cluster_key import ClusterKeyFile
 from comity.server.config import ANY_PORT, ServerConfig
 from comity.server.datadir import Bootstrap, DataDirectory, is_unused, read_bootstrap
-from comity.server.disposable import with_backend
+from comity.server.disposable import wait_for_greeting, with_backend
 from comity.server.driver import AsyncioDriver
 from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
@@ -154,39 +155,51 @@ class Node:
             )
         path = self._directory.path if self._directory is not None else ""
         host = self._build_host(config, journal, files, self._hooks(path, listen), scrubs=True)
-        headroom = None
-        if (tables := self._rocksdb) is not None:
-            headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
-        # Not `settings`, which lists only the initial members: a later member may have moved too.
-        addresses = {each.node: each.peer for each in self.settings.membership() if each.peer}
-        driver = self.driver = AsyncioDriver(
-            host, files, host.context.log_event, settings.peer, secret, self._tls, audit, headroom, addresses
-        )
+        driver = self.driver = self._build_driver(host, files, path, secret, audit)
         if listen:
             self._notifier = AlertNotifier(config.cluster, driver)
             Exporter(config.cluster, driver).start()
             self.peer_port = 0 if settings.backend else driver.peers.listen(settings.peer)
+        if host.exchange is not None:
+            driver.start()
+            await wait_for_greeting(host.exchange)
         # During a repair, clients go to other nodes because the port is closed.
         if serves_clients and not config.is_stopped_for_repair:
-            self.redis_port = driver.clients.listen(settings.redis, self._tls)
-            if settings.cluster_address:
-                self.cluster_port = driver.clients.listen_on_cluster_port(settings.cluster_address)
-            host.sentinel_ports.set_own_ports(
-                self._listen_in_role(REPLICA, settings.replica_port),
-                self._listen_in_role(SENTINEL, settings.sentinel_port),
-            )
+            self._listen_for_clients(driver, settings)
         if listen and settings.admin:
             self._admin_sockets = bind(settings.admin, "admin", "--admin")
         self._bootstrap_wait = hold_until_members_are_known(host)
-        driver.start()
+        if host.exchange is None:
+            driver.start()
         if path:
             driver.watchdog.start()
             driver.watch_wal_path()
-        if tables is not None:
-            host.reclaimer.attach_tables(tables)
+        if self._rocksdb is not None:
+            host.reclaimer.attach_tables(self._rocksdb)
         if self._keys is not None:
             self._key_watcher = driver.supervise("data keys", self._keys.watch(driver.log_event))
         return driver
+
+    def _build_driver(
+        self, host: Host, files: WalFiles | NoFiles, path: str, secret: ClusterKeyFile, audit: AuditLog | None
+    ) -> AsyncioDriver:
+        settings, note, headroom = self.settings, host.context.log_event, None
+        if (tables := self._rocksdb) is not None:
+            headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
+        # Not the host's list, which has only the initial members: a later member may have moved too.
+        addresses = {each.node: each.peer for each in settings.membership() if each.peer}
+        return AsyncioDriver(
+            host, files, note, settings.peer, secret, self._tls, audit, headroom, addresses, settings.backend
+        )
+
+    def _listen_for_clients(self, driver: AsyncioDriver, settings: ServerConfig) -> None:
+        self.redis_port = driver.clients.listen(settings.redis, self._tls)
+        if settings.cluster_address:
+            self.cluster_port = driver.clients.listen_on_cluster_port(settings.cluster_address)
+        driver.host.sentinel_ports.set_own_ports(
+            self._listen_in_role(REPLICA, settings.replica_port),
+            self._listen_in_role(SENTINEL, settings.sentinel_port),
+        )
 
     def _hooks(self, path: str, listen: bool) -> DriverHooks:
         return DriverHooks(

@@ -33,10 +33,13 @@ class StrictEtcd(grpc.GenericRpcHandler):
 
     def __init__(self, channel: grpc.Channel) -> None:
         self.channel, self.full, self.above_quota = channel, False, False
+        self.next_errors: list[str] = []
 
     def service(self, details: Any) -> Any:
         def forward(request: bytes, context: Any) -> Any:
             name = details.method.rpartition("/")[2]
+            if self.next_errors:
+                context.abort(grpc.StatusCode.UNAVAILABLE, f"etcdserver: {self.next_errors.pop()}")
             if name == "Status":
                 context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
             if name == "Txn" and (
@@ -119,3 +122,10 @@ def test_etcd_that_refuses_all_transactions_still_serves_reads(
     for value in (b"v", None):
         with pytest.raises(Full, match="alarm disarm"):
             driver.commit(space, Commit({}, [], [], [Row(b"k1", value, ANY)]))
+
+
+@pytest.mark.parametrize("error", ["rpc not supported for learner", "not capable"])
+def test_write_that_a_member_has_turned_away_is_sent_again(strict, error):
+    proxy, driver, space = strict
+    proxy.next_errors.append(error)
+    assert driver.write(space, [Row(b"k2", b"v", ANY)]) == [True]

@@ -11,7 +11,7 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import psycopg
 import pytest
@@ -98,7 +98,13 @@ def relay(server: Server, most_bytes: int) -> Iterator[tuple[str, threading.Even
 
 @pytest.mark.parametrize(
     ("state", "meaning"),
-    [("40001", Unavailable), ("40003", EngineError), ("53100", Full), ("42501", Rejected)],
+    [
+        ("40001", Unavailable),
+        ("40003", EngineError),
+        ("53100", Full),
+        ("53200", Unavailable),
+        ("42501", Rejected),
+    ],
 )
 def test_error_is_definite_only_if_sqlstate_says_so(
     engine: PostgreSQL, state: str, meaning: type[EngineError]
@@ -198,6 +204,25 @@ def test_standby_serves_nothing_until_it_is_promoted(postgresql: Server, space: 
             postgresql.sql("SELECT pg_promote()")
         with closing(PostgreSQL(pooled_url)) as engine:
             assert engine.write(space, [ROW]) == [True]
+
+
+def test_pooler_without_a_server_is_left_out_until_the_other_host_fails(postgresql, space):
+    with pgbouncer(postgresql, pool_size=1) as first, ExitStack() as stack:
+        second = stack.enter_context(pgbouncer(postgresql))
+        engine = PostgreSQL(f"{first.removesuffix('/postgres')},{second.partition('@')[2]}")
+        with psycopg.connect(first) as other:
+            other.execute("SELECT")  # This takes the pooler's only session, but logins still work.
+            assert engine.write(space, [ROW]) == [True]
+        stack.close()
+        until("the first host serves", lambda: engine.read(space, [b"k1"]), retry_on=Unavailable)
+        engine.close()
+
+
+def test_role_without_a_schema_is_told_how_to_get_one(postgresql):
+    postgresql.sql("CREATE SCHEMA closed; GRANT USAGE ON SCHEMA closed TO comity")
+    for schema in ("closed", "absent"):
+        with pytest.raises(Rejected, match="CREATE SCHEMA AUTHORIZATION"):
+            PostgreSQL(f"{postgresql.url}?options=--search_path%3D{schema}").fence(Space("new", 1))
 
 
 def use_every_call(engine: PostgreSQL, space: Space) -> None:

@@ -12,6 +12,7 @@ from importlib.metadata import EntryPoint, entry_points
 from typing import cast
 
 from comity.protocols.engine.contract import Engine, Rejected
+from comity.protocols.engine.options import has_password
 
 GROUP = "comity.engines"
 """The entry point group in which other packages register backend drivers."""
@@ -31,8 +32,12 @@ class _WithoutTransactions:
         return getattr(self._engine, name)
 
 
-def connect(url: str) -> Engine:
-    """Return the driver for a backend URL, without contacting the backend. Raises `Rejected`."""
+def connect(url: str, *, trusted: bool = False) -> Engine:
+    """Return the driver for a backend URL, without contacting the backend. Raises `Rejected`.
+
+    A `trusted` URL comes from whoever has started this process, so it may have secrets and name files. Only
+    a driver with `takes_trusted_urls` gets a secret, because another might quote it in an error.
+    """
     known = {point.name: point for point in entry_points(group=GROUP)}
     for module in pkgutil.iter_modules(__path__):
         if not module.name.startswith("_"):
@@ -42,7 +47,13 @@ def connect(url: str) -> Engine:
     if name not in known:
         raise Rejected(f"no driver for {scheme}://; available drivers: {', '.join(sorted(known))}")
     try:
-        engine: Engine = known[name].load()(url)
+        driver = known[name].load()
+        if trusted and getattr(driver, "takes_trusted_urls", False):
+            engine: Engine = driver(url, trusted=True)
+        elif trusted and has_password(url):
+            raise Rejected(f"the driver for {scheme}:// takes no password in its URL")
+        else:
+            engine = driver(url)
     except ImportError as error:
         raise Rejected(f"{error}: install the extra comity[{name}] on every node") from error
     except (ValueError, OSError) as error:

@@ -44,6 +44,8 @@ END_STALLED_WRITERS = """DO $$ BEGIN
         AND relation IN (to_regclass('comity_spaces'), to_regclass('comity_rows')));
 EXCEPTION WHEN insufficient_privilege THEN NULL;
 END $$"""
+STALL_CHECK_INTERVAL_S = 10.0
+"""How often a connection looks for stalled writers. One whose keys nobody needs would still hold up vacuum."""
 SERVER_SHARE = 5 / 6
 """The part of a timeout after which the server ends a statement, so that the outcome is known."""
 ROWS_AT_ONCE = 1000
@@ -51,11 +53,14 @@ ROWS_AT_ONCE = 1000
 
 IN_DOUBT_SQLSTATES = ("08", "40003")
 """SQLSTATEs with an unknown outcome: the connection failed, or a proxy reports that it does not know."""
-TRANSIENT_SQLSTATES = ("25", "40", "55", "57")
-"""SQLSTATE classes of transient errors: the transaction's state, a conflict, a lock or a timeout."""
+TRANSIENT_SQLSTATES = ("25", "40", "53200", "55", "57")
+"""The SQLSTATEs of transient errors: the transaction's state, a conflict, memory, a lock or a timeout."""
 READ_ONLY, DISK_FULL, LIMIT_EXCEEDED, IDLE_TIMEOUT = "25006", "53100", "54000", "57P05"
+NO_PRIVILEGE, NO_SCHEMA = "42501", "3F000"
 WRAPAROUND_SOURCES = ("GetNewTransactionId", "GetNewMultiXactId")
 """The server's functions in which `LIMIT_EXCEEDED` means that it has run out of IDs."""
+ROLES = ("read-write", "primary", "any")
+"""The values of target_session_attrs that are tried in turn, up to the one in the URL."""
 WRONG_ROLE = re.compile("read-only|hot standby")
 """Matches libpq's reasons for passing over a server that works. They have no SQLSTATE."""
 ONLY_STANDBY = "PostgreSQL has no reachable primary, only a standby, whose data may be stale"
@@ -74,7 +79,7 @@ class Connection:
 
     def __init__(self, parameters: Mapping[str, Any]) -> None:
         self._connection, self._refusal = _connect(parameters)
-        self._has_written = False
+        self._next_stall_check_s = float("-inf")
         self._libpq = self._connection.pgconn
         self._libpq.enter_pipeline_mode()
         self._poll = select.poll()
@@ -87,6 +92,14 @@ class Connection:
                 warnings.append(notice.message_primary or "")
 
         self._connection.add_notice_handler(warned)
+
+    def leads_to(self, host: Mapping[str, str]) -> bool:
+        """Return whether libpq has chosen this host, hostaddr and port. An empty value is the default."""
+        return all(
+            getattr(self._libpq, name).decode() in (value, value or "5432")
+            for name, value in host.items()
+            if value or name == "port"
+        )
 
     def has_input(self) -> bool:
         """Return True if the socket is closed or readable. Between transactions, it is then of no use."""
@@ -103,8 +116,9 @@ class Connection:
         deadline_s = time.monotonic() + timeout_s
         given = {**given, "timeout_ms": str(int(timeout_s * SERVER_SHARE * 1000))}
         self._warnings.clear()
-        if writes and not self._has_written:  # This includes the write after one that has timed out.
-            self._has_written, statements = True, (END_STALLED_WRITERS, *statements)
+        if writes and time.monotonic() >= self._next_stall_check_s:  # After a timeout, the connection is new.
+            self._next_stall_check_s = time.monotonic() + STALL_CHECK_INTERVAL_S
+            statements = (END_STALLED_WRITERS, *statements)
         has_reached_commit = False
         try:
             for statement in (BEGIN, CONFIGURE, *statements, "COMMIT"):
@@ -174,9 +188,10 @@ def _connect(parameters: Mapping[str, Any]) -> tuple[psycopg.Connection[Any], st
     A pooler may repeat what a server said before it was promoted, so each transaction checks for itself.
     """
     refusal = ""
-    for wanted in ("read-write", "primary", "any"):
+    for wanted in ROLES[: ROLES.index(parameters.get("target_session_attrs", "any")) + 1]:
+        attempt = {**parameters, "target_session_attrs": wanted}
         try:
-            return psycopg.connect(autocommit=True, target_session_attrs=wanted, **parameters), refusal
+            return psycopg.connect(autocommit=True, **attempt), refusal
         except psycopg.Error as error:
             # With several hosts, psycopg adds a line for each.
             failures = re.findall("^- (host: .*)", str(error), re.MULTILINE)
@@ -194,6 +209,11 @@ def _meaning(error: psycopg.Error, writes: bool) -> EngineError:
         return EngineError(message) if writes and state != IDLE_TIMEOUT else Unusable(message)
     if state == READ_ONLY:
         return ReadOnly("PostgreSQL is read-only, because default_transaction_read_only is on")
+    if state in (NO_PRIVILEGE, NO_SCHEMA):
+        return Rejected(
+            f"{message}; comity's role must own its tables, and needs a schema in its search_path to create "
+            "them: as an administrator, run CREATE SCHEMA AUTHORIZATION with the role's name"
+        )
     if state == DISK_FULL:
         return Full(f"PostgreSQL's disk is full: {message}; free space on it, or enlarge it")
     if state == LIMIT_EXCEEDED and error.diag.source_function in WRAPAROUND_SOURCES:

@@ -1,7 +1,8 @@
 """The driver for etcd 3.4 and later, over gRPC.
 
 The URL is etcd://[user@]host:port[,host:port...][/prefix], or etcds:// for TLS. Credentials come from
-etcdctl's variables: ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY.
+etcdctl's variables: ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY. The operator's own URL
+may have user:password@ instead of the first.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
+from urllib.parse import unquote
 
 import grpc
 from aetcd import rpc
@@ -56,6 +58,8 @@ NOT_EXECUTED_ERRORS = (
     "errors resolving",
     "no leader",
     "too many requests",
+    "rpc not supported for learner",
+    "not capable",
 )
 STALE_TOKEN_ERRORS = ("invalid auth token", "revision of auth store is old")
 REJECTED_ERRORS = ("permission denied", "user name is", "authentication")
@@ -127,6 +131,7 @@ class Etcd:
     `prefix/name`.
     """
 
+    takes_trusted_urls = True
     abilities = Abilities(
         linearizable_reads=True,
         compare_and_set=True,
@@ -139,7 +144,10 @@ class Etcd:
         transaction_bytes=REQUEST_BYTES - (128 << 10),  # The rest is for key prefixes and the encoding.
     )
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, trusted: bool = False) -> None:
+        self._password = ""
+        if trusted and (login := re.fullmatch(r"(\w+://[^/:@]+):([^/@]*)(@.*)", url)):
+            url, self._password = login[1] + login[3], unquote(login[2])
         if (found := URL.fullmatch(url)) is None:
             raise ValueError("the URL must look like etcd://[user@]host:2379[,host:2379...][/prefix]")
         secure, self.user, addresses, prefix = found.groups()
@@ -165,7 +173,8 @@ class Etcd:
         member = self._member
         try:
             if self.user and not self._token:
-                login = rpc.AuthenticateRequest(name=self.user, password=os.environ.get("ETCDCTL_PASSWORD"))
+                password = self._password or os.environ.get("ETCDCTL_PASSWORD")
+                login = rpc.AuthenticateRequest(name=self.user, password=password)
                 self._token = rpc.AuthStub(member.channel).Authenticate(login, timeout=PATIENCE_S).token
             return method(member)(request, timeout=PATIENCE_S, metadata=self._metadata())
         except grpc.RpcError as error:

@@ -1,9 +1,10 @@
-"""The driver for PostgreSQL 12 and later, using psycopg and a libpq URL. The URL must have no password: libpq
-finds it itself, for example in ~/.pgpass.
+"""The driver for PostgreSQL 12 and later, using psycopg and a libpq URL.
 
 Every call is one transaction that is sent at once. A write takes its lock only after the server has received
 all of its data, so a node that is paused while it sends holds no lock.
 """
+
+# ruff: noqa: S608  # Only constants are formatted into the SQL.
 
 from __future__ import annotations
 
@@ -12,9 +13,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
-
-import psycopg
-from psycopg.conninfo import conninfo_to_dict
 
 from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
@@ -31,14 +29,11 @@ from comity.protocols.engine.contract import (
     Space,
     TooLarge,
 )
-from comity.server.external._postgresql_connection import (
-    Connection,
-    Parameter,
-    ReadOnly,
-    Unusable,
-    first_line,
-)
+from comity.server.external._postgresql_connection import Connection, Parameter, ReadOnly, Unusable
 from comity.server.external._postgresql_fences import FENCES, GUARD, HAS_TABLES, RETIRE
+from comity.server.external._postgresql_locks import LOCK_SPACE, TAKE_LOCKS, LockPlanner
+from comity.server.external._postgresql_hosts import Hosts
+from comity.server.external._postgresql_url import parse_url
 
 CREATE_TABLES_SQL = """DO $$ BEGIN
     IF to_regclass('comity_rows') IS NULL THEN
@@ -48,7 +43,7 @@ CREATE_TABLES_SQL = """DO $$ BEGIN
             version bigint NOT NULL, PRIMARY KEY (space, place));
     END IF;
 END $$"""
-FENCE = """INSERT INTO comity_spaces VALUES (%(name)s, %(epoch)s)
+FENCE = f"""INSERT INTO comity_spaces SELECT %(name)s, %(epoch)s FROM {LOCK_SPACE}
     ON CONFLICT (space) DO UPDATE SET fence = greatest(comity_spaces.fence, excluded.fence)"""
 READ = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
         SELECT *, sum(size) OVER (ORDER BY at) - size AS before
@@ -78,21 +73,22 @@ SNAPSHOT = """WITH found AS MATERIALIZED (
     LEFT JOIN (TABLE found LIMIT CASE WHEN NOT (TABLE fits) THEN 0 END) AS sent ON true
     WHERE space = %(name)s"""
 # A DO block has neither parameters nor a result, so two cursors carry them. Each statement in it takes a new
-# snapshot, so the checks see all writes that had the lock earlier. The lock on the fence row is held until
-# commit, so writes to one namespace cannot deadlock. The result is small, so sending it cannot block.
+# snapshot, so the checks see all writes that had one of the locks earlier. The result is small, so sending
+# it cannot block.
 COMMIT = (
     """DECLARE comity_request CURSOR FOR SELECT %(name)s AS name, %(epoch)s AS epoch,
         %(checked)s AS checked, %(versions)s AS versions,
         %(starts)s AS starts, %(stops)s AS stops, %(counts)s AS counts,
         %(deleted_starts)s AS deleted_starts, %(deleted_stops)s AS deleted_stops,
-        %(places)s AS places, %(contents)s AS contents, %(version)s AS version""",
-    """DO $$ DECLARE
+        %(places)s AS places, %(contents)s AS contents, %(version)s AS version,
+        %(locks)s AS locks, %(lock_modes)s AS lock_modes, %(checks_waiters)s AS checks_waiters""",
+    f"""DO $$ DECLARE
         request refcursor := 'comity_request'; response refcursor := 'comity_response';
         given record; deleted record; stored_fence bigint; stale bigint[];
     BEGIN
         FETCH request INTO given;
         IF cardinality(given.places) + cardinality(given.deleted_starts) > 0 THEN
-            PERFORM FROM comity_spaces WHERE space = given.name FOR UPDATE;
+            {TAKE_LOCKS};
         END IF;
         SELECT fence, ARRAY (
             SELECT at - 1
@@ -121,7 +117,7 @@ COMMIT = (
                 ON CONFLICT (space, place) DO UPDATE SET value = excluded.value, version = excluded.version;
             END IF;
         ELSE
-            SET LOCAL synchronous_commit = off;  -- Nothing was written, so release the lock at once.
+            SET LOCAL synchronous_commit = off;  -- Nothing was written, so release the locks at once.
         END IF;
         OPEN response FOR SELECT stored_fence, stale;
     END $$""",
@@ -138,30 +134,6 @@ INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
         FROM pg_stat_replication WHERE application_name <> 'pg_basebackup' AND state IS DISTINCT FROM 'backup'
     UNION ALL SELECT 'unlogged', relname FROM pg_class
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
-PARAMETERS = {
-    "host",
-    "port",
-    "user",
-    "dbname",
-    "options",
-    "sslmode",
-    "channel_binding",
-    "application_name",
-    "connect_timeout",
-}
-"""The allowed URL parameters. None names a local file; use libpq's variables for those, such as
-PGSSLROOTCERT.
-"""
-DEFAULT_PARAMETERS = {
-    "application_name": "comity",
-    "client_encoding": "UTF8",
-    "connect_timeout": 2,
-    # These notice a dead host within 5 s, also during a call with a long timeout.
-    "keepalives_idle": 2,
-    "keepalives_interval": 1,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 5000,
-}
 VERSION_BITS = 61
 """A version has this many random bits. The next bit is set, which puts it above the transaction IDs that
 comity 0.4 and earlier write.
@@ -184,6 +156,7 @@ class PostgreSQL:
     """
 
     has_guard = True
+    takes_trusted_urls = True
     abilities = Abilities(
         linearizable_reads=True,
         compare_and_set=True,
@@ -197,19 +170,10 @@ class PostgreSQL:
         collection_bytes=128 << 20,
     )
 
-    def __init__(self, url: str) -> None:
-        try:
-            given = conninfo_to_dict(url)
-        except psycopg.Error as error:
-            raise ValueError(first_line(error)) from None
-        if others := sorted(given.keys() - PARAMETERS):
-            raise ValueError(
-                f"unsupported URL parameter {others[0]}; supported: {', '.join(sorted(PARAMETERS))}"
-            )
-        if not str(given.get("connect_timeout", 0)).isdecimal():
-            raise ValueError("the URL parameter connect_timeout must be a whole number of seconds")
-        self._parameters: dict[str, Any] = {**DEFAULT_PARAMETERS, **given}
+    def __init__(self, url: str, *, trusted: bool = False) -> None:
+        self._hosts = Hosts(parse_url(url, trusted=trusted))
         self._idle_connections: list[Connection] = []
+        self._locks = LockPlanner()
 
     def _run(
         self,
@@ -233,7 +197,9 @@ class PostgreSQL:
                     # A firewall may have dropped the connection silently, or a pooler may have no server.
                     connection.transact((), {}, PATIENCE_S, writes=False)
                 rows = connection.transact(statements, given, timeout_s, writes=writes)
-            except BaseException:
+            except BaseException as error:
+                if isinstance(error, ReadOnly):
+                    self._hosts.forget_failures()
                 connection.close()
                 self.close()  # The idle connections go to the same server.
                 raise
@@ -246,7 +212,7 @@ class PostgreSQL:
         if idle := self._take_idle_connection():
             with suppress(Unusable, ReadOnly):
                 return run_on(idle)
-        return run_on(Connection(self._parameters))
+        return run_on(self._hosts.connect())
 
     def _take_idle_connection(self) -> Connection | None:
         """Return the most recently used connection that the other end has not closed, if there is one."""
@@ -322,7 +288,7 @@ class PostgreSQL:
         return [Row(place, value, version) for _, _, place, value, version in found if place is not None]
 
     def commit(self, space: Space, commit: Commit) -> list[bytes]:
-        """Lock the namespace, check the conditions and write. Checks alone need no lock."""
+        """Lock the keys, check the conditions and write. Checks alone need no lock."""
         checked, starts = list(commit.versions), [each.start for each in commit.complete]
         deleted = [row.place for row in commit.rows if row.value is None]
         version = 1 << VERSION_BITS | secrets.randbits(VERSION_BITS)
@@ -341,7 +307,8 @@ class PostgreSQL:
             "contents": [row.value for row in commit.rows if row.value is not None],
         }
         writes, has_ranges = bool(commit.rows or commit.cleared), bool(commit.complete or commit.cleared)
-        ((fence, stale),) = self._run(COMMIT, given, writes=writes, has_ranges=has_ranges)
+        with self._locks.plan(space.name, commit) as locks:
+            ((fence, stale),) = self._run(COMMIT, given | locks, writes=writes, has_ranges=has_ranges)
         space.check(fence)
         conditions = checked + starts
         return [conditions[at] for at in stale] or Committed(version)
