@@ -76,7 +76,7 @@ groups:
         expr: "max(comity_open_access) > 0"
         for: 0s
         annotations:
-          summary: "The nodes use TLS, but the user `default` can read or write all keys, or change users, without a password. Give your clients their own users and create an admin with `comity user add admin`. Then run `comity cli ACL SETUSER default off resetpass`. If open access is intended, start the nodes with `--insecure`."
+          summary: "The nodes use TLS, but the user `default` can read or write all keys, or change users, without a password. Give your clients their own users and create an admin with `comity user add admin`. Then run `comity cli ACL SETUSER default off resetpass`. If open access is intended, start the nodes with `--insecure`. With `--backend`, edit `users.acl` and restart."
       - alert: ComityUsersOutdated
         expr: "max by (outdated_node) (comity_users_outdated) > 0"
         for: 0s

@@ -29,6 +29,10 @@ ADVICE = {
     "nothing to finalize",
 }
 """The advice to print for each upgrade state."""
+UPGRADED_WITH_BACKEND = (
+    "this process supports cluster format version {newest}, and rollback is still possible; other processes "
+    "on its backend are not checked, so replace them all before you run: comity upgrade finalize{url}"
+)
 
 
 @app.command()
@@ -99,6 +103,7 @@ def _upgrade_state(url: str) -> dict[str, Any]:
         "waits_for": waits_for,
         "nodes": nodes,
         "learners": learners,
+        "disposable": any(each.is_disposable for each in seen),
     }
 
 
@@ -122,4 +127,6 @@ def _advice(found: dict[str, Any], url: str) -> str:
     if is_blocked and set(found["waits_for"]) <= set(found["learners"]):
         return "\n".join(map(stopped_gateway_advice, found["waits_for"]))
     words = found | {"waits_for": ", ".join(map(str, found["waits_for"])), "url": url_argument(url)}
+    if found["disposable"] and found["state"] == "upgraded":
+        return UPGRADED_WITH_BACKEND.format_map(words)
     return ADVICE[found["state"]].format_map(words)

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.keyspaces.catalogue import ACTIVE, ENGINE, GroupSpec, KeyspaceError
 from comity.parsing.fields import parse_fields
-from comity.protocols.engine.options import EXAMPLES
+from comity.protocols.engine.options import EXAMPLES, IN_PLACE_OPTIONS
 from comity.replica import (
     CAUSAL,
     EVENTUAL,
@@ -145,6 +145,12 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
                 f"invalid {protocol.name} options: {name} is {value}; the maximum is {MAX_OPTION_VALUE}"
             )
     return chosen
+
+
+def in_place_options(protocol: AnyProtocol, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of `options` that a running group can adopt."""
+    names = IN_PLACE_OPTIONS if is_external(protocol) else ()
+    return {name: value for name, value in options.items() if name in names}
 
 
 def guarantees_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> Guarantees | None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.observe.availability import reported_quorum_loss
 from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
 from comity.parsing.addresses import WILDCARD_HOSTS
@@ -55,6 +56,12 @@ class NodeStatus:
     def keyspaces(self) -> dict[str, dict[str, Any]]:
         """The node's status for each keyspace, by name, including keyspaces of which it holds no replica."""
         return {} if self.status is None else {**self.status.get("elsewhere", {}), **self.status["groups"]}
+
+    @property
+    def is_disposable(self) -> bool:
+        """Whether the node runs with `--backend`. No other can have `default` in a backend."""
+        groups = self.keyspaces.items()
+        return any(keyspace_of_group(name) == "default" and it["protocol"] == "engine" for name, it in groups)
 
     @property
     def addresses(self) -> dict[int, dict[str, str]]:

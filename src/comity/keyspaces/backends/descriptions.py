@@ -105,6 +105,18 @@ def advance(engine: Engine, claim: Claim, wanted: Description) -> None:
             return
 
 
+def raise_format(engine: Engine, name: str, lowest: int) -> Description:
+    """Return the description of a shared namespace, after raising its format to `lowest` if it is below."""
+    space = Claim(name).at(0)
+    while True:
+        (row,) = engine.read(space, [DESCRIPTION])
+        if (stored := decode(row)) is None:
+            raise Rejected(f"the rows {name!r} have lost their description")
+        after = msgspec.structs.replace(stored, format=max(stored.format, lowest))
+        if after == stored or engine.write(space, [with_description(row, after)])[0]:
+            return after
+
+
 def join_shared(engine: Engine, name: str, cluster: str, database: int, cluster_format: int) -> Description:
     """Return the description of a namespace that independent processes share, and create both if needed.
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from comity.formats.keyspace_names import database_keyspace
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue
-from comity.keyspaces.backends.descriptions import Description, join_shared
+from comity.keyspaces.backends.descriptions import Description, join_shared, raise_format
 from comity.keyspaces.creation import KeyspaceSpec, desired_state_of
 from comity.keyspaces.options import AnyProtocol
 from comity.placement import WHOLE, Shards
@@ -25,12 +25,17 @@ def space_name(cluster: str, database: int) -> str:
 def open_spaces(engine: Engine, cluster: str, databases: int) -> dict[str, Description]:
     """Return the description of each database by its namespace, in order. All are created at once, because a
     process would not notice that another has begun to use one. It blocks, and raises `EngineError`.
+
+    Database 0 decides the format of all, so adding a database does not lock out an earlier release.
     """
-    return {
-        name: join_shared(engine, name, cluster, database, SUPPORTED.newest)
-        for database in range(databases)
-        for name in [space_name(cluster, database)]
-    }
+    name = space_name(cluster, 0)
+    first = join_shared(engine, name, cluster, 0, SUPPORTED.newest)
+    spaces = {name: first}
+    for database in range(1, databases):
+        name = space_name(cluster, database)
+        found = join_shared(engine, name, cluster, database, first.format)
+        spaces[name] = found if found.format >= first.format else raise_format(engine, name, first.format)
+    return spaces
 
 
 def catalogue_of(

@@ -119,10 +119,10 @@ class DiagnosticCommands(Commands):
     def _doctor(self, connection: Connection, args: list[bytes]) -> bytes:
         spikes = self.context.latency
         if not self.context.settings.number("latency-monitor-threshold"):
-            text = (
-                "Latency monitoring is disabled. To enable it, set a threshold in "
-                "milliseconds:\nCONFIG SET latency-monitor-threshold 100\n"
-            )
+            step = "CONFIG SET latency-monitor-threshold 100"
+            if self.context.is_disposable:
+                step = "--set latency-monitor-threshold=100"
+            text = f"Latency monitoring is disabled. To enable it, set a threshold in milliseconds:\n{step}\n"
         elif not spikes.events:
             text = "No event exceeded `latency-monitor-threshold`.\n"
         else:

@@ -35,6 +35,7 @@ from comity.keyspaces.options import (
     find_catalogue_protocol,
     find_protocol,
     has_managed_membership,
+    in_place_options,
     is_log_replicated,
     levels_of,
 )
@@ -438,15 +439,7 @@ class KeyspaceCommands(Commands):
         if is_in_metadata_group and after.partition == WHOLE and _choices(after) != _choices(present):
             # That group is on every voter with a fixed level and options, so the keys need their own shard.
             after = msgspec.structs.replace(after, partition=HASH)
-        as_it_is = msgspec.structs.replace(
-            after,
-            level=before.level,
-            replicas=before.replicas,
-            allowed_nodes=before.allowed_nodes,
-            force=before.force,
-        )
-        moved = as_it_is != before or not can_change_replicas(protocol)
-        if name in self.metadata.catalogue.desired or (moved and after != before):
+        if name in self.metadata.catalogue.desired or _needs_migration(protocol, before, after):
             _check_enough_nodes(name, replicas, allowed_nodes, voters)
             if not is_placed_anew:
                 _check_enough_machines(self.metadata.catalogue, name, replicas, allowed_nodes or voters)
@@ -458,7 +451,7 @@ class KeyspaceCommands(Commands):
     def _alter_in_place(
         self, connection: Connection, name: str, after: DesiredState, *, is_placed_anew: bool
     ) -> bytes | None:
-        """Change a keyspace's consistency level and replica placement, without migrating to new groups.
+        """Change a keyspace's consistency level, replica placement and `in_place_options` in its groups.
 
         Unless the keyspace `is_placed_anew`, a replica that it lacks goes only to a further machine.
         """
@@ -468,6 +461,7 @@ class KeyspaceCommands(Commands):
         def is_unreachable(node: int) -> bool:
             return node != self.context.node and node not in self.peers.up
 
+        options = in_place_options(self.protocols[after.replication], after.options)
         chosen: dict[str, tuple[int, ...]] = {}
         for group in self.metadata.catalogue.groups_of(name):
             # Prefer the current replicas, a primary before its backups.
@@ -494,12 +488,14 @@ class KeyspaceCommands(Commands):
         def edit(catalogue: Catalogue) -> Catalogue:
             for group, nodes in chosen.items():
                 catalogue = definition.alter(catalogue, group, after.level, nodes, after.replicas)
+                merged = catalogue.keyspaces[group].options | options
+                catalogue = definition.with_group_fields(catalogue, group, options=merged)
             catalogue = definition.with_all_voters(catalogue, name, wanted=False)
             catalogue = migrations.without_error(catalogue, name)
             return definition.with_allowed_nodes(catalogue, name, after.allowed_nodes)
 
         def holds(catalogue: Catalogue) -> bool:
-            """Return whether the catalogue has the new level, replicas and allowed nodes."""
+            """Return whether the catalogue has the new level, options, replicas and allowed nodes."""
             if name in catalogue.on_all_voters or name in catalogue.errors:
                 return False
             now = [catalogue.keyspaces.get(group) for group in chosen]
@@ -507,6 +503,7 @@ class KeyspaceCommands(Commands):
                 group is not None
                 and group.level == after.level
                 and group.nodes == chosen[group.name]
+                and options.items() <= group.options.items()
                 and not group.altered
                 for group in now
             )
@@ -656,6 +653,21 @@ class KeyspaceCommands(Commands):
 
     def _help(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.array([resp.simple(line) for line in HELP])
+
+
+def _needs_migration(protocol: AnyProtocol, before: DesiredState, after: DesiredState) -> bool:
+    """Return whether a change is more than a keyspace's present groups can adopt."""
+    options = before.options | in_place_options(protocol, after.options)
+    reachable = msgspec.structs.replace(before, options=options)
+    if can_change_replicas(protocol):
+        reachable = msgspec.structs.replace(
+            reachable,
+            level=after.level,
+            replicas=after.replicas,
+            allowed_nodes=after.allowed_nodes,
+            force=after.force,
+        )
+    return after != reachable
 
 
 def _parse_shards(words: Mapping[str, str], otherwise: int) -> int:

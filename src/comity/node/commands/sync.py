@@ -26,6 +26,7 @@ NO_REPLICATION = (
     b"ERR comity does not replicate to or from Redis: copy data in with `comity import`, and out with "
     b"`comity export` or `redis-cli --rdb`"
 )
+NO_REPLICATION_WITH_BACKEND = b"ERR comity does not replicate from Redis: copy data in with `comity import`"
 MAX_TRANSFERS = 2
 POLL_NS = 10 * MILLISECOND_NS
 """How often the running transfers are checked for closed, stalled or writable connections."""
@@ -100,7 +101,7 @@ class SyncCommands(Commands):
 
     def _replicaof(self, connection: Connection, args: list[bytes]) -> bytes:
         if [word.upper() for word in args[1:]] != [b"NO", b"ONE"]:
-            raise CommandError(NO_REPLICATION)
+            raise CommandError(NO_REPLICATION_WITH_BACKEND if self.context.is_disposable else NO_REPLICATION)
         return resp.OK
 
     def _replconf(self, connection: Connection, args: list[bytes]) -> bytes:

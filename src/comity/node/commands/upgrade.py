@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats import resp
+from comity.keyspaces.catalogue import Catalogue
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.control.cluster_version import ClusterVersion
@@ -25,11 +27,24 @@ class UpgradeCommands(Commands):
         )  # fmt: skip
 
     def _finalize(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        newest = self.cluster_version.newest_format
-        return self.updates.change(
-            connection,
-            self.cluster_version.finalized_catalogue,
-            f"format {newest}",
-            lambda catalogue: catalogue.format >= newest,
-            resp.integer(newest),
-        )
+        newest, edit = self.cluster_version.newest_format, self.cluster_version.finalized_catalogue
+        what, answer = f"format {newest}", resp.integer(newest)
+
+        def holds(catalogue: Catalogue) -> bool:
+            return catalogue.format >= newest
+
+        def begin_in_backend(done: Callable[[bytes], None]) -> None:
+            def on_changed(reply: bytes) -> None:
+                done(answer if reply == resp.OK else reply)
+
+            self.cluster_version.shared.raise_to(
+                newest,
+                lambda: self.updates.control.change(edit, what, holds, on_changed),
+                lambda error: done(
+                    resp.error(f"INDETERMINATE the upgrade may have been finalized: {error}; try again")
+                ),
+            )
+
+        if self.context.is_disposable:
+            return self.updates.answer_later(connection, begin_in_backend)
+        return self.updates.change(connection, edit, what, holds, answer)

@@ -19,6 +19,7 @@ from comity.formats.versions import FIRST, stopped_gateway_advice
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_format
 from comity.node.control.format_1 import Format1Entries
 from comity.node.control.metadata_group import MetadataGroup
+from comity.node.control.shared_format import SharedFormat
 from comity.node.groups.peers import Peers
 from comity.node.runtime.context import NodeContext
 from comity.node.storage.wal import WriteAheadLog
@@ -53,6 +54,7 @@ class ClusterVersion:
         """
         self._format_1_entries = Format1Entries(self.context, self.metadata.router, self.wal, self.peers.jobs)
         self._format_1_compacted = False
+        self.shared = SharedFormat(self.context, self.metadata, self.newest_format)
 
     def keep_format_1(self) -> None:
         """Keep a node that still writes format 1 on that format until `comity upgrade finalize` is run.
@@ -69,8 +71,9 @@ class ClusterVersion:
 
     @property
     def deadline_ns(self) -> int:
-        """The time of the next compaction step or format proposal; NEVER if neither is needed."""
+        """The time of the next compaction step, poll or format proposal; NEVER if none is needed."""
         deadline_ns = self._format_1_entries.deadline_ns if self._is_compacting_format_1 else NEVER
+        deadline_ns = min(deadline_ns, self.shared.deadline_ns)
         return (
             min(deadline_ns, max(self._retry_ns, self._earliest_upgrade_ns()))
             if self._next_format()
@@ -90,7 +93,7 @@ class ClusterVersion:
         newest = (
             self._common_format()
             if self._upgrades_automatically() and control.ready and control.is_leader
-            else 0
+            else self.shared.stored_format
         )
         return newest if newest > control.catalogue.format else 0
 
@@ -131,6 +134,7 @@ class ClusterVersion:
             self._format_1_compacted = self._format_1_entries.compact()
         self.is_up_to_date = self._format_1_compacted and self.context.format == self.newest_format
         self.context.reconcile_due = True
+        self.shared.tick()
         newest = self._next_format()
         if newest and self.context.now_ns >= max(self._retry_ns, self._earliest_upgrade_ns()):
             self._retry_ns = self.context.now_ns + RETRY_NS

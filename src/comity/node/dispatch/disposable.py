@@ -17,11 +17,11 @@ def _names(text: str) -> frozenset[str]:
 
 
 STATELESS = _names("""
-    acl|cat,dryrun,genpass,getuser,list,load,save,users,whoami asking auth bgrewriteaof
+    acl|cat,dryrun,genpass,getuser,list,save,users,whoami asking auth bgrewriteaof
     client|caching,getname,getredir,id,info,no-evict,no-touch,once,reply,setinfo,setname,tracking,trackinginfo
     cluster|countkeysinslot,getkeysinslot,info,keyslot,myid,myshardid,nodes,shards,slots
-    comity.at comity.cluster comity.consistency comity.pin comity.quorum comity.routes comity.scope
-    comity.session comity.siblings comity.status comity.writes|status
+    comity.at comity.cluster comity.consistency comity.finalize comity.pin comity.quorum comity.routes
+    comity.scope comity.session comity.siblings comity.status comity.writes|status
     command|count,docs,getkeys,getkeysandflags,info,list config|describe,get,history,rewrite discard echo exec
     ft._list ft.aggregate ft.cursor ft.info ft.search function|delete,dump,flush,kill,list,stats hello info
     keyspace|explain,info,list lastsave module|list multi ping quit readonly readwrite replconf replicaof
@@ -41,14 +41,17 @@ PER_PROCESS = _names("""
 
 RUN_A_CLUSTER = "run a cluster for that"
 _REJECTED_BY_ADVICE = {
-    "start it with --set NAME=VALUE, or with --secrets for passwords": "config|reset,set,seton,undo",
-    "define users in the directory of --secrets": "acl|deluser,setuser comity.token|issue,revoke",
+    "start it with --set NAME=VALUE or COMITY_SET_NAME": "config|reset,set,seton,undo",
+    "start it with --set requirepass=PASSWORD, or with users in the directory of --secrets": """
+        acl|deluser,load,setuser comity.token|issue,revoke
+    """,
+    "run `comity keyspace stored URL`, which needs no server": "keyspace|stored",
     f"use EVAL, or {RUN_A_CLUSTER}": "function|load,restore",
     "use the backend's own tools, such as pg_dump": "bgsave comity.backup comity.digest psync save sync",
     RUN_A_CLUSTER: """
-        comity.changes comity.charter comity.finalize comity.signed comity.token|invite
+        comity.changes comity.charter comity.signed comity.token|invite
         comity.writes|block,claim,follow,lift,promote,report ft.aliasadd ft.aliasdel ft.aliasupdate ft.alter
-        ft.create ft.dropindex keyspace|alter,attach,create,drop,isolate,lead,stored swapdb
+        ft.create ft.dropindex keyspace|alter,attach,create,drop,isolate,lead swapdb
     """,
 }
 REJECTED = {name: advice for advice, text in _REJECTED_BY_ADVICE.items() for name in _names(text)}

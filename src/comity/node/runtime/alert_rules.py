@@ -625,7 +625,7 @@ RULES = (
         "password.",
         "Give your clients [their own users](../operating/access-control.md) and create an admin with "
         "`comity user add admin`. Then run `comity cli ACL SETUSER default off resetpass`. If open access is "
-        "intended, start the nodes with `--insecure`.",
+        "intended, start the nodes with `--insecure`. With `--backend`, edit `users.acl` and restart.",
         "max(comity_open_access) > 0",
         open_access,
         0,

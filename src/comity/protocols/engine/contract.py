@@ -90,13 +90,14 @@ class Space(NamedTuple):
         if fence is None:
             raise Rejected(
                 "the keyspace's data is missing; check whether the backend was emptied or the URL "
-                "points to a different one"
+                "points to a different one; if it has an earlier dump, a cluster needs "
+                "`comity keyspace attach`, and `comity serve --backend` a restart"
             )
         if fence > self.epoch:
             if fence != ERASED and generation_of(fence) > generation_of(self.epoch):
                 raise TakenOver(
-                    "these rows have been attached elsewhere; `comity keyspace attach` takes them back, and "
-                    "dropping the keyspace here leaves them alone"
+                    "these rows have been attached elsewhere; use the cluster that has them. In a cluster, "
+                    "`comity keyspace attach` takes them back, and dropping the keyspace leaves them alone"
                 )
             raise Fenced(f"the keyspace is fenced and no longer accepts requests from epoch {self.epoch}")
 

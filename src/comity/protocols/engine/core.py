@@ -506,7 +506,8 @@ class EngineCore(KeyedCore):
         """Find out whether the backend accepts writes, without the help of a client.
 
         Only a stored row ends a `write_error`. While there is none, the write has a false condition, so that
-        it adds nothing to the backend's history. A read-only server or a full etcd refuses it all the same.
+        it stores nothing, although its lock uses one of PostgreSQL's transaction IDs. A read-only server or a
+        full etcd refuses it all the same.
         """
         space, row, stores = self.space, Row(PROBE, b"", ANY), bool(self.write_error)
 

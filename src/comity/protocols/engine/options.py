@@ -12,6 +12,8 @@ URL = re.compile(r"[a-z][a-z0-9]*://[!-~]{1,1000}")
 PASSWORD = re.compile(r"://[^/:]*:.*@|(password|secret)\s*=", re.IGNORECASE)
 """The pattern of a password or secret embedded in a URL."""
 EXAMPLES = "etcd://host:2379 or postgresql://user@host/database"
+IN_PLACE_OPTIONS = frozenset({"in_flight"})
+"""The options that say nothing about the stored rows, and so change without a migration."""
 
 
 def has_password(url: str) -> bool:

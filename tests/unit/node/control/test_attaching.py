@@ -347,3 +347,21 @@ def test_mistaken_choice_of_released_rows_can_be_corrected(backend, name):
     new.run(500)
     assert new.has_keys()
     assert [(each.state, len(each.shards)) for each in survey(backend)] == [("live", 2)]
+
+
+def test_change_of_in_flight_takes_effect_and_keeps_an_earlier_dump_usable(backend):
+    cluster = filled(backend, 2, nodes=3)
+    dump = deepcopy(backend)
+    for limit in (4, 1):
+        cluster.migrate(f"ALTER far OPTION in_flight {limit}")
+        cluster.run(200)
+        groups = [each for host in cluster.hosts.values() for each in host.router.replicas.values()]
+        assert [each.core.options.in_flight for each in groups if each.is_external] == [limit] * 6
+    cluster.foreign = deepcopy(dump)
+    assert cluster.has_keys()
+    cluster.migrate("ALTER far SHARDS 1")
+    cluster.run(500)
+    cluster.foreign = dump
+    assert b"comity keyspace attach" in cluster.ask("GET far:0")
+    assert cluster.ask(ATTACH) == OK
+    assert cluster.has_keys()

@@ -303,14 +303,14 @@ def _check_growth(key: bytes, value: Value, draft: Draft, abilities: Abilities) 
     if value.rows.collection_id and has_grown and size > abilities.collection_bytes:
         raise TooLarge(
             f"{key[:64]!r} is too large: the limit is {abilities.collection_bytes} bytes per collection; "
-            "split the value, or store it in a raft keyspace"
+            "split the value among several keys"
         )
 
 
 def _too_large(name: bytes, abilities: Abilities) -> str:
     return (
         f"{name[:64]!r} is too large: the limits are {abilities.key_bytes} bytes per key and "
-        f"{abilities.value_bytes} bytes per value; split the value, or store it in a raft keyspace"
+        f"{abilities.value_bytes} bytes per value; split the value among several keys"
     )
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import takewhile
 from typing import TypeVar
+
+import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_NOTICES, WITH_PROCESS_RECEIPTS
@@ -33,6 +35,7 @@ from comity.node.runtime.messages import BackendTrouble
 from comity.protocols.engine.batches import Command as QueuedCommand
 from comity.protocols.engine.contract import ANSWER_BYTES, PLACE_BYTES, VALUES, Claim, Engine, EngineError
 from comity.protocols.engine.core import FENCED, EngineCore
+from comity.protocols.engine.options import EngineOptions
 from comity.protocols.engine.receipts import Receipts
 from comity.replica import KeyedProtocol, Outcome, Refused, Unknown
 from comity.store.command import Command
@@ -119,6 +122,11 @@ class ExternalGroup(KeyedReplica):
         """
         self.core.space, self.core.marks_changed_keys = self.claim.at(version), leaving
 
+    def configure(self, options: Mapping[str, object], replicas: int) -> None:
+        """Also adopt the options that change in place."""
+        super().configure(options, replicas)
+        self.core.options = msgspec.convert(options, EngineOptions)
+
     def describe_rows(self, catalogue: Catalogue) -> None:
         if (spec := catalogue.keyspaces.get(self.name)) is not None and spec.number == self.number:
             self.describer.follow(catalogue, spec)
@@ -148,7 +156,7 @@ class ExternalGroup(KeyedReplica):
         reason = super()._rejection_reason(level, command, args)
         if reason is None and not self.has_transactions and needs_transaction(level, command, args):
             return f"it {REQUIRES_FINALIZE}"
-        return reason
+        return f"{reason}, which needs a cluster" if reason and self.context.is_disposable else reason
 
     def _start_request(self, owner: KeyedRequest) -> None:
         """Keep whole each command that must be atomic."""
