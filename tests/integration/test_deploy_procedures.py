@@ -17,6 +17,7 @@ def redis_cli(hosts, user, password, words):
     return hosts.run(f"redis-cli -h 10.0.0.1 --no-auth-warning {login} {words}").strip()
 
 
+@pytest.mark.soak
 def test_steps_for_a_leaked_ca_keep_the_data_and_no_old_password(tmp_path):
     def passwords():
         files = {"admin": "admin.password", "backup": "backup/password"}
