@@ -3,12 +3,13 @@
 # ruff: noqa: S608  # Only constants are formatted into the SQL.
 
 from comity.protocols.engine.contract import ERASED, FIRST_GENERATION, VERSION_BITS
+from comity.server.external._postgresql_locks import LOCK_SPACE
 
 HAS_TABLES = "SELECT to_regclass('comity_spaces') IS NOT NULL"
 FENCES = f"SELECT space, fence FROM comity_spaces WHERE fence < {ERASED}"
 RETIRE = (
     "SELECT set_config('comity.retiring', 'on', true)",
-    f"""INSERT INTO comity_spaces VALUES (%(name)s, {ERASED}) ON CONFLICT (space) DO UPDATE
+    f"""INSERT INTO comity_spaces SELECT %(name)s, {ERASED} FROM {LOCK_SPACE} ON CONFLICT (space) DO UPDATE
     SET fence = CASE WHEN comity_spaces.fence > %(epoch)s THEN comity_spaces.fence ELSE {ERASED} END
     RETURNING fence""",
 )

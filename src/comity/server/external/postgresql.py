@@ -31,8 +31,8 @@ from comity.protocols.engine.contract import (
 )
 from comity.server.external._postgresql_connection import Connection, Parameter, ReadOnly, Unusable
 from comity.server.external._postgresql_fences import FENCES, GUARD, HAS_TABLES, RETIRE
-from comity.server.external._postgresql_locks import LOCK_SPACE, TAKE_LOCKS, LockPlanner
 from comity.server.external._postgresql_hosts import Hosts
+from comity.server.external._postgresql_locks import LOCK_SPACE, TAKE_LOCKS, LockPlanner
 from comity.server.external._postgresql_url import parse_url
 
 CREATE_TABLES_SQL = """DO $$ BEGIN
