@@ -24,6 +24,7 @@ from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.deploy import (
     admin_profile,
     agent,
+    backup_service,
     checks,
     gateways,
     membership,
@@ -69,12 +70,9 @@ from comity.ops.hosts import backup
 from comity.ops.hosts.layout import BACKUP_SERVICE, Service
 from comity.ops.hosts.nodes import address_of, all_hosts, write_node_folder
 from comity.ops.keyspace_status import KeyspaceStatus, keyspace_statuses
-from comity.ops.login import Login
 from comity.ops.node_status import NodeStatus, keyspaces_by_database
 from comity.ops.profile import has_profile
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
-from comity.ops.redis_connection import execute
-from comity.server.tls import CA_CERTIFICATE_FILE
 from comity.system.files import replace_file
 
 # A reboot must not start a node on an empty directory. The installer enables the service again.
@@ -394,14 +392,7 @@ class Steps:
     def _start_backup(self) -> None:
         deployment, host = self.deployment, self.backup_host
         # The recovery point may be older than the backup's user, or than its password.
-        options = (("ssl_ca_certs", str(deployment.path / CA_CERTIFICATE_FILE)),)
-        login = Login(
-            True, backup.USER, backup.password_file(deployment.path).read_text().strip(), "", options
-        )
-        try:
-            execute(login.url(self.nodes[0].redis), "PING")
-        except CommandError:
-            deployment.cluster.execute("ACL", "SETUSER", *backup.initial_user(deployment.path).split()[1:])
+        backup_service.ensure_login(deployment, self.nodes[:1])
         directory = backup.archive_directory(self.record.target)
         if directory and not self.record.request.target:  # It is in the old backup, which may be root's copy.
             host.run('[ ! -d "$1" ] || chmod go+x "$1" || :', str(Path(directory).parent))

@@ -96,7 +96,7 @@ class World:
             (admin_profile, "saved_login"),
             (admin_profile, "create_profile"),
             (target_check, "check_target"),
-            (restore_steps, "execute"),
+            (restore_steps.backup_service, "execute"),
             (restore_survey, "backup_progress"),
             (restore_steps, "keyspace_statuses"),
         ]:
