@@ -44,6 +44,8 @@ WIDTH = 80
 COLOURS = {"healthy": "green", "unavailable": "red", "problem": "red"}
 """The colour of each state and level that is not yellow."""
 MAX_REASONS = 10
+SHOWN_SILENCE_S = 3
+"""Another process on the backend that is silent for this long has missed a heartbeat."""
 WAIT_TIMEOUT_S = 300.0
 PROGRESS_INTERVAL_S = 2.0
 """The minimum interval between the progress lines of --wait."""
@@ -175,7 +177,7 @@ def _statuses(seen: Sequence[NodeStatus]) -> Statuses:
 def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None) -> None:
     """Print the verdict, and one row per node."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
-    if any(keyspace_of_group(name) == "default" and known[name]["protocol"] == "engine" for name in known):
+    if any(each.is_disposable for each in seen):
         del known["default"]  # The metadata group of a disposable process stores nothing.
     names = sorted(known, key=lambda name: (len(name), name))  # The shards of a keyspace in numeric order.
     databases = keyspaces_by_database(seen)
@@ -211,7 +213,8 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         leads = group.get("leader") == each.node
         ready = each.status is not None and each.status["ready"]
         typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
-    for note in _write_notes([each.status for each in seen if each.status is not None]):
+    statuses = [each.status for each in seen if each.status is not None]
+    for note in (*_process_notes(statuses), *_write_notes(statuses)):
         typer.echo(note)
     if (integrity := ClusterIntegrity.of(seen)).nodes:
         typer.secho(f"scrub: {integrity.headline()}", fg="yellow" if integrity.is_overdue else None)
@@ -271,6 +274,19 @@ def _row(
     behind = furthest - group["applied"] if "commit" in group else None
     figures = (group.get("term"), group.get("applied"), behind, each.status["connections"])
     return (each.node, each.redis, role, *("-" if figure is None else figure for figure in figures))
+
+
+def _process_notes(statuses: Sequence[dict[str, Any]]) -> list[str]:
+    """Describe the other processes that share a disposable process's keys."""
+    notes = []
+    for each in [each for status in statuses for each in status.get("other_processes", ())]:
+        note = f"other process: {each['redis']} on {each['host']}, version {each['version']}"
+        if each["silent_s"] is None:
+            note += ", state unknown"
+        elif each["silent_s"] >= SHOWN_SILENCE_S:
+            note += f", silent for {each['silent_s']} s"
+        notes.append(note)
+    return notes
 
 
 def _write_notes(statuses: Sequence[dict[str, Any]]) -> list[str]:

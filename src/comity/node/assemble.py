@@ -344,8 +344,16 @@ class Components:
         self.recovery = Recovery(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.pubsub = PubSub(
-            *common, self.peers, self.slots, upcalls.run_local, upcalls.kill_client, self.tracking
+            *common,
+            self.peers,
+            self.slots,
+            upcalls.run_local,
+            upcalls.kill_client,
+            self.tracking,
+            self.config,
         )
+        self.exchange = self.pubsub.shared.exchange if self.pubsub.shared else None
+        """A disposable process's transport to the others."""
 
     def _build_transactions(self, upcalls: _Upcalls) -> None:
         """Build the stages of `comity.node.txn`, from the last to the first."""
@@ -444,6 +452,7 @@ class Components:
             self.stalls,
             self.repairs,
             self.readiness,
+            self.exchange,
         )
         self.health, self.status = local.health, local.status
         unavailable = AvailabilityAlert(context, self.readiness)

@@ -76,6 +76,13 @@ BACKGROUND_TASKS = (
         is_logged_once=True,
     ),
     BackgroundTask(
+        "shared-messages",
+        "messages are not shared",
+        "cannot exchange messages with other processes ({}); check the backend",
+        "messages are shared again",
+        is_logged_once=True,
+    ),
+    BackgroundTask(
         "save",
         "export failed",
         "cannot save an RDB file ({}); check --export-dir and repeat BGSAVE",

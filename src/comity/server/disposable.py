@@ -81,7 +81,9 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
         log("no audit log", remedy="pass --audit with a directory that outlives this process, or with none")
     first = catalogue_of(spaces, settings.backend_url, settings.node, with_outside(())[0])
     return replace(
-        config, backend_catalogue=catalogue.encode(replace(first, settings=settings.runtime_settings))
+        config,
+        host_name=socket.gethostname(),
+        backend_catalogue=catalogue.encode(replace(first, settings=settings.runtime_settings)),
     )
 
 

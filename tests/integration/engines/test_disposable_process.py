@@ -130,6 +130,19 @@ def test_write_at_one_process_wakes_and_invalidates_clients_of_the_other(pair):
         assert b"invalidate\r\n" in lines
 
 
+def test_messages_counts_and_status_span_processes(pair):
+    first, second = pair
+    texts = [b"same", b"same", bytes(9 << 20), b"last"]
+    with first.client.pubsub() as subscriber:
+        subscriber.subscribe("news")
+        assert subscriber.get_message(timeout=PATIENCE_S)["type"] == "subscribe"
+        until("the subscriber counts", lambda: second.client.pubsub_numsub("news") == [(b"news", 1)])
+        for text in texts:
+            second.client.publish("news", text)
+        assert [subscriber.get_message(timeout=PATIENCE_S)["data"] for _ in texts] == texts
+    assert f"other process: 127.0.0.1:{second.port} on " in output_of("status", "--url", first.url)
+
+
 def test_what_only_the_process_could_keep_is_rejected(pair):
     client = pair[0].client
     for name in REJECTED:

@@ -28,6 +28,8 @@ from comity.protocols.engine.contract import (
 
 UNDESCRIBED, INCOMPLETE, DAMAGED = "undescribed", "incomplete", "damaged"
 """Further states: a dataset predates descriptions, lacks a shard, or its description is unreadable."""
+MESSAGES_PREFIX = "messages-"
+"""Begins the name of a namespace that has no keys, but the messages between disposable processes."""
 SAMPLE_KEYS = 64
 """How many keys of an undescribed namespace are read. Rows are in hash order, so these are a fair sample."""
 
@@ -103,6 +105,8 @@ def survey(engine: Engine, redefined: Collection[str] = ()) -> list[Dataset]:
     described: dict[str, list[tuple[Description, Namespace]]] = {}
     others = []
     for name, fence in sorted(attachable(engine).list_spaces().items()):
+        if name.startswith(MESSAGES_PREFIX):
+            continue
         with suppress(Fenced):  # It has just been erased.
             found = _read_namespace(engine, name, fence)
             if found.description is None:

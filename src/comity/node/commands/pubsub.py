@@ -3,7 +3,7 @@
 The publisher's node broadcasts each message, and every node delivers it to its current subscribers: at most
 once, and in order for each publisher. Messages are not stored, so a disconnected client or node misses them.
 Subscriber counts cover the cluster, unless a connection's scope is one node (COMITY.SCOPE): each node keeps a
-copy of its peers' counts.
+copy of its peers' counts. Disposable processes have no peers, and use `SharedMessages` instead.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from comity.node.commands.remote_subscribers import (
     SHARD_CHANNEL,
     RemoteSubscribers,
 )
-from comity.node.commands.subscription_feed import SubscriptionFeed
+from comity.node.commands.shared_messages import SharedMessages
+from comity.node.commands.subscription_feed import Subscription, SubscriptionFeed
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.dispatch.local import (
     CLIENT_FLAGS,
@@ -42,7 +43,9 @@ from comity.node.dispatch.sliced import SlicedHandler, Slices
 from comity.node.dispatch.tracking import CHANNEL as INVALIDATIONS
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
+from comity.node.groups.processes.outbox import Message
 from comity.node.runtime import messages
+from comity.node.runtime.config import HostConfig
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security.visibility import may_see_channel, may_see_key
@@ -82,6 +85,7 @@ class PubSub(Commands):
     """Runs a command that the node answers itself."""
     kill_client: Callable[[Connection], None]
     tracking: TrackingTable
+    config: HostConfig
     channels: Subscribers = field(default_factory=dict)
     patterns: Subscribers = field(default_factory=dict)
     shard_channels: Subscribers = field(default_factory=dict)
@@ -102,6 +106,7 @@ class PubSub(Commands):
         """Sends this node's subscriber counts to its peers."""
         self.remote = RemoteSubscribers(self.context, self.peers)
         """This node's copy of its peers' subscriber counts."""
+        self.shared = self._build_shared() if self.context.is_disposable else None
         channels, numsub = SlicedHandler(self._channels), SlicedHandler(self._numsub)
         self.declare(
             NodeCommand("SUBSCRIBE channel...", -2, f"{CLIENT_FLAGS} pubsub in_subscribe",
@@ -153,6 +158,18 @@ class PubSub(Commands):
         )
         self.relay = EventRelay(self.context, self.router, self.peers, self.events, self.tracking)
         self.source = EventSource(self.context, self.router, self.events.entry_events)
+
+    def _build_shared(self) -> SharedMessages:
+        return SharedMessages(
+            self.context,
+            self.config,
+            self.clients,
+            self.router,
+            self.remote,
+            self._by_kind,
+            lambda message: self.deliver(message.channel, message.text, sharded=message.sharded),
+            lambda: self._disconnect(lambda _kind, _name: True),
+        )
 
     def on_broadcast_tracking(self, connection: Connection) -> None:
         """Ask the peers for changed keys, and confirm CLIENT TRACKING like a subscription, once they know."""
@@ -211,7 +228,7 @@ class PubSub(Commands):
                 count = _subscription_count(connection, kind)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
             self.relay.update()  # First, so that the peers' confirmation covers it.
-            self.feed.announce(connection, [(kind, channel) for channel in args[1:]])
+            self._announce(connection, [(kind, channel) for channel in args[1:]])
             return self._send_confirmation(connection, b"".join(confirmations))
 
         return subscribe
@@ -226,11 +243,17 @@ class PubSub(Commands):
             for channel in names:
                 count -= self._unsubscribe(connection, kind, subscribers, channel)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
-            self.feed.announce(connection, changed)
+            self._announce(connection, changed)
             none = _encode_confirmation(connection, args[0], resp.null(connection.protocol), count)
             return self._send_confirmation(connection, b"".join(confirmations) or none)
 
         return unsubscribe
+
+    def _announce(self, connection: Connection, changed: Collection[Subscription]) -> None:
+        if self.shared is None:
+            self.feed.announce(connection, changed)
+        else:
+            self.shared.announce(changed)
 
     def _send_confirmation(self, connection: Connection, confirmations: bytes) -> bytes | None:
         """Return a subscription confirmation as the reply, or push it if CLIENT REPLY suppresses replies."""
@@ -279,7 +302,7 @@ class PubSub(Commands):
         subscriptions = dict(islice(connection.subscriber.subscriptions.items(), limit))
         for (kind, channel), subscribers in subscriptions.items():
             self._unsubscribe(connection, kind, subscribers, channel)
-        self.feed.announce(connection, subscriptions)
+        self._announce(connection, subscriptions)
         if connection.subscriber.subscriptions:
             self._closed.append(connection)
             self._timer.advance(self.context.now_ns + 1)
@@ -308,6 +331,8 @@ class PubSub(Commands):
         )
         for peer in self.peers.up:
             self.context.send(peer, 0, messages.KIND_PUBLICATION, publication)
+        if self.shared is not None:
+            self.shared.publish(connection, Message(args[1], args[2], sharded))
         remote = 0 if connection.options.has_node_scope else self.remote.receivers(args[1], sharded)
         return resp.integer(self.deliver(args[1], args[2], sharded=sharded, publisher=connection) + remote)
 

@@ -52,6 +52,7 @@ class RemoteSubscribers:
     context: NodeContext
     peers: Peers
     _by_peer: dict[int, SubscriberCounts] = field(default_factory=dict)
+    _processes: list[SubscriberCounts] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.REMOTE_SUBSCRIBERS, self._expire)
@@ -72,8 +73,12 @@ class RemoteSubscribers:
         """Return for each other node the number of subscribers of each channel or pattern."""
         return [counts.by_kind[kind] for counts in self._reachable()]
 
+    def set_processes(self, counts: list[SubscriberCounts]) -> None:
+        """Replace the counts of the other disposable processes, which take the place of peers."""
+        self._processes = counts
+
     def _reachable(self) -> list[SubscriberCounts]:
-        return [counts for peer, counts in self._by_peer.items() if peer in self.peers.up]
+        return self._processes or [each for peer, each in self._by_peer.items() if peer in self.peers.up]
 
     def on_update(self, peer: int, number: int, update: messages.SubscriberUpdate) -> None:
         """Apply and acknowledge a peer's update, or report that an earlier one is missing."""

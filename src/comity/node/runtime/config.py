@@ -208,6 +208,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     backend_catalogue: bytes = b""
     # Whether this joining node records itself as a gateway, see `comity.node.control.gateway_roles`.
     gateway: bool = False
+    # The name of a disposable process's machine, for the status of the others.
+    host_name: str = ""
 
     @property
     def is_stopped_for_repair(self) -> bool:

@@ -26,6 +26,7 @@ class TimerId(IntEnum):
     CLOSED_SUBSCRIBERS = auto()
     SUBSCRIPTION_FEED = auto()
     REMOTE_SUBSCRIBERS = auto()
+    PROCESS_EXCHANGE = auto()
     EVENT_RELAY = auto()
     EVENT_SOURCE = auto()
     CLIENT_QUERIES = auto()

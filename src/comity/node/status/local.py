@@ -15,6 +15,7 @@ from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.outdated_users import nodes_with_outdated_users
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.peers import Peers
+from comity.node.groups.processes.exchange import Exchange
 from comity.node.groups.router import KeyRouter
 from comity.node.repair.coordinator import Repairs
 from comity.node.runtime.config import HostConfig
@@ -49,6 +50,7 @@ class LocalStatus:
     stalls: DiskStalls
     repairs: Repairs
     readiness: Readiness
+    exchange: Exchange | None
 
     @property
     def is_insecure(self) -> bool:
@@ -147,6 +149,7 @@ class LocalStatus:
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),
+            **({"other_processes": self.exchange.status()} if self.exchange else {}),
             "groups": {group.name: group.status() for group in self.router.replicas.values()},
             "elsewhere": {remote.name: remote.status() for remote in self.router.proxies.values()},
             "databases": databases.numbers_by_keyspace(catalogue),

@@ -43,9 +43,10 @@ ABOUT_NO_TASK = (
     # A request, a message or a peer
     *("admin request failed", "command failed", "client closed: it does not take its answers"),
     *("library cannot be loaded", "export is incomplete", "save ignored", "backend has other keys"),
-    *("a replica has voted twice", "peer message refused", "gray failure"),
+    *("a replica has voted twice", "peer message refused", "gray failure", "messages missed"),
     # The start
     *("no audit log", "protocol failed to load", "tracing option ignored", "waiting for the backend"),
+    "messages need transactions",
     # Work that is done
     *("file restored", "siblings dropped", "torn end of the log cut"),
 )

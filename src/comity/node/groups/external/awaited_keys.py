@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
+from comity.node.groups.external.headers import read_versions
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.contract import (
     ABSENT,
@@ -45,13 +46,19 @@ class AwaitedKeys:
         changes, self._changes = self._changes, {}
         return changes
 
-    def on_local_writes(self, rows: Iterable[Row]) -> None:
+    def on_local_writes(self, rows: Sequence[Row]) -> None:
         """Record rows that this node has written, or may have."""
+        self._tell_listeners(rows)
         for row in rows if self.keys else ():
             if row.place.startswith(VALUES):
-                self._record(row.place[PLACE_BYTES:], row.value is not None)
+                self.record(row.place[PLACE_BYTES:], row.value is not None)
 
-    def _record(self, key: bytes, exists: bool) -> None:
+    def _tell_listeners(self, written: Iterable[Row]) -> None:
+        for listener in self.context.backend_key_listeners:
+            listener(self.core.space.name, written)
+
+    def record(self, key: bytes, exists: bool) -> None:
+        """Record that a key may have changed, and whether it may exist."""
         if key in self.keys:
             self._changes[key] = exists or self._changes.get(key, False)
 
@@ -64,6 +71,7 @@ class AwaitedKeys:
             self.deadline_ns = self._failing_since_ns = NEVER
         elif self.deadline_ns == NEVER:
             self.deadline_ns = now_ns + POLL_INTERVAL_NS
+            self._tell_listeners(())
         elif now_ns >= self.deadline_ns:
             self._is_polling, self.deadline_ns = True, NEVER
             self._failing_since_ns = min(self._failing_since_ns, now_ns)
@@ -73,7 +81,7 @@ class AwaitedKeys:
     def _on_versions(self, versions: dict[bytes, int]) -> None:
         for key, version in versions.items():
             if version != self._versions.get(key):
-                self._record(key, version != ABSENT)
+                self.record(key, version != ABSENT)
         self._versions, self._is_polling, self._failing_since_ns = versions, False, NEVER
 
     def _on_failed(self, _: EngineError) -> None:
@@ -87,6 +95,6 @@ def _read_versions(space: Space, keys: Sequence[bytes], engine: Engine) -> dict[
     abilities, versions = engine.abilities, dict[bytes, int]()
     places = [place_of(key) for key in keys if len(key) <= abilities.key_bytes]
     while (done := len(versions)) < len(places):
-        rows = engine.read(space, places[done : done + abilities.keys_at_once])
+        rows = read_versions(engine, space, places[done : done + abilities.keys_at_once])
         versions.update({row.place[PLACE_BYTES:]: row.version for row in rows})
     return versions

@@ -1,0 +1,1 @@
+"""The transport between disposable processes that share a backend. Begin with `exchange`."""

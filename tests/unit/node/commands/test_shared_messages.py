@@ -1,0 +1,287 @@
+"""Pub/Sub and blocked clients across the disposable processes of one backend."""
+
+import random
+
+import pytest
+from tests.support.shared_processes import FAULTS, SharedProcesses
+
+from comity.keyspaces.backends.datasets import survey
+from comity.node.groups.processes import logs, outbox
+from comity.node.groups.processes.rows import END_OF_HEADS, PARTS
+from comity.simulator.attachments.backends import dump
+from comity.simulator.runtime.external_backend import BASIC, ETCD, POSTGRESQL
+
+pytestmark = pytest.mark.slow
+
+SUBSCRIBE = "SUBSCRIBE", "news"
+PAST_RETENTION_MS = 35_000
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60))]
+
+
+@pytest.fixture
+def world():
+    return SharedProcesses()
+
+
+def publish(process, *texts):
+    return process.client(*[("PUBLISH", "news", text) for text in texts])
+
+
+def cut_off(*processes):
+    for each in processes:
+        each.fault = lambda: "refused"
+
+
+def heal(*processes):
+    for each in processes:
+        each.fault = lambda: ""
+
+
+def other_hosts(process):
+    return sorted(each["host"] for each in process.host.status()["other_processes"])
+
+
+class Churn:
+    """Random starts, stops, kills and failing calls. With `restores`, the backend also goes back in time."""
+
+    def __init__(self, seed, restores):
+        self.rng, self.world = random.Random(seed), SharedProcesses((POSTGRESQL, ETCD)[seed % 2])
+        self.sent, self.killed, self.subscribers, self.dumps = {}, set(), {}, []
+        self.start()
+        steps = [self.start, self.subscribe, self.end, self.interrupt, *[self.publish] * 6]
+        for _ in range(70):
+            self.dumps.append(dump(self.world.engine))
+            self.rng.choice([*steps, self.restore] if restores else steps)()
+            self.world.run(self.rng.choice((0, 0, 10, 60, 400)))
+        heal(*self.world.running)
+        self.world.run(4000)
+
+    def pick(self):
+        return self.rng.choice(self.world.running)
+
+    def disturb(self, process):
+        process.fault = lambda: self.rng.choice(FAULTS) if self.rng.random() < 0.2 else ""
+
+    def start(self):
+        for each in self.world.start(self.rng.randint(1, 2)) if len(self.world.running) < 4 else ():
+            self.sent[each] = []
+            self.subscribe(each)
+            self.disturb(each)
+
+    def subscribe(self, process=None):
+        earlier = {each: len(texts) for each, texts in self.sent.items()}
+        self.subscribers[(process or self.pick()).client(SUBSCRIBE)] = earlier
+
+    def publish(self, process=None):
+        process = process or self.pick()
+        for _ in range(self.rng.randint(1, 3)):
+            padding = bytes(self.rng.choice((0, 0, 0, 70_000)))
+            self.sent[process].append(b"%b %d %b" % (process.name.encode(), len(self.sent[process]), padding))
+            publish(process, self.sent[process][-1])
+
+    def end(self):
+        if len(self.world.running) == 1:
+            return
+        self.publish(process := self.pick())
+        if self.rng.random() < 0.5:
+            heal(process)
+            self.world.stop(process)
+        else:
+            self.killed.add(process)
+            self.world.running.remove(process)
+
+    def interrupt(self):
+        cut_off(process := self.pick())
+        self.start()
+        self.publish(process)
+        self.disturb(process)
+
+    def restore(self):
+        self.world.engine = dump(self.rng.choice(self.dumps[-self.rng.choice((2, 70)) :]))
+
+    def received(self, subscriber, sender):
+        """Return the numbers of the messages that a subscriber has got from one process."""
+        prefix = sender.name.encode() + b" "
+        return [self.sent[sender].index(each) for each in subscriber.messages if each.startswith(prefix)]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_subscribers_get_every_message_once_and_in_order_while_processes_come_and_go(seed):
+    churn = Churn(seed, restores=False)
+    running = churn.world.running
+    for subscriber, earlier in churn.subscribers.items():
+        stays = subscriber.process in running
+        assert not (stays and subscriber.is_closed)
+        for sender, texts in churn.sent.items():
+            numbers = churn.received(subscriber, sender)
+            expected = list(range(min([earlier.get(sender, 0), *numbers]), len(texts)))
+            assert numbers == (expected if stays and sender not in churn.killed else expected[: len(numbers)])
+    count = sum(each.process in running for each in churn.subscribers)
+    churn.world.run(2000)
+    assert [each.ask("PUBLISH", "news", "") for each in running] == [count] * len(running)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_restores_under_running_processes_repeat_nothing_and_delivery_resumes(seed):
+    churn = Churn(seed, restores=True)
+    for subscriber in churn.subscribers:
+        for sender in churn.sent:
+            numbers = churn.received(subscriber, sender)
+            assert numbers == sorted(set(numbers))
+    running = churn.world.running
+    fresh = [each.client(SUBSCRIBE) for each in running]
+    for each in running:
+        publish(each, "last")
+    churn.world.wait(lambda: all(each.messages == [b"last"] * len(running) for each in fresh), 100)
+
+
+def test_patterns_shard_channels_scripts_and_counts_span_processes(world):
+    (first,) = world.start()
+    subscriber = first.client(SUBSCRIBE, ("PSUBSCRIBE", "n*"), ("SSUBSCRIBE", "news"))
+    (second,) = world.start()
+    assert second.ask("PUBSUB", "NUMSUB", "news") == [b"news", 1]
+    assert (second.ask("PUBSUB", "CHANNELS"), second.ask("PUBSUB", "NUMPAT")) == ([b"news"], 1)
+    assert (second.ask("PUBLISH", "news", "a"), second.ask("SPUBLISH", "news", "b")) == (2, 1)
+    assert second.ask("EVAL", "return redis.call('PUBLISH', 'new', 'c')", 0) == 1
+    world.wait(lambda: subscriber.messages == [b"a", b"a", b"b", b"c"], 100)
+    first.send(1, subscriber.number, ("UNSUBSCRIBE",))
+    world.wait(lambda: second.ask("PUBSUB", "CHANNELS") == [], 400)
+
+
+def test_write_wakes_a_client_of_another_process_long_before_its_poll(world):
+    first, second = world.start(2)
+    for pause_ms in 0, 300, 1100:
+        worker = first.client(("SELECT", 1), ("BLPOP", "jobs", 0))
+        world.run(pause_ms)
+        second.client(("SELECT", 1), ("RPUSH", "jobs", "job"), ("SET", "unawaited", 1))
+        world.wait(lambda each=worker: each.replies[1:] == [[b"jobs", b"job"]], 100 if pause_ms else 200)
+    assert b"unawaited" not in world.log
+
+
+def test_lone_process_writes_nothing_and_leaves_nothing(world):
+    first, second = world.start(2)
+    publish(first, "a"), publish(second, "b")
+    assert other_hosts(first) == [second.name]
+    world.stop(second)
+    world.run(4000)
+    before = dict(world.rows)
+    first.client(SUBSCRIBE), publish(first, "c")
+    world.run(5000)
+    assert (world.rows, world.log, other_hosts(first)) == (before, b"", [])
+    assert [each.id for each in survey(world.engine)] == list(world.spaces)
+    world.stop(first)
+    assert list(world.rows) == [END_OF_HEADS]
+
+
+def test_lone_process_that_cannot_poll_keeps_messages_for_a_newcomer(world):
+    (first,) = world.start()
+    cut_off(first)
+    subscriber = world.start()[0].client(SUBSCRIBE)
+    publish(first, "kept")
+    heal(first)
+    world.wait(lambda: subscriber.messages == [b"kept"])
+
+
+def test_old_messages_and_killed_processes_are_removed_without_a_disconnect(world):
+    first, second, third = world.start(3)
+    subscriber = first.client(SUBSCRIBE)
+    publish(second, "old"), publish(third, "old")
+    world.wait(lambda: len(subscriber.messages) == 2)
+    world.running.remove(third)
+    world.run(PAST_RETENTION_MS)
+    assert (world.log, other_hosts(first), subscriber.is_closed) == (b"", [second.name], False)
+
+
+def test_new_processes_replay_nothing_of_a_restored_log(world):
+    first, _ = world.start(2)
+    publish(first, "old")
+    world.wait(lambda: b"old" in world.log)
+    world.running.clear()
+    subscribers = []
+    world.later(10, lambda: subscribers.append(world.running[0].client(SUBSCRIBE)))
+    publish(world.start(2)[1], "new")
+    world.wait(lambda: subscribers[0].messages == [b"new"])
+
+
+def test_long_outage_of_the_backend_disconnects_nobody(world):
+    first, second = world.start(2)
+    subscriber = first.client(SUBSCRIBE)
+    cut_off(first, second)
+    world.run(PAST_RETENTION_MS)
+    assert "connection refused" in first.host.status()["failing_tasks"]["shared-messages"]
+    publish(second, "late")
+    heal(second)
+    world.run(3000)
+    heal(first)
+    world.run(3000)
+    assert (subscriber.messages, subscriber.is_closed) == ([b"late"], False)
+    assert not first.host.status()["failing_tasks"]
+
+
+def test_process_that_was_taken_for_dead_disconnects_only_its_own_subscribers(world):
+    first, second = world.start(2)
+    paused, other, plain = first.client(SUBSCRIBE), second.client(SUBSCRIBE), first.client(("PING",))
+    publish(second, "missed")
+    world.pause(first, PAST_RETENTION_MS)
+    world.wait(lambda: paused.is_closed)
+    again = first.client(SUBSCRIBE)
+    publish(second, "next")
+    world.wait(lambda: again.messages == [b"next"])
+    assert (paused.messages, other.is_closed, plain.is_closed) == ([], False, False)
+
+
+def test_log_is_bounded_in_bytes_and_only_the_reader_that_lags_finds_a_gap(world, monkeypatch):
+    monkeypatch.setattr(logs, "MAX_LOG_BYTES", 10_000)
+    sender, slow, fast = world.start(3)
+    lagging, current = slow.client(SUBSCRIBE), fast.client(SUBSCRIBE)
+    cut_off(slow)
+    sender.client(("SUBSCRIBE", "other"))
+    for _ in range(30):
+        publish(sender, bytes(1000))
+        world.run(100)
+        assert len(world.log) < 10_200
+    heal(slow)
+    world.wait(lambda: lagging.is_closed and slow.ask("PUBSUB", "NUMSUB", "other") == [b"other", 1])
+    assert (lagging.messages, len(current.messages), current.is_closed) == ([], 30, False)
+
+
+def test_publisher_waits_for_a_slow_backend_but_overflow_in_an_outage_is_a_gap(world, monkeypatch):
+    monkeypatch.setattr(outbox, "CROWDED_BYTES", 5000)
+    monkeypatch.setattr(outbox, "MAX_LOG_BYTES", 10_000)
+    sender, receiver = world.start(2)
+    subscriber, texts = receiver.client(SUBSCRIBE), [b"%1000d" % each for each in range(30)]
+    sender.fault = lambda: "slow"
+    publisher = publish(sender, *texts)
+    assert len(publisher.replies) < 10
+    world.wait(lambda: subscriber.messages == texts and len(publisher.replies) == 30)
+    cut_off(sender)
+    publisher = publish(sender, *texts)
+    world.wait(lambda: len(publisher.replies) == 30)
+    heal(sender)
+    world.wait(lambda: subscriber.is_closed)
+    assert subscriber.messages == texts
+
+
+@pytest.mark.parametrize("value", [b"\xc1", b"\x93\xc3\xc3\xc4\x01\xc1"], ids=["part", "batch"])
+def test_damaged_row_is_a_gap(world, value):
+    sender, receiver = world.start(2)
+    subscriber = receiver.client(SUBSCRIBE)
+    publish(sender, "text")
+    world.pause(receiver, 100)
+    world.rows.update({at: row._replace(value=value) for at, row in world.rows.items() if at[:1] == PARTS})
+    world.wait(lambda: subscriber.is_closed)
+
+
+def test_emptied_backend_stays_empty_for_a_restore(world):
+    world.start(2)
+    world.engine.fences.clear()
+    world.run(2000)
+    assert not world.engine.fences
+
+
+def test_driver_without_transactions_serves_and_reports_that_it_shares_nothing():
+    world = SharedProcesses(BASIC)
+    (process,) = world.start()
+    assert process.ask("PUBLISH", "news", "text") == 0
+    assert "messages need transactions" in [event for _, event, _ in process.notes]
+    world.stop(process)
