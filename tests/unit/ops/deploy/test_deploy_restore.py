@@ -194,7 +194,7 @@ class World:
 
     def state(self):
         leader = SimpleNamespace(
-            keyspaces={"default": {"members": {"voters": self.voters}}}, addresses={}, status={}
+            keyspaces={"default": {"members": {"voters": self.voters}}}, addresses={}, status={}, gateways=()
         )
         return SimpleNamespace(leader=leader)
 
