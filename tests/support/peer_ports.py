@@ -38,6 +38,9 @@ class FakePeers:
         self.rejected: dict[int, str] = {}
         self.seen_without_data_ns: dict[int, int] = {}
 
+    def is_gateway(self, peer: int) -> bool:
+        return False
+
     def directory_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         return self.rejection_reason
 

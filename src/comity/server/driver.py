@@ -356,7 +356,8 @@ class AsyncioDriver(HostLoop):
 
     def stop(self, timeout_s: float = math.inf) -> None:
         """Begin a graceful stop that should fit into `timeout_s`; `ended` is set when it is done."""
-        self.host.client_drain.expects_connections |= bool(self.clients.tcp_listeners)
+        if self.clients.tcp_listeners:
+            self.host.client_drain.expect_connections()
         self.deliver(self.host.stop, int(min(MAX_GRACE_NS, WORKER_GRACE_SHARE * timeout_s * SECOND_NS)))
 
     async def close(self) -> None:

@@ -122,7 +122,7 @@ def test_open_transaction_may_finish_after_the_time_for_conversations(sent: int)
 
 def test_drain_waits_for_a_connection_that_is_being_opened() -> None:
     cluster = started(1)
-    cluster.hosts[1].client_drain.expects_connections = True
+    cluster.hosts[1].client_drain.expect_connections()
     cluster.hosts[1].stop()
     cluster.turn(1)
     cluster.run(2 * QUIET_MS)

@@ -47,6 +47,7 @@ class FakeHost:
             settings=DynamicConfig(),
             now_ns=0,
             on_fast_path=False,
+            closes_clients=False,
             stemmers=None,
             memory=RequestMemory(1 << 30),
             allow_long_turns=lambda *_: None,

@@ -57,6 +57,10 @@ class ClientDrain:
         self.clients.outage.configure()
         self.tick()
 
+    def expect_connections(self) -> None:
+        """Record that the I/O driver may report more connections, until it calls `on_last_connection`."""
+        self.expects_connections = True
+
     def on_last_connection(self) -> None:
         """Record that the I/O driver will report no more connections."""
         self.expects_connections = False

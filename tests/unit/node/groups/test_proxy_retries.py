@@ -124,7 +124,9 @@ def test_rejected_command_with_a_node_client_id_is_indeterminate() -> None:
     cluster = Cluster(1)
     cluster.elect()
     context = cluster.hosts[1].context
+    plain, once = cluster.connect(1), cluster.connect(1)  # A drained node closes new connections.
     context.drained, context.admission_epoch = True, context.admission_epoch + 1
-    assert cluster.call(1, ("SET", "a", 1)).startswith(b"-TRYAGAIN")
-    sent = ("CLIENT", "ONCE", "node:1f:1", 1, "SET", "a", 1)
-    assert cluster.call(1, sent).startswith(b"-INDETERMINATE")
+    cluster.send(1, plain, ("SET", "a", 1))
+    cluster.send(1, once, ("CLIENT", "ONCE", "node:1f:1", 1, "SET", "a", 1))
+    assert cluster.received(1, plain).startswith(b"-TRYAGAIN")
+    assert cluster.received(1, once).startswith(b"-INDETERMINATE")
