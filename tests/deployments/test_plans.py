@@ -75,9 +75,20 @@ def test_restore_neither_promotes_nor_waits_for_gateways(life, are_servers_lost)
     assert all(re.search(rf"add --gateway \S*{each}", done.stdout) for each in WORKERS)
 
 
+def test_restore_makes_a_named_gateway_a_server_with_a_warning(life):
+    assert not life.deploy(life.secrets, "add", "--gateway", WORKERS[0], "--package", life.wheel).returncode
+    done = life.deploy(life.secrets, "restore", *SERVERS[:2], WORKERS[0])
+    assert not done.returncode, done.stderr
+    assert f"gateway 4 on {WORKERS[0]} becomes a server" in done.stdout
+    assert "add --gateway" not in done.stdout
+    process = life.machines[WORKERS[0]].processes[NODE]
+    assert sorted(process.host.default.core.members.voters) == [1, 2, 4]
+    assert not process.settings.gateway
+    check_keys(WORKERS[:1], {"key-1"})
+
+
 def test_task_and_its_dry_run_refuse_before_anything_stops(life):
     gateway, last = add_learner(life, WORKERS[0]), life.machines[SERVERS[2]]
-    assert "no gateway a voter" in refusal(life, "restore", *SERVERS, gateway.address)
     gateway.power_off()
     time.sleep(3)
     assert "4" in refusal(life, "upgrade", life._new_wheel(), "--finalize")

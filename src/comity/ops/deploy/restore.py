@@ -144,7 +144,7 @@ class _Planner:
             target=start.target,
             nodes=[(each.id, chosen[each]) for each in nodes],
             retired=[(each.id, each.address) for each in old if each.address not in addresses],
-            gateways=[(each.id, each.address) for each in draft.gateways()],
+            gateways=[(each.id, each.address) for each in draft.gateways() if each not in nodes],
             backup_host=draft.logins.backup,
             source_host=source.host.destination,
             replaced={start.source: at_ms or 0},
@@ -157,6 +157,11 @@ class _Planner:
         if request.practice:
             steps.plan_practice(source, self.release, at_ms)
         else:
+            plan.warnings += [
+                f"{each} becomes a server, which votes and stores all data; if it should not, leave it out"
+                for each in nodes
+                if each.is_gateway
+            ]
             steps.plan_replacement(source, self.release, at_ms)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from dataclasses import replace
 
 from comity.ops.deploy import checks, services
 from comity.ops.deploy.deployment import OPTIONS_COPY, Deployment, NewHost, Node, by_host
@@ -34,7 +35,8 @@ def choose_nodes(
 ) -> dict[Node, list[str]]:
     """Return the new cluster's nodes, each with the names for its certificate.
 
-    A rebuilt node returns to the ID in its settings, because the later one was kept in its data.
+    A rebuilt node returns to the ID in its settings, because the later one was kept in its data. A node
+    `is_gateway` if it has been one so far.
     """
     pki, present = deployment.pki, {each.place: each for each in deployment.nodes()}
     issued = {int(each.name): list(each.hosts) for each in pki.issued if each.kind == NODE}
@@ -53,17 +55,13 @@ def choose_nodes(
         is_gateway = number in [each.id for each in deployment.gateways()] or (
             settings.get("gateway") and not old
         )
-        if is_gateway and not is_practice:
-            refuse(
-                f"{address} has gateway {number}, and a restore makes no gateway a voter; leave out that "
-                "host, or first move the gateway's files aside",
-                2,
-            )
+        if is_gateway and not (hosts or is_practice):
+            refuse(f"{address} has gateway {number}, so name all hosts of the new cluster as arguments", 2)
         if not isinstance(number, int):
             number = lineage_of(pki, old.id)[0] if old else node.id
         if any(each.id == number for each in chosen):
             refuse(f"two of the hosts are set up as node {number}; leave out one of them", 2)
-        node = deployment.node_at(number, address)
+        node = replace(deployment.node_at(number, address), is_gateway=bool(is_gateway))
         checks.check_host(deployment, node, may_be_blank=True)
         chosen[node] = list(dict.fromkeys([*(issued[old.id] if old else ()), *names]))
     return chosen

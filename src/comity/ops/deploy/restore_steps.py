@@ -92,7 +92,8 @@ class Steps:
     @property
     def nodes(self) -> list[Node]:
         """The nodes of the new cluster. The restored one is first."""
-        return [self.deployment.node_at(node, address_of(names)) for node, names in self.record.nodes]
+        described = (self.deployment.node_at(node, address_of(names)) for node, names in self.record.nodes)
+        return [replace(each, is_gateway=False) for each in described]
 
     @property
     def retired(self) -> list[Node]:
