@@ -524,6 +524,11 @@ class KeyspaceCommands(Commands):
         def edit(catalogue: Catalogue) -> Catalogue:
             if catalogue.has_keyspace(name) or name in catalogue.desired:
                 return msgspec.structs.replace(catalogue)  # Committing it shows that this copy is current.
+            if name in (catalogue.feeds or {}):
+                raise KeyspaceError(
+                    "gateways would still get the values in the change feed; let its readers catch up, run "
+                    "CONFIG SET comity-changes no, and turn it on again after the move"
+                )
             moving = self._with_migration(catalogue, name, self._desired_state(name))
             return definition.with_all_voters(moving, name, wanted=True)
 

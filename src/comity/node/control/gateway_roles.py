@@ -58,23 +58,30 @@ class GatewayRoles:
     # -- at a gateway
 
     def tick(self) -> None:
-        """Propose this node's own role. Gateways that joined before format 14 get theirs in this way."""
+        """Propose this node's own role, if its addition has not recorded it. Call once it has caught up."""
         metadata, node = self.metadata, self.context.node
-        if not metadata.ready or self.context.now_ns < self._retry_ns:
+        if self.context.now_ns < self._retry_ns:
             return
-        if node not in metadata.members.learners or len(metadata.router.replicas) > 1:
+        if self._is_server():
             self.is_unrecorded = False
-        elif self._has_recorded_directory():
+        elif node in metadata.members.learners and self._has_recorded_directory():
             self._retry_ns = self.context.now_ns + RETRY_NS
             metadata.propose(gateways.with_role(metadata.catalogue, node), lambda _: None)
+
+    def _is_server(self) -> bool:
+        members = self.metadata.members
+        is_voter = self.context.node in (*members.voters, *members.outgoing)
+        return is_voter or len(self.metadata.router.replicas) > 1
 
     def _has_recorded_directory(self) -> bool:
         return self.peers.config.directory in ("", self.metadata.catalogue.directories.get(self.context.node))
 
     def may_serve(self) -> bool:
-        """Return False for a gateway whose directory or incarnation the catalogue does not confirm. A leader
-        that has never met its predecessor may have accepted it.
+        """Return False for a gateway whose role, directory or incarnation the catalogue does not confirm. A
+        leader that has never met its predecessor may have accepted it.
         """
+        if self.is_unrecorded:
+            return self._is_server()
         first = self.metadata.gateway_incarnations().get(self.context.node)
         return first is None or (self.context.incarnation >= first and self._has_recorded_directory())
 

@@ -191,6 +191,9 @@ class CatalogueReconciler:
         else:
             self._read_retry_ns = self.context.now_ns + READ_RETRY_NS
 
+    def _has_caught_up(self) -> bool:
+        return 0 <= self._startup_read_index <= self.router.default.machine.applied
+
     # -- adopting
 
     def tick(self) -> None:
@@ -203,11 +206,7 @@ class CatalogueReconciler:
         machine = self.router.default.machine
         if machine.catalogue[0] != self.metadata.version:
             self.adopt_catalogue()
-        if (
-            not self.metadata.ready
-            and 0 <= self._startup_read_index <= machine.applied
-            and self.gateway_roles.may_serve()
-        ):
+        if not self.metadata.ready and self._has_caught_up() and self.gateway_roles.may_serve():
             self.metadata.ready, self.admission.catalogue_due_ns = True, 0
             self.context.timers.invalidate(TimerId.CATALOGUE)
             first = definition.FIRST_GROUP_ID
@@ -262,7 +261,7 @@ class CatalogueReconciler:
             self.cluster_version.tick()
         if self.identities.has_unrecorded_names:
             self.identities.tick()
-        if self.gateway_roles.is_unrecorded:
+        if self.gateway_roles.is_unrecorded and self._has_caught_up():
             self.gateway_roles.tick()
         if self.static_keyspaces.missing_keyspaces:
             self.static_keyspaces.tick()

@@ -12,10 +12,12 @@ from comity.formats.reply_arrays import split_array
 from comity.formats.versions import WITH_SEARCH
 from comity.store.command import command
 from comity.store.compat.arguments import integer
+from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.receipts import ANY_SCOPE, Receipt, digest_of
 from comity.store.state.context import CommandContext
 
 FIRST_ATTEMPT = b"COMITY.FIRST"
+_CLIENT_PREFIX = b"first:"
 
 
 def remember_command(request: object, numbers: Iterable[int]) -> list[bytes]:
@@ -28,10 +30,15 @@ def remembered(reply: bytes) -> set[int]:
     return {int(item[1:]) for item in split_array(reply)}
 
 
+def is_first_attempt(table: SessionTable, client: bytes) -> bool:
+    """Return whether a session holds this command's numbers, and so no client's reply."""
+    return any(client == _CLIENT_PREFIX + each.digest for each in table.receipts(client) or ())
+
+
 def remember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.FIRST digest [number ...]: return the numbers that were first given with this digest."""
     digest = args[1]
-    client_id = b"first:" + digest
+    client_id = _CLIENT_PREFIX + digest
     if (kept := ctx.clients.find_request(client_id, 1, ANY_SCOPE, digest, ctx.now_ms)) is not None:
         assert kept[1] is not None
         return kept[1]

@@ -11,10 +11,11 @@ from typing import Any
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, WITH_RECORD_BLOCKS
+from comity.formats.versions import FIRST, WITH_GATEWAYS, WITH_RECORD_BLOCKS
 from comity.store.bulk.blocks import records_in
 from comity.store.bulk.loading import load_records
 from comity.store.command import Apply, command
+from comity.store.commands.first_attempts import is_first_attempt
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import Cell
@@ -32,6 +33,7 @@ FREEZE = b"COMITY.SEAL"
 IMPORT_PART = b"COMITY.TAKE"
 IMPORT_SESSIONS = b"COMITY.REMEMBER"
 DELETE_MIGRATED = b"COMITY.GONE"
+DROP_REPLIES = b"COMITY.DROPREPLIES"
 EXPORT_KEY = b"COMITY.GIVE"
 READ_KEYS = b"COMITY.SEE"
 
@@ -270,6 +272,13 @@ def delete_migrated(ctx: CommandContext, args: list[bytes]) -> bytes:
     return OK
 
 
+def drop_replies(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.DROPREPLIES: drop the stored replies of a group whose sessions have migrated."""
+    table = ctx.clients
+    table.drop_all_replies([client for client in table.rows if not is_first_attempt(table, client)])
+    return OK
+
+
 # fmt: off
 COMMANDS = (
     command(
@@ -299,6 +308,10 @@ COMMANDS = (
     command(
         "COMITY.GONE key...", -2, "write internal", delete_migrated, "comity", "7.0.0",
         "Delete keys that have migrated", min_format=FIRST, event="",
+    ),
+    command(
+        "COMITY.DROPREPLIES", 1, "write internal", drop_replies, "comity", "7.0.0",
+        "Drop the stored replies of sessions that have migrated", min_format=WITH_GATEWAYS,
     ),
 )
 # fmt: on

@@ -210,6 +210,16 @@ class SessionTable:
         receipts.drop_replies(0)
         self._count_if_channel(channel)
 
+    def drop_all_replies(self, clients: list[bytes]) -> None:
+        """Drop every reply of these clients. The requests stay recorded, so none is executed again."""
+        for client in clients:
+            row = self._touch_session(client)
+            row.answers = {sequence: (protocol, None) for sequence, (protocol, _) in row.answers.items()}
+            self.reply_bytes -= row.reply_bytes
+            row.reply_bytes = 0
+            if row.receipts is not None:
+                self.drop_replies(client)
+
     def _touch_and_get_receipts(self, client: bytes) -> Receipts:
         row = self._touch_session(client)
         if row.receipts is None:

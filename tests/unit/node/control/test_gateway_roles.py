@@ -100,6 +100,19 @@ def test_gateway_writes_once_in_each_life():
     assert Client(site, GATEWAY)("INCR lives") == 3
 
 
+def test_gateway_is_not_ready_before_its_role_is_committed():
+    site, states = Site(), set()
+
+    def note(node, _):
+        if node == GATEWAY:
+            metadata = site.hosts[node].metadata_group
+            states.add((metadata.ready, node in metadata.gateways))
+
+    site.turned = note
+    site.join()
+    assert {has_role for is_ready, has_role in states if is_ready} == {True}
+
+
 def test_addition_records_the_role_and_only_a_successful_promotion_ends_it():
     site = Site()
     assert not site.change(AddMember(MEMBER), as_gateway=True)
@@ -165,8 +178,16 @@ def test_cluster_with_users_needs_a_new_token_for_each_disk():
 @pytest.mark.parametrize("is_isolated", [False, True])
 def test_values_reach_a_new_gateway_only_without_isolation(is_isolated):
     site, received = Site(), []
+    assert site.admin("CONFIG SET comity-changes yes") == OK
     assert site.admin("SET before secret-1") == OK
+    for key in ("jobs", "garbage"):
+        assert site.admin(f"RPUSH {key} {'secret-1 ' * 2000}") == 2000
+    pop = "CLIENT ONCE worker 1 LPOP jobs"
+    transaction = ("MULTI", "LPOP jobs", "CLIENT ONCE other 1 EXEC")
+    assert site.admin.pipeline("DEL garbage", pop, *transaction)[-1] == [b"secret-1"]
     if is_isolated:
+        assert "comity-changes no" in site.admin("KEYSPACE ISOLATE")
+        assert site.admin("CONFIG SET comity-changes no") == OK
         assert Client(site, 2).pipeline("KEYSPACE ISOLATE", "KEYSPACE ISOLATE") == [OK, OK]
         while site.leader.status()["gateways_hold_data"]:
             assert site.now_ns < 20 * 10**9
@@ -180,6 +201,16 @@ def test_values_reach_a_new_gateway_only_without_isolation(is_isolated):
     for value in (b"secret-1", b"secret-2"):
         assert any(value in body for body in received) != is_isolated
     assert Client(site, GATEWAY)("MGET before after") == [b"secret-1", b"secret-2"]
+    retried = Client(site, GATEWAY).pipeline(*transaction, pop, "LLEN jobs")
+    assert retried[2:] == [[b"secret-1"], b"secret-1", 1998]
+
+
+def test_flush_that_is_retried_after_the_isolation_runs_once():
+    site, flush = Site(1), "CLIENT ONCE worker 1 FLUSHALL"
+    assert site.admin.pipeline(flush, "SET key 1", "KEYSPACE ISOLATE") == [OK] * 3
+    site.pass_time(3000)
+    assert not site.leader.status()["gateways_hold_data"]
+    assert site.admin.pipeline(flush, "GET key") == [OK, b"1"]
 
 
 def test_stopped_gateway_does_not_hold_up_the_isolation():
