@@ -244,13 +244,14 @@ def running_node(directory: Path, **flags: Any) -> Iterator[NodeProcess]:
 class DisposableProcess(ServerProcess):
     """A `comity serve --backend` process in an empty directory, `home`."""
 
-    def __init__(self, directory, backend, *flags):
+    def __init__(self, directory, backend, *flags, environment=None):
         self.port, self.admin_port = free_ports(2)
         self.url, self.home = f"redis://127.0.0.1:{self.port}", directory / str(self.port)
         self.home.mkdir()
-        command = [sys.executable, "-m", "comity", "serve", "--backend", backend, *map(str, flags)]
+        command = [sys.executable, "-m", "comity", "serve", *map(str, flags)]
+        command += ["--backend", backend] if backend else []
         command += ["--redis", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{self.admin_port}"]
-        super().__init__("serve", command, self.home.with_suffix(".log"), self.home)
+        super().__init__("serve", command, self.home.with_suffix(".log"), self.home, environment=environment)
         self.client = connect("127.0.0.1", self.port, TIMEOUT_S)
 
     def wait_for(self, text):
