@@ -21,7 +21,7 @@ SAMPLE = (
     *("moves-cross", "transaction-done-twice", "paxos-answers-before-sync", "quorum-skips-write-back"),
     *("chain-dirty-reads", "primary-backup-commits-alone", "gossip-overwrites"),
     *("byzantine-checks-no-signature", "engine-reads-unfenced", "engine-skips-read-keys"),
-    *("engine-attaches-unfenced", "engine-doubles-a-commit"),
+    *("engine-attaches-unfenced", "engine-doubles-a-commit", "engine-keeps-stale-nodes"),
     *("gossip-new-key-inherits-ttl", "command-joins-exec", "batched-reads-unconfirmed"),
     *("pipeline-locks-across-shards", "direct-exec-mixes-databases", "resends-flood-link"),
     *("stop-closes-early", "cut-off-sentinel-names-master", "cut-off-node-keeps-clients"),

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from comity.keyspaces.backends import takeover
 from comity.node.groups.external import describer
 from comity.node.groups.external.draft import Draft
+from comity.node.groups.external.row_cache import RowCache
 from comity.protocols.engine.contract import (
     ERASED,
     MARKS,
@@ -29,6 +30,7 @@ from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.simulator.settings import Fault, Settings
 
 _snapshot, _commit = SimulatedEngine.snapshot, SimulatedEngine.commit
+_on_read = RowCache.on_read
 _failed = vars(EngineCore)["_on_call_failed"]
 """The original methods, which the mutants wrap."""
 
@@ -96,6 +98,16 @@ def answer_from_cache(self: EngineCore, batch: Batch, abilities: Abilities) -> b
         for command, reply in zip(batch.commands, () if run.writers else run.replies, strict=False):
             self._answer(command, Answered(reply))
     return False
+
+
+def keep_stale_nodes(self: RowCache, rows: Collection[Row]) -> None:
+    """Keep the cached B-tree nodes of a key although a read has found a new version of it."""
+    entries = vars(self)["_entries"]
+    earlier = {row.place: entries[row.place].nodes for row in rows if row.place in entries}
+    _on_read(self, rows)
+    for place, nodes in earlier.items():
+        if place in entries:
+            entries[place].nodes = nodes | entries[place].nodes
 
 
 def _migrate_while_isolated(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -199,6 +211,12 @@ MUTANTS = (
         "deleting a divided collection leaves its B-tree nodes",
         "a deleted key takes no space",
         (SimulatedEngine, "commit", write_without_clearing),
+    ),
+    _generated(
+        "keeps-stale-nodes",
+        "the cache keeps a collection's B-tree nodes after another node has changed it",
+        "a key's version stands for all its cached rows",
+        (RowCache, "on_read", keep_stale_nodes),
     ),
     _attachment(
         "doubles-a-commit",

@@ -25,8 +25,8 @@ from comity.simulator.rounds.plan import (
     with_documents,
     with_upgrade,
 )
-from comity.simulator.rounds.themes import with_themes
-from comity.simulator.rounds.thresholds import BACKEND_THRESHOLDS, draw_thresholds
+from comity.simulator.rounds.themes import with_shared_collection, with_themes
+from comity.simulator.rounds.thresholds import BACKEND_THRESHOLDS, ROW_CACHE_THRESHOLDS, draw_thresholds
 from comity.simulator.runtime.external_backend import BASIC, ETCD, POSTGRESQL, URL
 from comity.simulator.settings import Case, Fault, Round
 
@@ -64,7 +64,17 @@ def backend_case(seed: int, duration_ms: int = 8_000, mixed: bool | None = False
         faults=(*faults, *_backend_faults(stream, rounds)),
         rounds=rounds,
     )
-    return with_applications(stream, case, faulty_rounds=1) if stream.chance(0.4) else case
+    case = with_applications(stream, case, faulty_rounds=1) if stream.chance(0.4) else case
+    return _with_stale_caches(case, features) if backend == POSTGRESQL else case
+
+
+def _with_stale_caches(case: Case, features: Features) -> Case:
+    """Let the nodes take turns on one collection, and usually trust their cached rows sooner."""
+    stream = SeededRng(case.seed, "backend cache")
+    rounds = with_shared_collection(stream, features, case.rounds, NODES)
+    drawn = {name: stream.pick(each) for name, each in ROW_CACHE_THRESHOLDS.items()}
+    settings = replace(case.settings, thresholds={**case.settings.thresholds, **drawn})
+    return replace(case, settings=settings, rounds=rounds)
 
 
 def _features(stream: SeededRng, backend: str, prefixes: tuple[str, ...]) -> Features:

@@ -56,6 +56,14 @@ _TTL_CHANGES = {
     "list": ("LTRIM {key} 1 0", "RPOPLPUSH {key} {other}", "SORT {other} STORE {key}"),
 }
 """For each kind of key, its own commands that replace, keep or remove a TTL."""
+_COLLECTIONS = {
+    "hash": ("HSET", "m{n} {n}", "HINCRBY {key} m{n} 100", "HGETALL {key}"),
+    "list": ("RPUSH", "{n}", "LSET {key} {n} new{n}", "LRANGE {key} 0 -1"),
+    "zset": ("ZADD", "{n} m{n}", "ZINCRBY {key} 0.5 m{n}", "ZRANGE {key} 0 -1 WITHSCORES"),
+}
+"""For each kind of collection: the command that adds elements, one element, a change to it, and a read."""
+_COLLECTION_ELEMENTS = 140
+"""They fill more rows than a node reads on the chance that it needs them."""
 _BULKY_BYTES = 600
 """A few values of this size make a simulated replica flush."""
 
@@ -79,6 +87,18 @@ def with_themes(
         if stream.chance(THEMED_SHARE):
             unchecked = [session for session in each.sessions if not session.is_checked]
             result[at] = replace(each, sessions=(*stream.pick(choices)(), *unchecked))
+    return tuple(result)
+
+
+def with_shared_collection(
+    stream: SeededRng, features: Features, rounds: Sequence[Round], nodes: int
+) -> tuple[Round, ...]:
+    """Give one round the theme `shared_collection`, under the rules of `with_themes`."""
+    result = list(rounds)
+    for at in stream.shuffled(list(range(1, len(rounds) - 1)))[:1]:
+        unchecked = [session for session in rounds[at].sessions if not session.is_checked]
+        sessions = _Themes(stream, features, nodes).shared_collection()
+        result[at] = replace(rounds[at], sessions=(*sessions, *unchecked))
     return tuple(result)
 
 
@@ -150,6 +170,27 @@ class _Themes:
             [Transaction((read,), (key,), (read,))] * 3,
             [self._together(life, (key, counter)) for _ in range(3)],
         )
+
+    def shared_collection(self) -> list[Session]:
+        """The nodes take turns on a collection of many rows. Each reads all of it, then sees the key change
+        without reading the changed rows, and then needs those.
+        """
+        stream, key = self._stream, f"{self._features.prefixes[0]}_shared"
+        add, element, change, whole = stream.pick(list(_COLLECTIONS.values()))
+        elements = " ".join(element.format(n=n) for n in range(_COLLECTION_ELEMENTS))
+        read = self._fill(whole, key)
+
+        def write() -> Command:
+            return command(*change.format(key=key, n=stream.below(_COLLECTION_ELEMENTS)).split())
+
+        steps: list[Step] = [command(add, key, *elements.split())]
+        for _ in range(2):
+            steps += [read for _ in self._nodes]
+            steps += [write() for _ in self._nodes]
+            steps += [command("EXISTS", key) for _ in self._nodes * 2]
+            steps += [Script((read,), (key,)) for _ in self._nodes[1:]]
+            steps.append(self._together([write(), read], (key,)))
+        return [replace(session, moves=True) for session in self._sessions([*steps, command("DEL", key)])]
 
     def changing_ttls(self) -> list[Session]:
         """Clients give keys or fields a TTL, change or move it, and read them again after its old end."""

@@ -164,6 +164,10 @@ BACKEND_THRESHOLDS: dict[str, tuple[int, ...]] = {
     "protocols.engine.core.MAX_SHARED_ROUNDS": (1, 2),
 }
 """The thresholds of which a seed with an external backend shrinks most."""
+ROW_CACHE_THRESHOLDS: dict[str, tuple[int, ...]] = {
+    "node.groups.external.row_cache.READS_UNTIL_TRUSTED": (0, 0, 0, 1, 8),
+}
+"""The thresholds that every seed with a backend like PostgreSQL draws."""
 
 _MOVED = {
     "node.groups.log.catch_up.LARGE_SHARD_BYTES": "node.groups.backlogs.LARGE_SHARD_BYTES",
