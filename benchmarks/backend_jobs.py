@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from contextlib import closing
 from statistics import median
 from typing import NamedTuple
 from uuid import uuid4
@@ -26,12 +27,16 @@ class Setup(NamedTuple):
     worker_nodes: tuple[int, ...]
     bursts: int
     jobs_per_burst: int
+    completed_jobs: int = 0
+    """How many the queue has at the start."""
 
 
 SETUPS = (
     Setup("one job at a time", (0,), 20, 1),
     Setup("busy, at one node", (0,), 1, 150),
     Setup("busy, at three nodes", (1, 2), 1, 150),
+    *(Setup(f"single, {count} completed", (0,), 20, 1, count) for count in (1000, 100_000)),
+    *(Setup(f"busy, {count} completed", (0,), 1, 150, count) for count in (1000, 100_000)),
 )
 
 
@@ -42,10 +47,23 @@ def backend_calls(server: Server) -> int:
     return sum(group["calls"] for group in groups if group["protocol"] == "engine")
 
 
+def add_completed_jobs(server: Server, database: int, queue: str, count: int) -> None:
+    """Fill a queue's sorted set of completed jobs in bulk. Later jobs would not read those jobs' hashes, so
+    they are left out.
+    """
+    with closing(server.connect()) as connection:
+        connection.pipeline([("SELECT", database), ("SET", f"bull:{queue}:id", count)])
+        for jobs in (range(start, min(count, start + 5000)) for start in range(0, count, 5000)):
+            scored = [word for job in jobs for word in (job, job + 1)]
+            assert connection.pipeline([("ZADD", f"bull:{queue}:completed", *scored)]) == [len(jobs)]
+
+
 def measure(server: Server, database: int, setup: Setup, rounds: int) -> list[float]:
     """Return the calls and the CPU milliseconds of a job, and the jobs a second, after a round to warm up."""
     urls = [f"redis://127.0.0.1:{port}/{database}" for port in server.ports]
-    command = bullmq_command(f"bench-{uuid4()}", urls[:1], [urls[at] for at in setup.worker_nodes])
+    name = f"bench-{uuid4()}"
+    add_completed_jobs(server, database, name, setup.completed_jobs)
+    command = bullmq_command(name, urls[:1], [urls[at] for at in setup.worker_nodes])
     samples, jobs = [], setup.bursts * setup.jobs_per_burst
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as queue:
         assert queue.stdout is not None

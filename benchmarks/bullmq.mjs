@@ -1,4 +1,4 @@
-// Adds jobs to a new BullMQ queue while workers process them. Each line of input is a number of jobs, and is
+// Adds jobs to a BullMQ queue while workers process them. Each line of input is a number of jobs, and is
 // answered with their time and latencies as JSON.
 // Usage: node bullmq.mjs QUEUE PRODUCER_URL[,...] WORKER_URL[,...]
 // The environment variable CLIENT_FACTOR multiplies the numbers of workers and producers.
@@ -57,12 +57,13 @@ async function runRound(jobs) {
   const producers = Array.from({ length: ADDS_IN_FLIGHT }, (_, at) => produce(queues[at % queues.length], total));
   await Promise.all([allCompleted, ...producers]);
   const seconds = (performance.now() - began) / 1000;
-  const stored = await queues[0].getCompletedCount();
+  const stored = (await queues[0].getCompletedCount()) - completedEarlier;
   if (stored !== total) fail(`the server has ${stored} completed jobs, not ${total}`);
   console.log(JSON.stringify({ seconds, latencies_ms: latencies }));
 }
 
 await Promise.all([...queues, ...workers].map((each) => each.waitUntilReady()));
+const completedEarlier = await queues[0].getCompletedCount();
 for await (const line of createInterface({ input: process.stdin })) await runRound(Number(line));
 clearTimeout(stalled);
 await Promise.all([...workers, ...queues].map((each) => each.close()));

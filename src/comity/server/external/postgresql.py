@@ -45,10 +45,11 @@ CREATE_TABLES_SQL = """DO $$ BEGIN
 END $$"""
 FENCE = f"""INSERT INTO comity_spaces SELECT %(name)s, %(epoch)s FROM {LOCK_SPACE}
     ON CONFLICT (space) DO UPDATE SET fence = greatest(comity_spaces.fence, excluded.fence)"""
-READ = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
+_READ = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
         SELECT *, sum(size) OVER (ORDER BY at) - size AS before
         FROM unnest(%(places)s) WITH ORDINALITY AS asked (place, at) LEFT JOIN LATERAL (
-            SELECT value, version FROM comity_rows WHERE space = %(name)s AND place = asked.place LIMIT 1
+            SELECT {} AS value, version FROM comity_rows
+            WHERE space = %(name)s AND place = asked.place LIMIT 1
         ) AS held ON true, coalesce(length(value), 0) AS size
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY at"""
 _SCAN = """SELECT fence, place, sent, version FROM comity_spaces LEFT JOIN (
@@ -57,10 +58,9 @@ _SCAN = """SELECT fence, place, sent, version FROM comity_spaces LEFT JOIN (
             FROM comity_rows WHERE space = %(name)s AND place >= %(start)s AND place < %(end)s
             ORDER BY place LIMIT %(most)s) AS page
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY place"""
-SCAN = _SCAN.format("value")
-SCAN_HEADERS = _SCAN.format(
-    "CASE WHEN substr(value, 1, 1) = ANY (%(whole)s) THEN value ELSE substr(value, 1, %(size)s::int) END"
-)
+_HEADER = "substr(value, 1, %(size)s::int)"
+READ, READ_HEADERS = _READ.format("value"), _READ.format(_HEADER)
+SCAN, SCAN_HEADERS = _SCAN.format("value"), _SCAN.format(_HEADER)
 # In a list of ranges, a start without a stop stands for one row. OFFSET 0 makes each range one index scan.
 SNAPSHOT = """WITH found AS MATERIALIZED (
         SELECT held.*, sum(length(place) + length(value)) OVER (ROWS UNBOUNDED PRECEDING) AS total
@@ -256,11 +256,13 @@ class PostgreSQL:
         """Read up to `most` rows in primary key order."""
         return self._rows(SCAN, space, start=start, end=end, most=most)
 
-    def scan_headers(
-        self, space: Space, keys: Range, most: int, size: int, whole: Sequence[bytes]
-    ) -> list[Row]:
-        """Like `scan`, but cut each value to `size` bytes unless its first byte is one of `whole`."""
-        return self._rows(SCAN_HEADERS, space, **keys._asdict(), most=most, size=size, whole=list(whole))
+    def read_headers(self, space: Space, places: Sequence[bytes], size: int) -> list[Row]:
+        """Like `read`, but cut each value to `size` bytes."""
+        return self._rows(READ_HEADERS, space, places=list(places), size=size)
+
+    def scan_headers(self, space: Space, keys: Range, most: int, size: int) -> list[Row]:
+        """Like `scan`, but cut each value to `size` bytes."""
+        return self._rows(SCAN_HEADERS, space, **keys._asdict(), most=most, size=size)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Commit the rows whose stored version is the expected one, and return for each whether it was."""

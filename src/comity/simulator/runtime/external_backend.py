@@ -103,6 +103,14 @@ class SimulatedEngine:
         found = sorted(row for row in self._rows(space).values() if start <= row.place < end)
         return found[: min(most, self.answer_rows)]
 
+    def read_headers(self, space: Space, places: Sequence[bytes], size: int) -> list[Row]:
+        """Like `read`, but cut each value to `size` bytes. A driver need not have this method."""
+        return _cut(SimulatedEngine.read(self, space, places), size)
+
+    def scan_headers(self, space: Space, keys: Range, most: int, size: int) -> list[Row]:
+        """Like `scan`, but cut each value to `size` bytes. A driver need not have this method."""
+        return _cut(self.scan(space, *keys, most), size)
+
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Write each row whose expected version matches, and return which were written."""
         assert len({row.place for row in rows}) == len(rows) <= self.abilities.keys_at_once
@@ -159,6 +167,10 @@ class SimulatedEngine:
 
     def close(self) -> None:
         """Do nothing, as there is no connection to close."""
+
+
+def _cut(rows: list[Row], size: int) -> list[Row]:
+    return [row._replace(value=row.value and row.value[:size]) for row in rows]
 
 
 def _places_in(rows: dict[bytes, Row], ranges: Sequence[Range]) -> list[bytes]:

@@ -24,6 +24,7 @@ from comity.store.types.elements import check_count
 from comity.store.values.balance import MAX_LEAF_BYTES
 from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.paged_string import PagedString, as_string
+from comity.store.values.partial_tree import Placeholder
 from comity.store.values.rows import LAST_ROW, Packed, Rows, encode_node, pack_node
 from comity.store.values.value import Value
 
@@ -78,6 +79,14 @@ def encode_fetch(max_bytes: int, version: int, wanted: dict[bytes, list[int] | N
     return [FETCH, b"%d" % max_bytes, b"%d" % version, _encode(list(wanted.values())), *wanted]
 
 
+def decode_fetch(args: list[bytes]) -> list[tuple[bytes, frozenset[int] | None]]:
+    """Return the keys of a COMITY.FETCH, each with its wanted rows. Raise `CommandError` if malformed."""
+    try:
+        return list(zip(args[4:], _decode_wanted(args[3]), strict=True))
+    except (msgspec.MsgspecError, ValueError):
+        raise CommandError(MALFORMED) from None
+
+
 def _rows_below(
     rows: Rows, node: Node, wanted: Collection[int], left: bool, right: bool
 ) -> Iterator[tuple[int, Node]]:
@@ -93,6 +102,8 @@ def _rows_below(
         requested = number & LAST_ROW in wanted
         if requested or (left and at <= 1) or (right and at >= last - 1):
             child = rows.load(number)
+            if isinstance(child, Placeholder):  # Go on, to find the other missing rows of this level.
+                continue
             if requested or child.size <= 2 * MAX_LEAF_BYTES:
                 yield number & LAST_ROW, child
                 yield from _rows_below(rows, child, wanted, left and at == 0, right and at == last)
@@ -120,9 +131,10 @@ def _excerpt(
     total = excerpt.weight
     weight = len(value)
     entry_bytes = ENCODED_ENTRY_BYTES if ctx.format >= WITH_LARGE_COLLECTIONS else ENTRY_BYTES
+    has_ends = not (wanted and ctx.rows.is_remote)  # A requester that names rows has seen what it needs.
     for tree in value.trees:
         count = 0
-        for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=True, right=True):
+        for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=has_ends, right=has_ends):
             excerpt.rows[row] = msgspec.Raw(encode_node(node))
             weight = min(weight + node.size + entry_bytes * node.own_entry_count, total)
             if weight > room:
@@ -143,10 +155,7 @@ def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _collect(ctx: CommandContext, args: list[bytes]) -> list[Fetched]:
-    try:
-        wanted = list(zip(args[4:], _decode_wanted(args[3]), strict=True))
-    except (msgspec.MsgspecError, ValueError):
-        raise CommandError(MALFORMED) from None
+    wanted = decode_fetch(args)
     found, room = [], integer(args[1])
     for key, rows in wanted:
         cell, excerpt = ctx.cell(key), None

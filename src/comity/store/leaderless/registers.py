@@ -41,8 +41,11 @@ _HEADER = Struct(">BQQ")
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX", b"MSET"})
 """The commands besides SET that overwrite a key without depending on its old value."""
 _WITH_FIELD_TTLS = frozenset(bytes((number,)) for number, kind in KINDS.items() if kind.has_field_ttls)
-HEADER_BYTES, KINDS_WITH_FIELD_TTLS = _HEADER.size, sorted(_WITH_FIELD_TTLS)
-"""The header tells a register's type and whether it has expired, unless its first byte is one of these."""
+PREVIEW_BYTES = _HEADER.size + 16
+"""This much of a register has its header, and a collection's ID, last row number and number of trees."""
+_INTEGER_BYTES = {b"\xcc": 2, b"\xcd": 3, b"\xce": 5, b"\xcf": 9}
+"""The length of an unsigned integer in MessagePack by its first byte, unless that is its only one."""
+_ARRAY_OF_ONE = b"\x91"
 _HAS_ROWS = 128
 _ANY_WITH_FIELD_TTLS = _WITH_FIELD_TTLS | {bytes((kind[0] | _HAS_ROWS,)) for kind in _WITH_FIELD_TTLS}
 _METADATA = 3
@@ -113,6 +116,18 @@ def expires_ms(value: bytes | None) -> int:
     """Return a register's expiry time in Unix milliseconds, or 0 for never."""
     expires: int = _HEADER.unpack_from(value)[2] if value and len(value) >= _HEADER.size else 0
     return expires
+
+
+def may_have_field_ttls(preview: bytes) -> bool:
+    """Return False if the first `PREVIEW_BYTES` of a register show that only its header can have a TTL. A
+    hash has one tree until its first field TTL.
+    """
+    if preview[:1] not in _ANY_WITH_FIELD_TTLS:
+        return False
+    at = _HEADER.size + 1
+    for _ in range(2):  # In `Value.record`, two integers precede the roots.
+        at += _INTEGER_BYTES.get(preview[at : at + 1], 1)
+    return preview[at : at + 1] != _ARRAY_OF_ONE
 
 
 def first_deadline(value: bytes) -> int:

@@ -22,8 +22,8 @@ from comity.store.errors import CommandError
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
 from comity.store.scripts.listings import listing_of
 from comity.store.scripts.overlay import Overlay
-from comity.store.scripts.partial_rows import NOT_FETCHED
 from comity.store.scripts.stand_ins import StandIns
+from comity.store.values.partial_tree import NOT_FETCHED
 
 ParseIndex = Callable[[bytes], int | bytes]
 """Returns the database that an argument names, or an error reply."""

@@ -47,13 +47,12 @@ _CACHE_BYTES = 1 << 20
 
 class _PartialValue(NamedTuple):
     """What is known of a large collection of which only some B-tree nodes (rows) were fetched: its local ID,
-    its full size in bytes, the number of fetches so far, and the rows received.
+    its full size in bytes, and the number of fetches so far.
     """
 
     number: int
     weight: int
     rounds: int
-    rows: list[int]
 
 
 class FetchedKeys(CommandContext):
@@ -118,7 +117,7 @@ class FetchedKeys(CommandContext):
                 original, value = value, rows.add_excerpt(roots_of(value, expires_ms))
                 rows.lenders[value.rows.collection_id] = original.rows
                 if is_large(original):
-                    self.excerpts[key] = _PartialValue(value.rows.collection_id, value.weight, 0, [])
+                    self.excerpts[key] = _PartialValue(value.rows.collection_id, value.weight, 0)
             self.dirty[key] = value, self.index, expires_ms
         self.versions[key] = lender.version(key)
         self.borrowed.append(key)
@@ -152,9 +151,7 @@ class FetchedKeys(CommandContext):
             if fetched.excerpt is not None:
                 value = self.partial_rows.add_excerpt(fetched.excerpt)
                 rounds = 1 if earlier is None else earlier.rounds + 1
-                self.excerpts[key] = _PartialValue(
-                    value.rows.collection_id, value.weight, rounds, [*fetched.excerpt.rows]
-                )
+                self.excerpts[key] = _PartialValue(value.rows.collection_id, value.weight, rounds)
                 self.put(key, value, fetched.excerpt.expires_ms)
             for args in fetched.commands:
                 self.reply_budget = 1
@@ -170,7 +167,12 @@ class FetchedKeys(CommandContext):
         node.
         """
         numbers = {row >> ROW_BITS for row in self.partial_rows.missing_rows}
-        return [*self.missing_keys, *(key for key, held in self.excerpts.items() if held.number in numbers)]
+        lacking = [
+            key
+            for key, (value, _, _) in (self.dirty.items() if numbers else ())
+            if isinstance(value, Value) and value.rows.collection_id in numbers
+        ]
+        return [*self.missing_keys, *lacking]
 
     def wanted_rows(self, key: bytes, max_bytes: int) -> list[int] | None:
         """Return the B-tree nodes (rows) to fetch of a key's collection, or None for all of them.
@@ -184,10 +186,8 @@ class FetchedKeys(CommandContext):
         is_cheap = further >= 0 and held.weight <= CHEAP_FETCH_BYTES << 2 * further
         if held.rounds >= MAX_EXCERPTS or (is_cheap and 2 * held.weight < max_bytes):
             return None
-        missing = sorted(
-            [row & LAST_ROW for row in self.partial_rows.missing_rows if row >> ROW_BITS == held.number]
-        )
-        return held.rows + missing
+        rows = [*self.partial_rows.dirty, *sorted(self.partial_rows.missing_rows)]
+        return [row & LAST_ROW for row in rows if row >> ROW_BITS == held.number]
 
     def version(self, key: bytes) -> tuple[int, int]:
         """Return the (version, last deletion) that the key had in its own group."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from comity.store.commands.excerpts import Excerpt
 from comity.store.engines.memory import MemoryEngine
-from comity.store.errors import CommandError
 from comity.store.values.node import ENTRY_BYTES, Node
+from comity.store.values.partial_tree import PartialTree, Placeholder
 from comity.store.values.rows import (
     LAST_ROW,
     ROW_BITS,
@@ -17,33 +17,7 @@ from comity.store.values.rows import (
     pack_node,
     unpack_node,
 )
-from comity.store.values.tree import Tree
 from comity.store.values.value import KINDS, Value
-
-NOT_FETCHED = b"ERR a part of the value has not been fetched"
-"""No client sees this error: a speculative run that needed an unfetched row is discarded."""
-
-
-class _Placeholder(Node):
-    """Stands for a row that was not fetched.
-
-    It reads as an empty leaf, so that one attempt discovers many missing rows. Changing it, or merging a
-    neighbour with it, ends the command.
-    """
-
-    __slots__ = ()
-
-    @property
-    def own_entry_count(self) -> int:
-        raise CommandError(NOT_FETCHED)
-
-    def copy(self, epoch: int) -> Node:
-        raise CommandError(NOT_FETCHED)
-
-
-def placeholder() -> Node:
-    """Return a stand-in for a row that was not fetched."""
-    return _Placeholder([], [], None, SHARED_EPOCH)
 
 
 class PartialRows(Rows):
@@ -67,15 +41,14 @@ class PartialRows(Rows):
         node = self.dirty.get(number)
         if node is None and self.borrowable_bytes > 0 and (lender := self.lenders.get(number >> ROW_BITS)):
             node = lender.rows.load(lender.collection_id << ROW_BITS | number & LAST_ROW)
-            if isinstance(node, _Placeholder):  # A cache has only some nodes. The run is now invalid.
-                self.borrowable_bytes = 0
+            if isinstance(node, Placeholder):  # A cache has only some nodes.
                 self.missing_rows.add(number)
                 return node
             node = self.dirty[number] = unpack_node(pack_node(node), number >> ROW_BITS)
             self.borrowable_bytes -= node.size + ENTRY_BYTES * node.own_entry_count
         if node is None:
             self.missing_rows.add(number)
-            return placeholder()
+            return Placeholder()
         return node
 
     def drop_value(self, number: int) -> None:
@@ -96,7 +69,7 @@ class PartialRows(Rows):
             self.add(number << ROW_BITS | row, compact(node) if is_large else node)
         rows = ValueRows(self, number, excerpt.last_row)
         roots = [unpack_node(root, number) for root in excerpt.roots]
-        trees = tuple([Tree(rows, root, kind.valued[at], at) for at, root in enumerate(roots)])
+        trees = tuple([PartialTree(rows, root, kind.valued[at], at) for at, root in enumerate(roots)])
         value = Value(kind, rows, trees, excerpt.facts, SHARED_EPOCH, excerpt.order)
         rows.content_bytes = excerpt.weight - value.weight
         value.weight = value.charged_weight = excerpt.weight

@@ -20,6 +20,7 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.values.field_ttl import UnexpiredFields
+from comity.store.values.partial_tree import PartialTree
 from comity.store.values.tree import Tree
 
 T = TypeVar("T")
@@ -232,6 +233,10 @@ def scan_elements(
     if pattern != b"*":
         left = min(left, MAX_PATTERN_SCAN_BYTES)  # Pattern matching can be slow.
     for keys, values in tree.spans(start):
+        if not keys and isinstance(tree, PartialTree):  # Ask for about as many missing leaves as are needed.
+            seen += ctx.rows.min_leaf_entries
+            if seen > count:
+                break
         for at, key in enumerate(keys):
             position = int.from_bytes(key[:HASH_BYTES], "big")
             if cursor.is_short:

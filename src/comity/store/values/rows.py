@@ -136,6 +136,9 @@ class Rows:
         "view_count",
     )
 
+    is_remote = False
+    """Whether the rows are in an external backend, so that each level of a tree costs a round trip."""
+
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
         self.engine = engine
         self.reader = RecordReader()

@@ -148,13 +148,17 @@ class Value:
         if self.epoch == rows.rows.epoch:
             return self
         rows = ValueRows(rows.rows, rows.collection_id, rows.last_row, rows.content_bytes)
-        trees = tuple([Tree(rows, tree.root, tree.has_values, tree.number) for tree in self.trees])
+        trees: tuple[Tree, ...] = ()
+        for tree in self.trees:
+            trees += (tree.__class__(rows, tree.root, tree.has_values, tree.number),)
         return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch, self.order)
 
     def on_rows(self, layer: Rows) -> Value:
         """Return this collection with its nodes read through `layer`, an overlay or a view of its rows."""
         rows = ValueRows(layer, self.rows.collection_id, self.rows.last_row, self.rows.content_bytes)
-        trees = tuple([Tree(rows, tree.root, tree.has_values, tree.number) for tree in self.trees])
+        trees: tuple[Tree, ...] = ()
+        for tree in self.trees:
+            trees += (tree.__class__(rows, tree.root, tree.has_values, tree.number),)
         return Value(self.kind, rows, trees, self.metadata, SHARED_EPOCH, self.order)
 
     def add_optional_trees(self) -> None:

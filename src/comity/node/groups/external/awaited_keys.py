@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from comity.node.groups.external.headers import read_versions
+from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.contract import (
     ABSENT,
@@ -31,8 +32,8 @@ POLL_INTERVAL_NS = SECOND_NS
 class AwaitedKeys:
     """The awaited keys of one replica. `KeySubscriptions` fills `keys`, and drains the changes."""
 
-    def __init__(self, context: NodeContext, core: EngineCore) -> None:
-        self.context, self.core = context, core
+    def __init__(self, context: NodeContext, core: EngineCore, router: KeyRouter) -> None:
+        self.context, self.core, self.router = context, core, router
         self.keys: set[bytes] = set()
         self.deadline_ns = NEVER
         self._changes: dict[bytes, bool] = {}
@@ -54,7 +55,7 @@ class AwaitedKeys:
                 self.record(row.place[PLACE_BYTES:], row.value is not None)
 
     def _tell_listeners(self, written: Iterable[Row]) -> None:
-        for listener in self.context.backend_key_listeners:
+        for listener in self.router.backend_key_listeners:
             listener(self.core.space.name, written)
 
     def record(self, key: bytes, exists: bool) -> None:

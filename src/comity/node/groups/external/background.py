@@ -6,6 +6,7 @@ from collections import deque
 
 from comity.keyspaces.catalogue import DEFAULT
 from comity.node.groups.external.executor import BackendExecutor
+from comity.node.groups.external.headers import scan_headers
 from comity.node.groups.external.layout import BOOKKEEPING
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Range, Row
@@ -18,6 +19,8 @@ PAGE_ROWS, PAGE_BYTES = 200, 128 << 10
 """The number of rows that one step of the expiry sweep reads, and the size of their values that adds one
 `SWEEP_INTERVAL_NS` to the pause after it.
 """
+LIVE_ROWS_PER_PAUSE = 20
+"""If nothing in a page has expired, the pause is repeated for each this many of its rows."""
 SWEEP_INTERVAL_NS, FAST_SWEEP_INTERVAL_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
 POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 
@@ -34,8 +37,8 @@ class ExpirySweeper:
     """A background task that scans the external backend repeatedly and deletes expired keys, unless the
     backend expires keys itself. It also deletes the expired rows of watches and clients.
 
-    It speeds up while at least a tenth of the rows in a page have expired. Each node starts at a random
-    position.
+    It speeds up while at least a tenth of the rows in a page have expired, and slows down while none has.
+    Each node starts at a random position.
     """
 
     def __init__(self, group: KeyedReplica, core: EngineCore, area: Range) -> None:
@@ -45,7 +48,7 @@ class ExpirySweeper:
 
     def tick(self) -> None:
         """Scan the next page of rows if it is due."""
-        core, start, space = self.core, self._next_row_key, self.core.space
+        core, space = self.core, self.core.space
         if self.context.now_ns < self.deadline_ns:
             return
         abilities = core.abilities
@@ -58,10 +61,8 @@ class ExpirySweeper:
         if is_needless or self.group.internal_operations or is_resting(self.group, core):
             self._pause()
             return
-        self.deadline_ns = NEVER
-        core.ask(
-            lambda engine: engine.scan(space, start, self.area.end, PAGE_ROWS), self._on_page, self._pause
-        )
+        self.deadline_ns, keys = NEVER, Range(self._next_row_key, self.area.end)
+        core.ask(lambda engine: scan_headers(engine, space, keys, PAGE_ROWS), self._on_page, self._pause)
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
@@ -73,6 +74,8 @@ class ExpirySweeper:
         core.report_read("")
         expired = [row for row in rows if 0 < first_deadline(row.value or b"") <= now_ms]
         rest_ns = SWEEP_INTERVAL_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
+        if not expired:
+            rest_ns *= 1 + len(rows) // LIVE_ROWS_PER_PAUSE
         many_expired = 10 * len(expired) >= len(rows) and bool(rows or self._next_row_key != self.area.start)
         self._next_row_key = rows[-1].place + b"\0" if rows else self.area.start
 

@@ -45,7 +45,6 @@ from comity.store.leaderless.registers import (
 from comity.store.limits import ReplicatedLimits
 from comity.store.scripts.effects import ANY_DELETION
 from comity.store.scripts.overlay import speculate
-from comity.store.scripts.partial_rows import NOT_FETCHED, placeholder
 from comity.store.sessions.client_sessions import ClientRow, SessionTable, encode_record
 from comity.store.state.context import CommandContext
 from comity.store.state.deletions import Deletions
@@ -53,6 +52,7 @@ from comity.store.types.streams.read_options import option_value
 from comity.store.types.streams.state import last_seen_ms
 from comity.store.values.balance import fits
 from comity.store.values.node import Node
+from comity.store.values.partial_tree import NOT_FETCHED, PartialTree, Placeholder
 from comity.store.values.rows import ROW_BITS, Rows, decode, unpack_node
 from comity.store.values.value import Value
 
@@ -92,6 +92,8 @@ class _Nodes(Rows):
 
     __slots__ = ("_read", "missing")
 
+    is_remote = True
+
     def __init__(self, read: Callable[[int], Node | None], last_collection_id: int) -> None:
         super().__init__(MemoryEngine(), b"", 0)
         self._read, self.last_collection_id = read, last_collection_id
@@ -111,7 +113,7 @@ class _Nodes(Rows):
             return node
         if (node := self._read(number)) is None:
             self.missing[number] = None
-            return placeholder()
+            return Placeholder()
         self.hot[number] = node
         return node
 
@@ -337,6 +339,9 @@ class Draft(RegisterContext):
             raise self._on_damage(error) from None
         if has_rows(value):  # Even if this node has not yet learned of the upgrade.
             self.nodes.divide_from(self.limits.node_entries)
+            data.trees = tuple(
+                [PartialTree(data.rows, each.root, each.has_values, each.number) for each in data.trees]
+            )
             self.collections[data.rows.collection_id] = data
         cell = self.hot[key] = data, self.versions[place], expires
         return cell

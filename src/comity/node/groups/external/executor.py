@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from comity.formats.versions import (
@@ -40,14 +41,16 @@ from comity.protocols.engine.contract import (
 )
 from comity.protocols.engine.core import too_many_rows
 from comity.protocols.engine.execution import Run, Snapshot, covers
+from comity.store.commands.excerpts import FETCH, decode_fetch
 from comity.store.commands.migration import EXPORT_KEY
 from comity.store.commands.one_phase import COMMIT
 from comity.store.commands.two_phase import CHANGED
+from comity.store.errors import CommandError
 from comity.store.leaderless.registers import RegisterContext, encode_register, first_deadline, has_rows
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.footprint import Footprint
 from comity.store.values.balance import MAX_LEAF_BYTES
-from comity.store.values.rows import ROW_BITS, engine_writes
+from comity.store.values.rows import LAST_ROW, ROW_BITS, engine_writes
 from comity.store.values.value import Value
 
 Item = TypeVar("Item")
@@ -75,6 +78,8 @@ class BackendExecutor:
         self._no_keys = RegisterContext(self.encodings, self.limits)
         self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
         """The size of each value that exceeded `LARGE_VALUE_BYTES` when this node last read or wrote it."""
+        self.used_bytes: OrderedDict[bytes, int] = OrderedDict()
+        """How much of each divided collection a command has used, on average over the key's last batch."""
         self.keys_with_ttl: list[bytes] = []
         """The keys just read from the backend that have a TTL. The node drains this list."""
         self._recent_nodes: OrderedDict[bytes, list[int]] = OrderedDict()
@@ -140,19 +145,26 @@ class BackendExecutor:
 
     def plan(self, commands: Sequence[Command], abilities: Abilities, may_skip_reads: bool) -> Snapshot:
         snapshot, keys = Snapshot(), dict[bytes, None]()
+        named_rows: dict[bytes, frozenset[int] | None] = {}
         for command in commands:
             args = command.payload[1][0]
             if command.conflicts or not (may_skip_reads and _overwrites(args)):
                 keys.update(dict.fromkeys(command.keys))
             if args[0] == b"WATCH":
                 snapshot.likely_places += map(watch_place, command.keys)
+            elif args[0] == FETCH:
+                with suppress(CommandError):  # The run reports it.
+                    named_rows.update(decode_fetch(args))
             elif args[0].upper() == b"CLIENT":
                 snapshot.wanted_places[place_of(args[2], CLIENTS)] = None
         # A read may return only the first rows, so those must be the ones that the first command needs.
         in_order = [key for command in commands for key in command.keys if key in keys]
         snapshot.wanted_places.update(dict.fromkeys(map(place_of, in_order)))
         for key in keys:
-            snapshot.likely_places += map(node_place, self._recent_nodes.get(key, ()))
+            nodes = self._recent_nodes.get(key, [])
+            if nodes and (rows := named_rows.get(key)):  # Any recent node has the collection's ID.
+                nodes = [nodes[0] & ~LAST_ROW | row & LAST_ROW for row in sorted(rows)]
+            snapshot.likely_places += map(node_place, nodes)
         return snapshot
 
     def run(
@@ -191,11 +203,11 @@ class BackendExecutor:
             except TooLarge as error:
                 run.error = str(error)
                 del run.replies[(run.settled + len(run.replies)) // 2 :]
-        self._remember(draft, {key for command in commands[: len(run.replies)] for key in command.keys})
+        self._remember(draft, Counter([key for each in commands[: len(run.replies)] for key in each.keys]))
         return run
 
-    def _remember(self, draft: Draft, keys: Iterable[bytes]) -> None:
-        """Note the sizes, TTLs and recently used nodes of keys."""
+    def _remember(self, draft: Draft, keys: Counter[bytes]) -> None:
+        """Note the sizes, TTLs and recently used nodes of keys, given the number of commands on each."""
         used: dict[int, list[int]] = {}
         for number in draft.nodes.hot | draft.nodes.dirty:
             used.setdefault(number >> ROW_BITS, []).append(number)
@@ -208,10 +220,13 @@ class BackendExecutor:
             _put_recent(self.large_value_sizes, key, size if size > LARGE_VALUE_BYTES else None)
             number = value.rows.collection_id if isinstance(value, Value) else 0
             nodes = used.get(number, [])
-            if len(nodes) <= MAX_LIKELY_NODES:
-                earlier = [each for each in self._recent_nodes.get(key, ()) if each >> ROW_BITS == number]
-                nodes = [each for each in dict.fromkeys(nodes + earlier) if draft.nodes.dirty.get(each, True)]
-                _put_recent(self._recent_nodes, key, nodes[:MAX_LIKELY_NODES] or None)
+            loaded = sum([node.size for node in map(draft.nodes.hot.get, nodes) if node and not node.counts])
+            _put_recent(self.used_bytes, key, loaded // keys[key] if number else None)
+            if len(nodes) > MAX_LIKELY_NODES:  # They would displace those that are in frequent use.
+                del nodes[1:]
+            earlier = [each for each in self._recent_nodes.get(key, ()) if each >> ROW_BITS == number]
+            nodes = [each for each in dict.fromkeys(nodes + earlier) if draft.nodes.dirty.get(each, True)]
+            _put_recent(self._recent_nodes, key, nodes[:MAX_LIKELY_NODES] or None)
 
 
 def _overwrites(args: list[bytes]) -> bool:

@@ -95,7 +95,7 @@ class ExternalGroup(KeyedReplica):
         """The KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress, as an ordered set."""
         self.sweepers = [ExpirySweeper(self, core, area) for area in (ALL_VALUES, BOOKKEEPING)]
         self.watcher = ExternalWatch(self, core, self.executor)
-        self.awaited = AwaitedKeys(context, core)
+        self.awaited = AwaitedKeys(context, core, router)
         self.health_check = HealthCheck(self, core, peers)
 
     def call_backend(
@@ -264,7 +264,8 @@ class ExternalGroup(KeyedReplica):
         return self.executor.large_value_sizes.get(key, 0)
 
     def accessed_bytes(self, key: bytes, info: CommandInfo, args: list[bytes]) -> int:
-        return self.key_size(key)
+        """Expect as much as the last commands have used. `_should_stop` covers larger replies."""
+        return self.executor.used_bytes.get(key, self.key_size(key))
 
     def count_keys(self, limit: int = 0) -> tuple[int | None, bool]:
         """Return an unknown count, because only the backend has the keys."""

@@ -21,7 +21,8 @@ from comity.store.values.rows import ROW_BITS
 MAX_BYTES = 4 << 20
 MAX_ROW_BYTES = 64 << 10
 ROW_OVERHEAD_BYTES = 400
-MAX_NODES_PER_KEY = 32
+MAX_NODES_PER_KEY = 256
+"""Enough for the inner nodes of a large collection, and the leaves of one batch."""
 MAX_ROWS_AT_ONCE = 2000
 """A larger read or commit would only displace the rows that are in frequent use."""
 READS_UNTIL_TRUSTED = 8

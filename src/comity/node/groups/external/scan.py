@@ -7,17 +7,16 @@ from collections.abc import Callable
 from comity.formats import resp
 from comity.formats.versions import WITH_SHORT_CURSORS
 from comity.node.clients.request import ClientRequest
+from comity.node.groups.external.headers import scan_headers
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED
 from comity.protocols.engine.contract import (
     PLACE_BYTES,
     VALUES,
-    Engine,
     EngineError,
     Fenced,
     Range,
     Row,
-    Space,
     end_of,
 )
 from comity.protocols.engine.core import EngineCore
@@ -26,22 +25,13 @@ from comity.store.compat import replies
 from comity.store.compat.cursors import Cursor, bucket_start
 from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
-from comity.store.leaderless.registers import HEADER_BYTES, KINDS_WITH_FIELD_TTLS, type_of
+from comity.store.leaderless.registers import type_of
 from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, HASH_SPACE_SIZE, MAX_EXACT_COUNT
 from comity.store.state.probe_keys import is_probe_key
 
 PAGE_ROWS = 1000
 MAX_REPLY_BYTES = 16 << 20
 TOO_MANY_KEYS = resp.error("ERR the external backend has too many keys to list at once: use SCAN")
-
-
-def _scan_keys(engine: Engine, space: Space, start: bytes, limit: int) -> list[Row]:
-    """Read a page of rows, with only the headers of their values if the driver can do that."""
-    keys = Range(start, end_of(VALUES))
-    # A driver that wraps or extends another one may change the values in its own `scan`.
-    if scan_headers := vars(type(engine)).get("scan_headers"):
-        return list(scan_headers(engine, space, keys, limit, HEADER_BYTES, KINDS_WITH_FIELD_TTLS))
-    return engine.scan(space, *keys, limit)
 
 
 class ExternalScan:
@@ -85,7 +75,8 @@ class ExternalScan:
 
     def _request_page(self, start: bytes) -> None:
         space, limit = self.core.space, min(max(self.rows_left, 10), PAGE_ROWS) + 1
-        self.core.ask(lambda engine: _scan_keys(engine, space, start, limit), self._on_page, self._on_error)
+        keys = Range(start, end_of(VALUES))
+        self.core.ask(lambda engine: scan_headers(engine, space, keys, limit), self._on_page, self._on_error)
 
     def _on_error(self, error: EngineError) -> None:
         reply = resp.error(f"CLUSTERDOWN the engine of '{self.core.context.group}': {error}")

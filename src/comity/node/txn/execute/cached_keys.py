@@ -47,7 +47,7 @@ class CachedKeys:
         self._draft = None
 
     def close(self) -> None:
-        """Lend nothing more, because a run has needed B-tree nodes that are not cached."""
+        """Lend nothing more, because a run has borrowed too much."""
         self._is_closed = True
 
     def lender_of(self, key: bytes) -> Draft | None:

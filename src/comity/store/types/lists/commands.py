@@ -55,6 +55,8 @@ from comity.store.values.value import LIST, Value
 SLOW_ON_LONG_LIST = "the element is far from both ends of a long list"
 SCAN_STEP_ELEMENTS = 128
 """A search reads this many elements at a time."""
+READ_AHEAD_FACTOR = 16
+"""A search that lacks rows of a `PartialTree` asks for this many times as much as it has searched."""
 COMPARISONS_PER_VISIT = 16
 """From format 10 on, searching this many elements counts as scanning one, because it takes as long."""
 SIDES = (b"LEFT", b"RIGHT")
@@ -201,7 +203,7 @@ def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterator[int]:
     """Yield the positions of an element among the first or last `length` ones, from that end inwards."""
-    size = len(tree)
+    size = reach = len(tree)
     for done in range(0, length, SCAN_STEP_ELEMENTS):
         step = min(SCAN_STEP_ELEMENTS, length - done)
         start = size - done - step if backwards else done
@@ -209,6 +211,8 @@ def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterat
         if element in values:
             found = list(compress(range(start, size), map(eq, values, repeat(element))))
             yield from reversed(found) if backwards else found
+        if len(values) < step and done >= (reach := min(reach, READ_AHEAD_FACTOR * done)):
+            return
 
 
 def _charge_comparisons(ctx: CommandContext, count: int) -> None:
