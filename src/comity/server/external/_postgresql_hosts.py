@@ -33,7 +33,7 @@ class Hosts:
         """Return a new connection. Raises the first `EngineError` if no host works."""
         if not self._all:
             return Connection(self._parameters)
-        left, errors = self._candidates, []
+        left, errors = self._candidates, list[EngineError]()
         while left and len(errors) < len(self._all):
             lists = {name: ",".join(host[name] for host in left) for name in left[0]}
             try:
