@@ -91,7 +91,7 @@ class SharedMessages:
         keys = catalogue.find(first, catalogue.DEFAULT)
         process = Process(config.host_name, config.members[0].redis, config.version)
         self.exchange = Exchange(self.context, keys, process, self)
-        self.context.backend_key_listeners.append(self._on_keys_used)
+        self.router.backend_key_listeners.append(self._on_keys_used)
 
     # -- local events
 
