@@ -544,7 +544,8 @@ class MigrationWorker:
         elif is_retired or self.keyspace_name == DEFAULT:
             if not self.inflight_commands and not self.stage_done:
                 commands = [[b"FLUSHALL"]]
-                if source == 0 and self.context.format >= WITH_GATEWAYS:
+                is_isolation = source == 0 and DEFAULT in self.change_feeds.metadata.catalogue.on_all_voters
+                if is_isolation and self.context.format >= WITH_GATEWAYS:
                     commands.append([DROP_REPLIES])  # They contain values, which gateways must not get.
                 self._send(source, commands, on_done=self._on_flushed)
         elif self.source.error:
