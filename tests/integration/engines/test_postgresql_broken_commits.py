@@ -92,6 +92,22 @@ def test_client_that_vanishes_with_the_lock_loses_it(url, engine, space, lost):
         assert engine.read(space, [ROW.place])[0].value is None
 
 
+def test_client_that_vanishes_with_a_key_that_nobody_needs_loses_it(postgresql, monkeypatch):
+    monkeypatch.setattr("comity.server.external._postgresql_connection.STALL_CHECK_INTERVAL_S", 0)
+    space, other = Space("unneeded", 9), [Row(b"k2", b"", ANY)]
+    with (
+        closing(PostgreSQL(postgresql.url)) as engine,
+        ThreadPoolExecutor(1) as pool,
+        tampered(postgresql.url, request=lambda data: data.rpartition(b"COMMIT\0")[0]) as unlucky,
+    ):
+        engine.fence(space)
+        assert engine.write(space, other) == unlucky.write(space, other) == [True]
+        pool.submit(unlucky.write, space, [ROW])
+        locks = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory'"
+        until("it has its locks", lambda: postgresql.sql(locks))
+        until("it loses them", lambda: engine.write(space, other) and not postgresql.sql(locks), pause_s=0.2)
+
+
 def test_operator_who_holds_the_lock_keeps_it(postgresql, engine, space):
     with psycopg.connect(postgresql.url, application_name="comity") as operator:
         operator.execute("SELECT FROM comity_spaces WHERE space = %s FOR UPDATE", [space.name])
