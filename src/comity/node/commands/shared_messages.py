@@ -170,6 +170,10 @@ class SharedMessages:
             pass
         self._changed, self._written, self._outbox.has_dropped = {}, {}, False
 
+    def on_batches_undone(self) -> None:
+        """Tell the other processes of the gap."""
+        self._outbox.has_dropped = True
+
     def on_batch_lost(self) -> None:
         """Tell the other processes of the gap, if the batch had messages."""
         self._outbox.has_dropped |= self._last_batch_matters
@@ -189,7 +193,7 @@ class SharedMessages:
             self.on_gap(f"their rows are damaged: {error}")
             return
         if news.follows_gap:
-            self.on_gap("another process could not store them in time")
+            self.on_gap("another process could not store them in time, or the backend has lost them")
         for message in news.messages:
             self.deliver(message)
         groups = self._groups() if news.written else {}

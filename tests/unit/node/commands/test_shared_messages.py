@@ -203,6 +203,18 @@ def test_new_processes_replay_nothing_of_a_restored_log(world):
     world.wait(lambda: subscribers[0].messages == [b"new"])
 
 
+def test_failover_that_undoes_only_the_senders_log_is_a_gap_for_its_readers(world):
+    sender, receiver = world.start(2)
+    subscriber = receiver.client(SUBSCRIBE)
+    world.run(300)
+    standby = dump(world.engine)
+    publish(sender, "undone")
+    world.pause(receiver, 40)
+    assert b"undone" in world.log
+    world.engine = standby
+    world.wait(lambda: subscriber.is_closed, 3000)
+
+
 def test_long_outage_of_the_backend_disconnects_nobody(world):
     first, second = world.start(2)
     subscriber = first.client(SUBSCRIBE)

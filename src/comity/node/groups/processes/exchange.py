@@ -60,6 +60,9 @@ class Contents(Protocol):
     def on_batch(self, sender: bytes, batch: bytes) -> None:
         """Handle the next batch of another process."""
 
+    def on_batches_undone(self) -> None:
+        """Note that the backend has lost stored batches, which the others may never have seen."""
+
     def on_batch_lost(self) -> None:
         """Note that the last result of `take_batch` may have reached nobody."""
 
@@ -156,7 +159,7 @@ class Exchange:
         if own and writer.pending and own.head == writer.pending.head:
             writer.on_stored()
         if (own.head if own else None) != writer.stored:
-            self._start_over()
+            self._start_over(own)
             return
         self._read(poll.logs)
         self._known_until_ns = self._began_ns + GREETING_NS
@@ -176,7 +179,9 @@ class Exchange:
             append = partial(self._rows.append, writer.id, own.version if own else ABSENT, writer.pending)
             self._call(append, partial(self._on_appended, unused))
 
-    def _start_over(self) -> None:
+    def _start_over(self, own: Log | None) -> None:
+        if own and self._writer.stored and own.head.end < self._writer.stored.end:
+            self.contents.on_batches_undone()
         if self._writer.is_sending:
             self.contents.on_batch_lost()
         self._writer = LogWriter(self.context.random_bytes(ID_BYTES), self._writer.process)
