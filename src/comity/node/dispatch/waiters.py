@@ -21,8 +21,8 @@ from comity.store.scripts.fetched_keys import FetchedKeys
 from comity.store.types.blocking import parse_timeout_ms, parse_timeout_seconds
 from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.streams.read_options import option_value, streams_position
-from comity.store.types.streams.state import UNKNOWN_READ_COUNT, metadata_of
-from comity.store.values.value import STREAM, Value
+from comity.store.types.streams.state import undelivered_entries
+from comity.store.values.value import Value
 from comity.units import MILLISECOND_NS
 
 MAX_REMEMBERED_POP_BYTES = 1024
@@ -217,20 +217,11 @@ def available_pops(group: GroupHandle, key: bytes, waiter: Waiter) -> int:
     """Estimate how often a waiter's command could take jobs from a key of a local replica."""
     args, info = waiter.args, waiter.request.info
     if info.name == "xreadgroup":
-        jobs, count = _undelivered_entries(group, key, args[2]), option_value(args, b"COUNT") or b""
+        cell = group.machine.context.cell(key) if isinstance(group, LogReplicaBase) else None
+        jobs = undelivered_entries(cell[0], args[2]) if cell else 0
+        count = option_value(args, b"COUNT") or b""
     else:
         jobs = poppable_elements(group, key, waiter.wait_class)
         count = args[-1] if info.command.numkeys_at and args[-1].isdigit() else b"1"
     limit = int(count[:MAX_COUNT_DIGITS]) if count.isdigit() else 0
     return -(-jobs // limit) if limit else min(jobs, 1)
-
-
-def _undelivered_entries(group: GroupHandle, key: bytes, name: bytes) -> int:
-    """Estimate the lag of a consumer group. It is 0 only if there is nothing to deliver."""
-    cell = group.machine.context.cell(key) if isinstance(group, LogReplicaBase) else None
-    if not (cell and type(cell[0]) is Value and cell[0].kind is STREAM):
-        return 0
-    stream = metadata_of(cell[0])
-    if (readers := stream.groups.get(name)) is None or readers.last >= stream.last:
-        return 0
-    return 1 if readers.read == UNKNOWN_READ_COUNT else max(1, stream.added - readers.read)

@@ -267,3 +267,13 @@ def last_seen_ms(value: object, group_name: bytes, consumer_name: bytes) -> int:
     group = metadata_of(value).groups.get(group_name)
     consumer = group.consumers.get(consumer_name) if group is not None else None
     return 0 if consumer is None else consumer.seen_ms
+
+
+def undelivered_entries(value: object, group: bytes) -> int:
+    """Estimate the lag of a consumer group in a key's value. It is 0 only if there is nothing to deliver."""
+    if type(value) is not Value or value.kind is not STREAM:
+        return 0
+    stream = metadata_of(value)
+    if (readers := stream.groups.get(group)) is None or readers.last >= stream.last:
+        return 0
+    return 1 if readers.read == UNKNOWN_READ_COUNT else max(1, stream.added - readers.read)
