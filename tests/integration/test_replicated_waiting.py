@@ -11,7 +11,7 @@ from tests.support.waiting import until
 
 import comity
 from comity.blocks import CommandError, CopyStoppedError, ReplicatedObject
-from comity.blocks.replicated.copy import Copy
+from comity.blocks.replicated.protocol.copy import Copy
 
 pytestmark = pytest.mark.no_processes
 

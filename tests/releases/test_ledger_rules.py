@@ -10,6 +10,7 @@ import textwrap
 import pytest
 from tests.releases.ledger.released import released_output
 from tests.releases.ledger.runner import SCRIPTS, ledger, run
+from tests.support.ledger_checks import checked_ledgers
 
 RULES = {
     name: each
@@ -23,7 +24,14 @@ RULES = {
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_scenario_has_its_recorded_output(name):
-    assert "".join(run(SCRIPTS[name])) == SCRIPTS[name]
+    with checked_ledgers():
+        assert "".join(run(SCRIPTS[name])) == SCRIPTS[name]
+
+
+def test_check_notices_the_report_of_a_member_that_has_left(monkeypatch):
+    monkeypatch.setattr(ledger.Ledger, "_drop_reports", lambda *_: None)
+    with pytest.raises(AssertionError, match="only members"), checked_ledgers():
+        list(run(SCRIPTS["reports"]))
 
 
 @pytest.mark.slow

@@ -3,10 +3,10 @@
 import pytest
 from tests.support.lives.life import DEPLOYS, Life
 
-from comity.blocks.replicated import membership
-from comity.blocks.replicated.copy import Copy
-from comity.blocks.replicated.ledger import Ledger
-from comity.blocks.replicated.replay import Replay
+from comity.blocks.replicated.protocol import membership
+from comity.blocks.replicated.protocol.copy import Copy
+from comity.blocks.replicated.protocol.ledger import Ledger
+from comity.blocks.replicated.protocol.replay import Replay
 from comity.blocks.replicated.values import Codec
 
 

@@ -5,14 +5,15 @@ import random
 from contextlib import suppress
 
 import pytest
+from tests.support.ledger_checks import checked_ledgers
 from tests.support.replicated_objects import Registers, check, outcome_of, random_call
 
 from comity.blocks import CopyStoppedError, IndeterminateError, ReplicatedObject, SimulatedCluster
-from comity.blocks.replicated import checkpoints, entries, format_1
-from comity.blocks.replicated import copy as protocol
-from comity.blocks.replicated.position import Position
+from comity.blocks.replicated.protocol import checkpoints, entries, format_1
+from comity.blocks.replicated.protocol import copy as protocol
+from comity.blocks.replicated.protocol.position import Position
+from comity.blocks.replicated.protocol.waiters import Waiters
 from comity.blocks.replicated.simulated import SimulatedDriver
-from comity.blocks.replicated.waiters import Waiters
 from comity.units import SECOND_NS
 
 NODES = (1, 2, 3)
@@ -78,6 +79,7 @@ class Waits:
                 assert isinstance(future.exception(0), CopyStoppedError | None)
 
 
+@checked_ledgers()
 def simulate(seed):
     rng, cluster = random.Random(seed), SimulatedCluster(seed=seed)
     events, numbers, idle = [], itertools.count(), set(itertools.product(NODES, (1, 2)))

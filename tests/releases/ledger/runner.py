@@ -96,7 +96,8 @@ def facts(state):
 
 def decision_text(decision):
     if isinstance(decision, ledger.Verdict):
-        return f"VERDICT on {decision.outcome.index}: {decision.outcome.state.decode()} by {decision.code.origin} code"
+        outcome, code = decision
+        return f"VERDICT on {outcome.index}: {outcome.state.decode()} by {code.origin} code"
     return f"AGREEMENT on {decision.at}: {decision.digest.decode() or 'no state'}"
 
 

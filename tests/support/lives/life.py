@@ -6,6 +6,7 @@ Each episode begins and ends with three processes that run one correct release.
 import random
 from dataclasses import replace
 
+from tests.support.ledger_checks import checked_ledgers
 from tests.support.lives.fleet import SILENCE_S, SLOTS, Fleet
 from tests.support.lives.program import FAULTS, KINDS, Release
 
@@ -31,6 +32,7 @@ class Life:
         self.fleet = Fleet(self.cluster, nodes, self.rng)
         self.release = Release(stock=self.rng.choice((0, 600)))
 
+    @checked_ledgers()
     def run(self, episodes=None):
         """Run the given episodes, or random ones. Return the history that the callers saw."""
         if episodes is None:

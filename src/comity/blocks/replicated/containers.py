@@ -13,11 +13,11 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from typing import Any, ClassVar
 
-from comity.blocks.replicated.classes import MAPPINGS, Types
 from comity.blocks.replicated.code import Code, describe
-from comity.blocks.replicated.digests import digest
 from comity.blocks.replicated.methods import Methods
-from comity.blocks.replicated.snapshots import MAX_STATE_BYTES
+from comity.blocks.replicated.values.classes import MAPPINGS, Types
+from comity.blocks.replicated.values.digests import digest
+from comity.blocks.replicated.values.snapshots import MAX_STATE_BYTES
 
 _INTERFACES: dict[type, Any] = {
     list: MutableSequence,

@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec
 
 from comity.blocks._arguments import duration_ns, text_bytes
 from comity.blocks.replicated.calls import Call, CopyStoppedError
-from comity.blocks.replicated.classes import Types
 from comity.blocks.replicated.containers import methods_of
-from comity.blocks.replicated.copy import UPGRADE, Copy
-from comity.blocks.replicated.entries import Snapshot, State, encode
-from comity.blocks.replicated.ledger import Ledger
-from comity.blocks.replicated.local import Host, Local
-from comity.blocks.replicated.membership import SILENCE_S
 from comity.blocks.replicated.methods import Methods
-from comity.blocks.replicated.position import Position
-from comity.blocks.replicated.snapshots import encode_state
+from comity.blocks.replicated.protocol.copy import UPGRADE, Copy
+from comity.blocks.replicated.protocol.entries import Snapshot, State, encode
+from comity.blocks.replicated.protocol.ledger import Ledger
+from comity.blocks.replicated.protocol.local import Host, Local
+from comity.blocks.replicated.protocol.membership import SILENCE_S
+from comity.blocks.replicated.protocol.position import Position
+from comity.blocks.replicated.protocol.waiters import NOT_YET, Changes, Wait
 from comity.blocks.replicated.status import CopyStatus
 from comity.blocks.replicated.threaded import ClientLink, EmbeddedLink, ThreadDriver
-from comity.blocks.replicated.waiters import NOT_YET, Changes, Wait
+from comity.blocks.replicated.values.classes import Types
+from comity.blocks.replicated.values.snapshots import encode_state
 from comity.client import Client
 from comity.client.errors import NotDoneError, UnknownOutcomeError
 from comity.client.tracing import begin_span

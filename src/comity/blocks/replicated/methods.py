@@ -19,9 +19,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from comity.blocks._logged_call import LOGGED_CALL
 from comity.blocks.replicated.calls import Call, MissingCodeError
-from comity.blocks.replicated.classes import BUILT_IN, Types
 from comity.blocks.replicated.code import Code, describe
 from comity.blocks.replicated.values import SCALARS, Codec, Fields
+from comity.blocks.replicated.values.classes import BUILT_IN, Types
 from comity.units import MIB
 
 Method = TypeVar("Method", bound=Callable[..., Any])

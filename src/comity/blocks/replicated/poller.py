@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
-from comity.blocks.replicated.copy import MAX_POLL_S, WAITING_POLL_S, Copy
-from comity.blocks.replicated.stream import LINEARIZABLE, Rest
+from comity.blocks.replicated.protocol.copy import MAX_POLL_S, WAITING_POLL_S, Copy
+from comity.blocks.replicated.protocol.stream import LINEARIZABLE, Rest
 from comity.formats.calls import Command
 
 MAX_POLLS_PER_S = 400

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import hiredis
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.copy import CLOSE_S, Copy
-from comity.blocks.replicated.local import Host
-from comity.blocks.replicated.stream import Pause
+from comity.blocks.replicated.protocol.copy import CLOSE_S, Copy
+from comity.blocks.replicated.protocol.local import Host
+from comity.blocks.replicated.protocol.stream import Pause
 from comity.formats.calls import Command, CommandError, IndeterminateError, encode_command, error_of
 from comity.simulator.workloads.connection import RespConnection
 from comity.units import SECOND_NS

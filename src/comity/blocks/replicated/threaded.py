@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 import redis
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.copy import CLOSE_S, MIN_POLL_S, Copy
-from comity.blocks.replicated.local import Host
 from comity.blocks.replicated.poller import Poller, poller_of
-from comity.blocks.replicated.stream import Pause
+from comity.blocks.replicated.protocol.copy import CLOSE_S, MIN_POLL_S, Copy
+from comity.blocks.replicated.protocol.local import Host
+from comity.blocks.replicated.protocol.stream import Pause
 from comity.client.errors import NotDoneError, reply_code
 from comity.formats.calls import Argument, Command, CommandError, IndeterminateError, argument_bytes, error_of
 from comity.system.forks import HomeProcess

@@ -17,10 +17,10 @@ from comity.blocks import (
     TwoPhaseCoordinator,
     read_only,
 )
-from comity.blocks.replicated import copy as protocol
-from comity.blocks.replicated import entries
-from comity.blocks.replicated.entries import Batch
-from comity.blocks.replicated.position import Position
+from comity.blocks.replicated.protocol import copy as protocol
+from comity.blocks.replicated.protocol import entries
+from comity.blocks.replicated.protocol.entries import Batch
+from comity.blocks.replicated.protocol.position import Position
 
 pytestmark = pytest.mark.slow
 NAMES = (f"object-{number}" for number in itertools.count())

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.blocks.replicated.digests import digest
 from comity.blocks.replicated.values import Codec
+from comity.blocks.replicated.values.digests import digest
 
 
 class Root:

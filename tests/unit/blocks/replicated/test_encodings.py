@@ -16,9 +16,9 @@ from tests.unit.blocks.replicated.reopening import copies, every_proxy
 
 from comity import blocks, clocks
 from comity.blocks.replicated import CopyStoppedError, Encoding, NotDoneError
-from comity.blocks.replicated.digests import digest
-from comity.blocks.replicated.snapshots import freeze
 from comity.blocks.replicated.values import Codec
+from comity.blocks.replicated.values.digests import digest
+from comity.blocks.replicated.values.snapshots import freeze
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,8 @@
 import pytest
 from tests.unit.blocks.replicated.modules import Module
 
-from comity.blocks.replicated.digests import digest
 from comity.blocks.replicated.values import UnknownClassError
+from comity.blocks.replicated.values.digests import digest
 
 
 def declared(head):

@@ -16,10 +16,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.blocks.replicated import snapshots
-from comity.blocks.replicated.digests import digest
-from comity.blocks.replicated.snapshots import encode_state, freeze
-from comity.blocks.replicated.values import Codec
+from comity.blocks.replicated.values import Codec, snapshots
+from comity.blocks.replicated.values.digests import digest
+from comity.blocks.replicated.values.snapshots import encode_state, freeze
 
 Pair = namedtuple("Pair", "left right")
 

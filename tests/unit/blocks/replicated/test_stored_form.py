@@ -12,7 +12,7 @@ import pytest
 
 import comity
 from comity.blocks import CopyStoppedError, ReplicatedObject, SimulatedCluster
-from comity.blocks.replicated import entries
+from comity.blocks.replicated.protocol import entries
 
 ENTRIES = list(map(bytes.fromhex, Path(__file__).with_name("stream_format_1.hex").read_text().split()))
 """The initial snapshot, a batch that begins a checkpoint, a vote, its snapshot, and another batch."""

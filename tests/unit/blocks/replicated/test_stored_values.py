@@ -12,10 +12,10 @@ from collections import Counter, OrderedDict, defaultdict, deque
 import pytest
 
 from comity import blocks, clocks
-from comity.blocks.replicated import Encoding, common_types
+from comity.blocks.replicated import Encoding
 from comity.blocks.replicated.containers import methods_of
-from comity.blocks.replicated.digests import digest
-from comity.blocks.replicated.values import Codec
+from comity.blocks.replicated.values import Codec, common_types
+from comity.blocks.replicated.values.digests import digest
 
 pytestmark = pytest.mark.slow
 LINES = pathlib.Path(__file__).with_name("values_format_2.hex").read_text().splitlines()

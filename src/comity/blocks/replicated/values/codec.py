@@ -12,13 +12,11 @@ from contextlib import suppress
 from ipaddress import IPv6Address
 from typing import Any
 
-from comity.blocks.replicated.classes import SCALARS, Registry, Types
-from comity.blocks.replicated.fields import Fields, Schema
-from comity.blocks.replicated.packing import MAX_DEPTH, pack
-from comity.blocks.replicated.trees import Tree, split
-from comity.blocks.replicated.unpacking import UnknownClassError, unpack
-
-__all__ = ["MAX_DEPTH", "SCALARS", "Codec", "Fields", "UnknownClassError"]
+from comity.blocks.replicated.values.classes import Registry, Types
+from comity.blocks.replicated.values.fields import Fields, Schema
+from comity.blocks.replicated.values.packing import pack
+from comity.blocks.replicated.values.trees import Tree, split
+from comity.blocks.replicated.values.unpacking import UnknownClassError, unpack
 
 
 class Codec:

@@ -10,9 +10,9 @@ from collections.abc import Generator
 from typing import Any, NamedTuple, TypeVar
 
 from comity.blocks._durable_keys import UnsuitableKeyspaceError, check_keyspace
-from comity.blocks.replicated import entries
 from comity.blocks.replicated.calls import CopyStoppedError
-from comity.blocks.replicated.entries import Entry
+from comity.blocks.replicated.protocol import entries
+from comity.blocks.replicated.protocol.entries import Entry
 from comity.client.errors import TRANSIENT_ERRORS
 from comity.formats.calls import Command, CommandError, IndeterminateError
 

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.fingerprints import Fingerprint
 from comity.blocks.replicated.methods import answer_for, run
 from comity.blocks.replicated.values import Codec
+from comity.blocks.replicated.values.fingerprints import Fingerprint
 from comity.client.errors import NotDoneError
 
 NOT_YET = object()

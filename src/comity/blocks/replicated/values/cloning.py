@@ -18,9 +18,9 @@ from zoneinfo import ZoneInfo
 
 from msgspec import Struct, structs
 
-from comity.blocks.replicated.classes import ATOMS, MAPPINGS, SCALARS, Registry, attributes_of
 from comity.blocks.replicated.inspection import lookup
-from comity.blocks.replicated.packing import tag_of
+from comity.blocks.replicated.values.classes import ATOMS, MAPPINGS, SCALARS, Registry, attributes_of
+from comity.blocks.replicated.values.packing import tag_of
 
 _SHARED = SCALARS.union(ATOMS) - {datetime.datetime, datetime.time, ZoneInfo}
 _are_shared = _SHARED.issuperset

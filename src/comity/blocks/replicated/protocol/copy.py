@@ -19,14 +19,14 @@ from contextlib import suppress
 from functools import partial
 
 from comity.blocks.replicated.calls import Call, CopyStoppedError, DivergedError, MissingCodeError
-from comity.blocks.replicated.entries import Join, Leave, Snapshot, State, Upgrade
-from comity.blocks.replicated.format_1 import FirstReplica
-from comity.blocks.replicated.local import InFlight, Local
-from comity.blocks.replicated.log import AnyReplica, Log
 from comity.blocks.replicated.methods import answer_for, run
+from comity.blocks.replicated.protocol.entries import Join, Leave, Snapshot, State, Upgrade
+from comity.blocks.replicated.protocol.format_1 import FirstReplica
+from comity.blocks.replicated.protocol.local import InFlight, Local
+from comity.blocks.replicated.protocol.log import AnyReplica, Log
+from comity.blocks.replicated.protocol.stream import DELETED, Pause, Rest, Steps, is_transient
+from comity.blocks.replicated.protocol.waiters import Wait, Waiters
 from comity.blocks.replicated.status import CopyStatus
-from comity.blocks.replicated.stream import DELETED, Pause, Rest, Steps, is_transient
-from comity.blocks.replicated.waiters import Wait, Waiters
 from comity.client.errors import DEFINITE_FAILURES
 from comity.formats.calls import CommandError
 from comity.units import MIB

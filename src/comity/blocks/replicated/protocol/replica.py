@@ -9,16 +9,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from comity.blocks.replicated import entries
 from comity.blocks.replicated.calls import Call, MissingCodeError
-from comity.blocks.replicated.checkpoints import Schedule
-from comity.blocks.replicated.entries import Calls, Checkpoint, Digest, Entry, Report, State
-from comity.blocks.replicated.ledger import Ledger, Verdict
-from comity.blocks.replicated.local import Encoded, Local
-from comity.blocks.replicated.membership import Membership
-from comity.blocks.replicated.replay import ReloadError, Replay, Step
-from comity.blocks.replicated.snapshots import freeze
+from comity.blocks.replicated.protocol import entries
+from comity.blocks.replicated.protocol.checkpoints import Schedule
+from comity.blocks.replicated.protocol.entries import Calls, Checkpoint, Digest, Entry, Report, State
+from comity.blocks.replicated.protocol.ledger import Ledger, Verdict
+from comity.blocks.replicated.protocol.local import Encoded, Local
+from comity.blocks.replicated.protocol.membership import Membership
+from comity.blocks.replicated.protocol.replay import ReloadError, Replay, Step
 from comity.blocks.replicated.values import Fields
+from comity.blocks.replicated.values.snapshots import freeze
 
 STORING_S = 2.0
 """The copy that cast the deciding vote stores the snapshot. After this time, the others do."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from concurrent.futures import Future
 
-from comity.blocks.replicated.local import Encoded, Local
-from comity.blocks.replicated.position import Position
+from comity.blocks.replicated.protocol.local import Encoded, Local
+from comity.blocks.replicated.protocol.position import Position
 from comity.units import KIB
 
 CHECKPOINT_BYTES = 256 * KIB

@@ -6,12 +6,15 @@ stays silent, or if its process is known to be gone. It can register again, and 
 
 from __future__ import annotations
 
+import enum
 import logging
+from concurrent.futures import Future
+from typing import Any
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.entries import Entry, Join, Leave, Report, Silence
-from comity.blocks.replicated.ledger import Ledger
-from comity.blocks.replicated.local import Local
+from comity.blocks.replicated.protocol.entries import Entry, Join, Leave, Report, Silence
+from comity.blocks.replicated.protocol.ledger import Ledger, Member
+from comity.blocks.replicated.protocol.local import Local
 
 SILENCE_S = 15.0
 MAX_TICK_S = 1.0
@@ -20,6 +23,46 @@ PROOF_S = 1.0
 """How long an answer shows that a member is alive."""
 
 _LOG = logging.getLogger("comity")
+
+
+class _ProbeState(enum.Enum):
+    UNASKED = enum.auto()
+    ASKED = enum.auto()
+    ANSWERED = enum.auto()
+
+
+class _Probe:
+    """Finds out whether members are alive. An answer holds for `PROOF_S`, and then it asks again."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        self._state = _ProbeState.UNASKED
+        self._index = 0
+        """Once asked: a member that has written an entry after this index is alive."""
+        self._expires_s = 0.0
+        """Once answered: when the answer is too old."""
+
+    @property
+    def owes_question(self) -> bool:
+        """Whether the log still lacks an entry that the members must answer."""
+        return self._state is not _ProbeState.UNASKED and self._ledger.asked_index <= self._index
+
+    def ask(self, now_s: float) -> None:
+        """Begin a question, unless one is open or was just answered."""
+        has_expired = self._state is _ProbeState.ANSWERED and now_s >= self._expires_s
+        if self._state is _ProbeState.UNASKED or has_expired:
+            self._state, self._index = _ProbeState.ASKED, self._ledger.position.index
+
+    def include(self, member: Member) -> None:
+        """Repeat the question if the member has registered after it."""
+        self._index = max(self._index, member.since)
+
+    def is_answered_by(self, member: Member) -> bool:
+        return member.seen > self._index >= member.since
+
+    def accept_answer(self, now_s: float) -> None:
+        if self._state is _ProbeState.ASKED:
+            self._state, self._expires_s = _ProbeState.ANSWERED, now_s + PROOF_S
 
 
 class Membership:
@@ -32,10 +75,9 @@ class Membership:
         self._silence_s: dict[tuple[bytes, int], float] = {}
         """An awaited member and its last entry -> how long it has been silent."""
         self._ticked_s = local.host.now_s()
-        self._question_index = -1
-        """A member that has written an entry after this index is alive."""
-        self._proof_ends_s: float | None = self._ticked_s
-        self._screened: object = None
+        self._probe = _Probe(ledger)
+        self._held: Future[Any] | None = None
+        """The future of the call that `screen` last made wait."""
         self._compared = (-1, local.code)
         self._differing: list[bytes] = []
 
@@ -57,19 +99,18 @@ class Membership:
     def screen(self, call: Call) -> str:
         """Refuse a call that a live member could not execute. Return why it must wait, if that is unknown."""
         # The member may just have left, so a refusal waits until the log has been read again.
-        is_current, self._screened, waiting_for = self._screened is call.future, None, ""
+        is_current, self._held, waiting_for = self._held is call.future, None, ""
         for caller in self.differing():
             member = self._ledger.members[caller]
             if missing := self._local.methods.missing_in(member.join.code, call.encoded):
                 now_s = self._local.host.now_s()
-                if self._proof_ends_s is not None and now_s >= self._proof_ends_s:
-                    self._question_index, self._proof_ends_s = self._ledger.position.index, None
-                if is_current and member.seen > self._question_index >= member.since:
-                    self._proof_ends_s = self._proof_ends_s or now_s + PROOF_S
+                self._probe.ask(now_s)
+                if is_current and self._probe.is_answered_by(member):
+                    self._probe.accept_answer(now_s)
                     call.abandon(f"a running copy lacks {missing}; deploy the new code everywhere first")
                     return ""
-                self._question_index = max(self._question_index, member.since)
-                self._screened = call.future
+                self._probe.include(member)
+                self._held = call.future
                 waiting_for = f"a copy that lacks {missing} has not answered, and may still be running"
         return waiting_for
 
@@ -85,7 +126,7 @@ class Membership:
             for caller, each in ledger.members.items()
             if ledger.awaits(caller)
         }
-        if ledger.asked_index <= self._question_index:
+        if self._probe.owes_question:
             return Report(self._caller, ledger.decided_index, [], asks=True)
         for (caller, seen), silence_s in self._silence_s.items():
             if caller == self._caller:

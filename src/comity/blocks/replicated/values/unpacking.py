@@ -10,10 +10,10 @@ from typing import Any
 
 from msgspec import Struct
 
-from comity.blocks.replicated import common_types
-from comity.blocks.replicated.classes import ATOMS, FACTORIES, MAPPINGS, is_named_tuple
-from comity.blocks.replicated.fields import Fields, Schema
-from comity.blocks.replicated.trees import Tree, numbered
+from comity.blocks.replicated.values import common_types
+from comity.blocks.replicated.values.classes import ATOMS, FACTORIES, MAPPINGS, is_named_tuple
+from comity.blocks.replicated.values.fields import Fields, Schema
+from comity.blocks.replicated.values.trees import Tree, numbered
 
 _BUILDERS = {kind.__name__: build for kind, (_, build) in ATOMS.items()}
 

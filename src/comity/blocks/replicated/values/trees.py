@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import msgpack
 
-from comity.blocks.replicated.classes import MAPPINGS
+from comity.blocks.replicated.values.classes import MAPPINGS
 
 _NUMBERED = frozenset({"list", "set", "deque", "bytearray", "Random", "object", "encoded", *MAPPINGS})
 

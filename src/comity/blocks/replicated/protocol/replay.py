@@ -18,16 +18,14 @@ from numbers import Number
 from typing import Any, NamedTuple
 
 from comity.blocks.replicated.calls import Call, DivergedError, MissingCodeError
-from comity.blocks.replicated.digests import digest
-from comity.blocks.replicated.entries import Calls, Outcome
-from comity.blocks.replicated.ledger import Ledger, Verdict
-from comity.blocks.replicated.local import Local
 from comity.blocks.replicated.methods import DEFECTS, Result, answer_for
+from comity.blocks.replicated.protocol.entries import Calls, Outcome
+from comity.blocks.replicated.protocol.ledger import Ledger, Verdict
+from comity.blocks.replicated.protocol.local import Local
 from comity.blocks.replicated.values import SCALARS, Fields
+from comity.blocks.replicated.values.digests import SMALL_VALUES, digest
 from comity.client.errors import UnknownOutcomeError
 
-SMALL_VALUES = 256
-"""A state or a result with more values has no digest in an outcome."""
 NOT_APPLIED = ""
 """Stands for the exception of a call that the reporting copy had no code for. No copy executes it."""
 _NUMBER = b"#"

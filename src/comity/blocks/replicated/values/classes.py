@@ -19,8 +19,8 @@ from uuid import UUID
 
 from msgspec import Struct
 
-from comity.blocks.replicated import common_types
 from comity.blocks.replicated.encodings import Encoding, NamedEncoding
+from comity.blocks.replicated.values import common_types
 
 Types = Iterable[type | Encoding[Any]] | Mapping[str, type | Encoding[Any]]
 

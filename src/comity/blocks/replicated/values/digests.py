@@ -20,12 +20,15 @@ from weakref import WeakKeyDictionary
 
 from msgspec import msgpack
 
-from comity.blocks.replicated.classes import ATOMS, BUILT_IN, attributes_of
-from comity.blocks.replicated.common_types import fixed_zone
-from comity.blocks.replicated.packing import MAX_DEPTH, TOO_DEEP, UNORDERED, chunks, tag_of
-from comity.blocks.replicated.values import Codec, Fields
+from comity.blocks.replicated.values.classes import ATOMS, BUILT_IN, attributes_of
+from comity.blocks.replicated.values.codec import Codec
+from comity.blocks.replicated.values.common_types import fixed_zone
+from comity.blocks.replicated.values.fields import Fields
+from comity.blocks.replicated.values.packing import MAX_DEPTH, TOO_DEEP, UNORDERED, chunks, tag_of
 
 DIGEST_BYTES = 16
+SMALL_VALUES = 256
+"""A state or a result with more values has no digest in an outcome."""
 
 # These three are part of the stored format.
 _TEXT_UNIT = 64

@@ -9,8 +9,8 @@ from typing import Protocol
 
 from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.code import Code
-from comity.blocks.replicated.entries import Batch, Calls
 from comity.blocks.replicated.methods import Methods
+from comity.blocks.replicated.protocol.entries import Batch, Calls
 
 Encoded = tuple[bytes, bytes]
 """An encoded state and its digest."""

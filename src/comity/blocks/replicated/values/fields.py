@@ -10,9 +10,14 @@ from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
-from comity.blocks.replicated.classes import Registry, attributes_of, is_model, is_record
-from comity.blocks.replicated.constructors import UNKNOWN, assigned_names, declared_defaults, initial_values
-from comity.blocks.replicated.packing import pack
+from comity.blocks.replicated.values.classes import Registry, attributes_of, is_model, is_record
+from comity.blocks.replicated.values.constructors import (
+    UNKNOWN,
+    assigned_names,
+    declared_defaults,
+    initial_values,
+)
+from comity.blocks.replicated.values.packing import pack
 from comity.units import KIB
 
 Fields = dict[str, dict[str, bytes | None]]

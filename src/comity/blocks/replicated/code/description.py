@@ -9,7 +9,7 @@ from types import FunctionType
 from msgspec import Struct
 
 from comity.blocks.replicated import inspection
-from comity.blocks.replicated.reachable import Program
+from comity.blocks.replicated.code.reachable import Program
 from comity.blocks.replicated.values import Codec, Fields
 
 MAX_DECORATORS = 100

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.blocks.replicated import entries
-from comity.blocks.replicated.entries import Batch, Calls
+from comity.blocks.replicated.protocol import entries
+from comity.blocks.replicated.protocol.entries import Batch, Calls
 
 ENTRY_OVERHEAD_BYTES = 64
 

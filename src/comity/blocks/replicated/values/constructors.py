@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 from msgspec import NODEFAULT, Struct
 
-from comity.blocks.replicated.classes import (
+from comity.blocks.replicated.values.classes import (
     ATOMS,
     FACTORIES,
     SCALARS,

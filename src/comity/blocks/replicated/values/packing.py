@@ -14,7 +14,8 @@ from typing import Any
 
 from msgspec import Raw, msgpack
 
-from comity.blocks.replicated.classes import (
+from comity.blocks.replicated.encodings import NamedEncoding
+from comity.blocks.replicated.values.classes import (
     ATOMS,
     MUTABLE,
     SCALARS,
@@ -23,8 +24,7 @@ from comity.blocks.replicated.classes import (
     is_frozen,
     is_named_tuple,
 )
-from comity.blocks.replicated.common_types import fixed_zone
-from comity.blocks.replicated.encodings import NamedEncoding
+from comity.blocks.replicated.values.common_types import fixed_zone
 
 MAX_DEPTH = 100
 """Deeper values are rejected, because one process could encode them and another run out of stack."""

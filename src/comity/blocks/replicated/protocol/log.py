@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from comity.blocks.replicated import entries, ledger
 from comity.blocks.replicated.calls import CopyStoppedError
-from comity.blocks.replicated.entries import Batch, Calls, Entry, Snapshot, State, Upgrade
-from comity.blocks.replicated.format_1 import FirstReplica
-from comity.blocks.replicated.local import InFlight, Local
-from comity.blocks.replicated.replay import ReloadError
-from comity.blocks.replicated.replica import Replica
-from comity.blocks.replicated.stream import DELETED, Steps, Stream
+from comity.blocks.replicated.protocol import entries, ledger
+from comity.blocks.replicated.protocol.entries import Batch, Calls, Entry, Snapshot, State, Upgrade
+from comity.blocks.replicated.protocol.format_1 import FirstReplica
+from comity.blocks.replicated.protocol.local import InFlight, Local
+from comity.blocks.replicated.protocol.replay import ReloadError
+from comity.blocks.replicated.protocol.replica import Replica
+from comity.blocks.replicated.protocol.stream import DELETED, Steps, Stream
 from comity.client.errors import UnknownOutcomeError
 
 AnyReplica = Replica | FirstReplica

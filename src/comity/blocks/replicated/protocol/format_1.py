@@ -14,12 +14,12 @@ from itertools import zip_longest
 from typing import Any
 
 from comity.blocks.replicated.calls import Call, DivergedError
-from comity.blocks.replicated.checkpoints import Schedule
-from comity.blocks.replicated.entries import Batch, Entry, Snapshot, Vote
-from comity.blocks.replicated.local import Encoded, Local
 from comity.blocks.replicated.methods import DEFECTS, answer_for
-from comity.blocks.replicated.position import Position
-from comity.blocks.replicated.snapshots import freeze
+from comity.blocks.replicated.protocol.checkpoints import Schedule
+from comity.blocks.replicated.protocol.entries import Batch, Entry, Snapshot, Vote
+from comity.blocks.replicated.protocol.local import Encoded, Local
+from comity.blocks.replicated.protocol.position import Position
+from comity.blocks.replicated.values.snapshots import freeze
 
 VOTING_S = 2.0
 """How long a copy waits for a second vote before it stores its snapshot alone."""

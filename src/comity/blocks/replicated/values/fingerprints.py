@@ -11,10 +11,9 @@ from enum import Enum
 from itertools import islice
 from typing import Any
 
-from comity.blocks.replicated.classes import ATOMS, MAPPINGS, SCALARS, attributes_of
-from comity.blocks.replicated.digests import digest
-from comity.blocks.replicated.replay import SMALL_VALUES
-from comity.blocks.replicated.values import Codec
+from comity.blocks.replicated.values.classes import ATOMS, MAPPINGS, SCALARS, attributes_of
+from comity.blocks.replicated.values.codec import Codec
+from comity.blocks.replicated.values.digests import SMALL_VALUES, digest
 
 _END_ITEMS = 4
 

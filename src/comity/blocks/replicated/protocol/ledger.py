@@ -1,7 +1,8 @@
 """What a log of format 2 says: which copies are registered, and what they have agreed on.
 
 The ledger is a function of the entries alone. It runs none of the user's code and reads no clock, so a faulty
-copy has the same ledger as a correct one. Its rules are part of the format.
+copy has the same ledger as a correct one. Its rules are part of the format, and the scenarios in
+tests/releases/ledger pin them.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from comity.blocks.replicated.code import Code
-from comity.blocks.replicated.entries import (
+from comity.blocks.replicated.protocol.entries import (
     Calls,
     Checkpoint,
     Digest,
@@ -24,7 +25,7 @@ from comity.blocks.replicated.entries import (
     Silence,
     State,
 )
-from comity.blocks.replicated.position import ENTRY_OVERHEAD_BYTES, Position
+from comity.blocks.replicated.protocol.position import ENTRY_OVERHEAD_BYTES, Position
 from comity.blocks.replicated.values import Fields
 
 JOIN_BYTES = 4096
@@ -76,6 +77,7 @@ class Ledger(msgspec.Struct, array_like=True):
     defaults: Fields = {}
     """The defaults that digests leave out. It is replaced, and never changed in place."""
     joined_index: int = 0
+    """The last registration."""
     asked_index: int = 0
     """The last entry that every member must answer."""
     called: dict[str, int] = {}
@@ -83,6 +85,7 @@ class Ledger(msgspec.Struct, array_like=True):
     ballots: dict[int, dict[bytes, Outcome]] = {}
     """The index of each batch without a verdict -> the outcomes that copies have reported."""
     decided_index: int = 0
+    """The last batch with a verdict. Every earlier batch has one too."""
     comparison: Comparison | None = None
 
     def apply(self, entry: Entry) -> list[Verdict | Agreement]:
@@ -123,6 +126,31 @@ class Ledger(msgspec.Struct, array_like=True):
         owes_report = self.needs_reports() and caller not in next(iter(self.ballots.values()))
         owes_vote = comparison is not None and not comparison.digest and caller not in comparison.votes
         return member.seen < self.asked_index or (member.join.has_state and (owes_report or owes_vote))
+
+    def check(self) -> None:
+        """Assert the invariants, which hold after every entry."""
+        position, voters = self.position, self.versions()
+        assert position.previous_snapshot_index <= position.snapshot_index <= position.checked_index
+        assert max(position.checked_index, position.changed_index) <= position.index
+        assert self.joined_index <= self.asked_index <= position.index, "a registration is a question"
+        ages = [member.since for member in self.members.values()]
+        assert ages == sorted(set(ages)), "members are in the order of their registration"
+        for caller, member in self.members.items():
+            assert member.join.caller == caller
+            assert member.since <= min(member.seen, self.joined_index)
+            assert member.seen <= position.index
+        batches = [self.decided_index, *self.ballots]
+        assert batches == sorted(set(batches)), "batches are decided in order"
+        for index, reports in self.ballots.items():
+            assert reports.keys() <= voters.keys(), "only members with a state have reports"
+            assert all(outcome.index == index for outcome in reports.values())
+        if first := next(iter(self.ballots.values()), None):
+            assert self._winning_reporter(first) is None, "a verdict is not put off"
+        assert all(position.snapshot_index < index <= position.index for index in self.called.values())
+        if (comparison := self.comparison) is not None:
+            assert position.snapshot_index < position.checked_index <= self.asked_index
+            assert all(vote.index == position.checked_index for vote, _ in comparison.votes.values())
+            assert comparison.votes or not comparison.digest, "no state wins without a vote"
 
     def _join(self, join: Join) -> None:
         index = self.joined_index = self.asked_index = self.position.index

@@ -6,10 +6,11 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from comity.blocks.replicated import digests
-from comity.blocks.replicated.cloning import clone
-from comity.blocks.replicated.packing import chunks
-from comity.blocks.replicated.values import Codec, Fields
+from comity.blocks.replicated.values import digests
+from comity.blocks.replicated.values.cloning import clone
+from comity.blocks.replicated.values.codec import Codec
+from comity.blocks.replicated.values.fields import Fields
+from comity.blocks.replicated.values.packing import chunks
 from comity.units import MIB
 
 MAX_STATE_BYTES = 64 * MIB

@@ -1,0 +1,5 @@
+"""Describes the user's code without running it, so that copies can tell where theirs differs."""
+
+from comity.blocks.replicated.code.description import Code, Method, describe
+
+__all__ = ["Code", "Method", "describe"]
