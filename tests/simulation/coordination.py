@@ -20,6 +20,8 @@ from comity.blocks import (
 )
 from comity.client import leases
 from comity.client.runtimes import PATIENCE_S
+from comity.simulator.runtime.external_backend import URL
+from comity.units import SECOND_NS
 
 NODES = (1, 2, 3)
 LEASE_S = 2.0
@@ -69,12 +71,20 @@ class Process:
         self.run, self.node, self.name, self.runtime = run, node, name, client.runtime
         self.execute, self.runtime.execute = self.runtime.execute, self.execute_unreliably
         self.data, self.listener = next(run.numbers), Listener(run)
-        self.is_closed = self.is_told_to_lead = False
-        self.lock = Lock(client, "lock", lease_s=LEASE_S)
+        self.is_closed = self.is_told_to_lead = self.has_failed = False
+        self.lock = Lock(client, f"{run.PREFIX}lock", lease_s=LEASE_S)
         self.election = Election(
-            client, "election", name, lease_s=LEASE_S, on_elected=self.on_elected, on_lost=self.on_lost
+            client,
+            f"{run.PREFIX}election",
+            name,
+            lease_s=LEASE_S,
+            on_elected=self.on_elected,
+            on_lost=self.on_lost,
+            resign_on_error=True,
         )
-        self.group = Group(client, "group", name, self.data, lease_s=LEASE_S, on_change=self.listener)
+        self.group = Group(
+            client, f"{run.PREFIX}group", name, self.data, lease_s=LEASE_S, on_change=self.listener
+        )
         for work in (self.take_turns(), self.campaign(), self.group._start(None)):
             self.runtime.spawn(work)
 
@@ -127,7 +137,9 @@ class Process:
             unaware = [each for each in self.run.processes if each.is_told_to_lead and each.is_awake]
             self.run.require(not unaware, "two leaders: the earlier one was not notified")
             self.runtime.spawn(self.work("election", token, self.run.rank_holder("election")))
-        self.is_told_to_lead = True
+        self.is_told_to_lead, self.has_failed = True, self.run.draw_callback_failure()
+        if self.has_failed:
+            raise ConnectionError("a job has failed")
 
     def on_lost(self):
         self.is_told_to_lead = False
@@ -141,14 +153,16 @@ class Process:
 class Run:
     """One seed. `check` raises `AssertionError` with the first violation."""
 
+    PREFIX = ""
+
     def __init__(self, seed):
-        self.rng, self.cluster = random.Random(seed), SimulatedCluster(seed=seed)
+        self.rng, self.cluster = random.Random(seed), self.new_cluster(seed)
         self.numbers, self.counts = itertools.count(1), Counter()
         self.violations, self.writes = [], []
         self.has_faults = True
         client = self.cluster.client(self.rng.choice(NODES))
         self.network, self.listener = client.runtime, Listener(self)
-        self.observer = Group(client, "group", lease_s=2 * LEASE_S, on_change=self.listener)
+        self.observer = Group(client, f"{self.PREFIX}group", lease_s=2 * LEASE_S, on_change=self.listener)
         self.observer.start()
         self.processes = [Process(self, node, f"member {node}") for node in NODES]
 
@@ -156,9 +170,18 @@ class Run:
     def live(self):
         return [each for each in self.processes if not each.is_closed]
 
+    def new_cluster(self, seed):
+        return SimulatedCluster(seed=seed)
+
+    def draw_faults(self):
+        return self.rng.sample(FAULTS, 3)
+
+    def draw_callback_failure(self):
+        return False
+
     def check(self):
         self.advance(0.5)
-        for fault in self.rng.sample(FAULTS, 3):
+        for fault in self.draw_faults():
             getattr(self, fault)(self.rng.uniform(0.3, 2) * LEASE_S)
             self.advance(self.rng.uniform(0, 0.5) * LEASE_S)
         self.has_faults = False
@@ -251,6 +274,8 @@ class Run:
         """Return what has yet to recover, or None."""
         if not any(each.election.is_leader and each.is_told_to_lead for each in self.live):
             return "no leader"
+        if any(each.election.is_leader and each.has_failed for each in self.live):
+            return "the leader does no work"
         members = [each for each in self.live if each.group.is_member]
         if sorted(each.name for each in members) != sorted({each.name for each in self.live}):
             return "views differ: a name does not have exactly one member"
@@ -288,3 +313,25 @@ class Run:
             assert ranks == sorted(ranks), f"an older holder of the {resource} was accepted: {ranks}"
             logs.append(ranks)
         return logs
+
+
+class BackendRun(Run):
+    """The leases are in an external backend. A process starts while that restarts, and callbacks fail."""
+
+    PREFIX = "far:"
+
+    def new_cluster(self, seed):
+        cluster = super().new_cluster(seed)
+        cluster.create_keyspace("far", "engine", options={"url": URL})
+        return cluster
+
+    def draw_faults(self):
+        return self.rng.sample(["restart_backend", self.rng.choice(FAULTS)], 2)
+
+    def draw_callback_failure(self):
+        return self.counts["election"] < 6 and self.rng.random() < 0.5
+
+    def restart_backend(self, seconds):
+        self.cluster._cluster.backend_link._restart(round(seconds * SECOND_NS))
+        self.processes.append(Process(self, self.rng.choice(NODES), "newcomer"))
+        self.advance(seconds)

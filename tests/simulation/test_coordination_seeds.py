@@ -1,7 +1,7 @@
 """Locks, elections and groups under partitions, pauses and crashes, and bugs that these runs must catch."""
 
 import pytest
-from tests.simulation.coordination import Run
+from tests.simulation.coordination import BackendRun, Run
 
 from comity.blocks.coordination import election, locks, membership
 from comity.client import leases
@@ -14,6 +14,19 @@ def soak(*values):
 @pytest.mark.parametrize("seed", [*range(3), *map(soak, range(3, 200))])
 def test_holders_are_exclusive_and_fenced_and_all_recovers(seed):
     Run(seed).check()
+
+
+@pytest.mark.parametrize("seed", [0, *map(soak, range(1, 100))])
+def test_all_recovers_from_backend_restarts_and_failed_callbacks(seed):
+    BackendRun(seed).check()
+
+
+@pytest.mark.soak
+def test_leader_that_ignores_a_failed_callback_fails(monkeypatch):
+    notify = election.notify
+    monkeypatch.setattr(election, "notify", lambda *call: notify(*call) or True)
+    with pytest.raises(AssertionError, match=r"^the leader does no work"):
+        [BackendRun(seed).check() for seed in range(40)]
 
 
 @pytest.mark.soak

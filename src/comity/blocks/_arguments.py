@@ -34,6 +34,13 @@ def integer(name: str, value: int, low: int = 1, high: int = MAX_INTEGER) -> int
     return value
 
 
+def boolean(name: str, value: bool) -> bool:
+    """Return `value` if it is True or False. A string from a configuration file would always be true."""
+    if not isinstance(value, bool):
+        raise TypeError(f"{name} must be True or False, not {value!r}")
+    return value
+
+
 def number(name: str, value: float) -> float:
     """Return `value` if it is a finite number that is not negative."""
     if isinstance(value, bool) or not isinstance(value, int | float):

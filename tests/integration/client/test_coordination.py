@@ -182,6 +182,18 @@ def test_threads_that_share_a_lock_take_turns(embedded):
     assert embedded.get("count") == b"12"
 
 
+def test_thread_of_a_pool_enters_again_for_another_request(embedded):
+    lock = Lock(embedded, "coordinated", lease_s=60)
+    with ThreadPoolExecutor(1) as pool:
+        thread = pool.submit(threading.current_thread).result()
+        token = pool.submit(lock.__enter__).result(30).token
+        second = pool.submit(lock.__enter__)
+        until("the second request waits", lambda: second.done() or lock._turns.count(thread) == 2)
+        lock.__exit__(None, None, None)
+        assert second.result(30).token > token
+        lock.__exit__(None, None, None)
+
+
 def test_leader_hands_over_after_a_shutdown_has_cancelled_all_tasks(embedded):
     async def run():
         async with AsyncElection(embedded, "coordinated", lease_s=600) as election:

@@ -9,17 +9,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
-from comity.blocks._arguments import text_bytes
-from comity.blocks._durable_keys import check_keyspace, pairs, text
+from comity.blocks._arguments import boolean, text_bytes
+from comity.blocks._durable_keys import UnknownDurabilityError, pairs, require_safe_keyspace, text
 from comity.blocks.commit.decisions import FORMAT, DecisionLog, DecisionLogError, new_log_id
 from comity.formats.calls import Argument
+from comity.pooling.blocking import run_blocking
 
 if TYPE_CHECKING:
     from comity.client import Client
 
 _COMMIT_PREFIX = "commit:"
+_RECHECKS = 3
+"""How often a backend that serves commands is inspected again."""
+_EXISTS = "return redis.call('EXISTS', KEYS[1])"
 _OPEN = """
 if redis.call('EXISTS', KEYS[1]) == 0 then
   redis.call('HSET', KEYS[1], 'format', ARGV[2], 'id', ARGV[1], 'epoch', 0)
@@ -50,14 +55,16 @@ class ClusterDecisionLog(DecisionLog):
     object with `execute` must never send a command twice. The log is thread-safe if the store is.
     Raises `ValueError` unless the key's keyspace is linearizable, runs scripts, and neither loses writes
     nor evicts. That is checked only as far as the user's ACL allows KEYSPACE, CLIENT INFO and CONFIG GET.
+    `accept_lost_writes` admits an external backend that can lose a decision, and with it a transaction's
+    atomicity. While a backend is down, the constructor waits or fails as any command of `store` does.
     """
 
-    def __init__(self, store: _Store | Client, key: str) -> None:
+    def __init__(self, store: _Store | Client, key: str, *, accept_lost_writes: bool = False) -> None:
         self._execute = _command_runner(store)
         if not text_bytes("key", key):
             raise ValueError("key must not be empty")
         self._key = key
-        self._check_keyspace()
+        run_blocking(self._check_keyspace(boolean("accept_lost_writes", accept_lost_writes)))
         stored_format, log_id = self._execute("EVAL", _OPEN, 1, key, new_log_id(), FORMAT)
         if stored_format is None or log_id is None:
             raise DecisionLogError(f"key {key!r} is not a decision log")
@@ -91,21 +98,18 @@ class ClusterDecisionLog(DecisionLog):
             raise DecisionLogError(f"the decision log {self._key!r} was deleted or replaced")
         return reply
 
-    def _check_keyspace(self) -> None:
-        steps = check_keyspace(self._key)
-        try:
-            command = next(steps)
-            while True:
-                try:
-                    reply = self._execute(*command)
-                except Exception as error:  # noqa: BLE001 - the check raises it again, or does without
-                    command = steps.throw(error)
-                else:
-                    command = steps.send(reply)
-        except StopIteration as end:
-            level = end.value
-        if level not in (None, "linearizable"):
-            raise ValueError(f"decisions need a linearizable keyspace, and that of {self._key!r} is {level}")
+    async def _check_keyspace(self, is_accepted: bool) -> None:
+        async def execute(*command: Argument) -> Any:
+            return self._execute(*command)
+
+        async def check() -> None:
+            await require_safe_keyspace(execute, self._key, has_ttl=False, accept_lost_writes=is_accepted)
+
+        for _ in range(_RECHECKS):
+            with suppress(UnknownDurabilityError):
+                return await check()
+            self._execute("EVAL", _EXISTS, 1, self._key)  # The store decides how long to wait for a backend.
+        return await check()
 
 
 def _command_runner(store: Any) -> Callable[..., Any]:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import ClassVar, Generic, NamedTuple, Self, TypeVar
 
-from comity.blocks._arguments import in_seconds, text_bytes
+from comity.blocks._arguments import boolean, in_seconds, text_bytes
 from comity.blocks._node_ids import NodeId, plain_id
 from comity.blocks.coordination.checks import LOG, check_callback, notify, time_limit_s
 from comity.blocks.coordination.locks import NOTICE, AsyncLock, Lock, _BaseLock
@@ -33,6 +33,8 @@ from comity.system.forks import after_fork
 
 _CLOCK_CHECK_S = 0.25
 """How often a leader reads its clock. Timers stop while the machine is suspended, but that clock does not."""
+_RESIGNED_S = 1.0
+"""How long a candidate that has resigned leaves the lead to others."""
 _Store = TypeVar("_Store")
 
 
@@ -55,6 +57,8 @@ class _BaseElection(Generic[_Store]):
         lease_s: float | timedelta = 10.0,
         on_elected: Callable[[int], object] | None = None,
         on_lost: Callable[[], object] | None = None,
+        resign_on_error: bool = False,
+        accept_lost_writes: bool = False,
     ) -> None:
         other_form = "Election" if self._IS_ASYNC else "AsyncElection"
         self._runtime = runtime_for(store, is_async=self._IS_ASYNC, instead=other_form)
@@ -62,14 +66,15 @@ class _BaseElection(Generic[_Store]):
         text_bytes("candidate", candidate)
         check_callback("on_elected", on_elected)
         check_callback("on_lost", on_lost)
-        self._lock = self._new_lock(store, name, in_seconds(lease_s))
+        self._lock = self._new_lock(store, name, in_seconds(lease_s), accept_lost_writes)
+        self._resigns_on_error = boolean("resign_on_error", resign_on_error)
         self._candidate, self._on_elected, self._on_lost = candidate, on_elected, on_lost
         self._reset()
         after_fork(self, _BaseElection._reset)
 
-    def _new_lock(self, store: _Store, name: str, lease_s: float) -> _BaseLock:
+    def _new_lock(self, store: _Store, name: str, lease_s: float, accept_lost_writes: bool) -> _BaseLock:
         lock_class: Callable[..., _BaseLock] = AsyncLock if self._IS_ASYNC else Lock
-        return lock_class(store, name, lease_s=lease_s)
+        return lock_class(store, name, lease_s=lease_s, accept_lost_writes=accept_lost_writes)
 
     def _reset(self) -> None:
         self._lock._label = self._candidate or self._runtime.process_name()
@@ -186,9 +191,9 @@ class _BaseElection(Generic[_Store]):
         if self._closing.is_set() or lock._remaining_s() <= 0:
             await lock._give_up()
             return
-        announced = self._runtime.flag()
+        announced, resigned = self._runtime.flag(), self._runtime.flag()
         self._token = lock.token
-        self._runtime.spawn(self._announce(lock.token, announced))
+        self._runtime.spawn(self._announce(lock.token, announced, resigned))
         self._publish(lock.token)
         while self.is_leader and not lock._ended.is_set():
             await lock._ended.wait(min(lock._remaining_s(), _CLOCK_CHECK_S))
@@ -198,9 +203,24 @@ class _BaseElection(Generic[_Store]):
         self._call(self._on_lost)
         await lock._give_up()
         await announced.wait(None)
+        if resigned.is_set():
+            await self._closing.wait(_RESIGNED_S)
 
-    async def _announce(self, token: int, announced: Flag) -> None:
-        self._call(self._on_elected, token)
+    async def _announce(self, token: int, announced: Flag, resigned: Flag) -> None:
+        if not self._call(self._on_elected, token) and self.is_leader:
+            if self._resigns_on_error:
+                LOG.warning(
+                    "%r gives up the lead of %r, because on_elected failed", self.candidate, self._lock.name
+                )
+                resigned.set()
+                self._lock._ended.set()
+            else:
+                LOG.error(
+                    "%r keeps the lead of %r although on_elected failed, so no other candidate takes over; "
+                    "pass resign_on_error=True to hand it over",
+                    self.candidate,
+                    self._lock.name,
+                )
         announced.set()
 
     def _publish(self, token: int) -> None:
@@ -208,11 +228,12 @@ class _BaseElection(Generic[_Store]):
         changed, self._changed = self._changed, self._runtime.flag()
         changed.set()
 
-    def _call(self, callback: Callable[..., object] | None, *arguments: object) -> None:
+    def _call(self, callback: Callable[..., object] | None, *arguments: object) -> bool:
         threads = self._threads_in_callbacks
         threads.append(threading.get_ident())
-        notify(callback, *arguments)
+        has_succeeded = notify(callback, *arguments)
         threads.remove(threading.get_ident())
+        return has_succeeded
 
 
 class Election(_BaseElection[Store]):
@@ -222,6 +243,9 @@ class Election(_BaseElection[Store]):
     crashes is replaced after `lease_s` seconds. `on_elected(token)` and `on_lost()` are called in turn, in
     the background, and their errors are logged. `on_lost` is called before the lease expires, even if a
     renewal or `on_elected` has not returned.
+
+    If `on_elected` raises, the candidate keeps the lead. With `resign_on_error`, it gives up the lead, and
+    campaigns again after a second. `accept_lost_writes` is as for `Lock`.
     """
 
     _IS_ASYNC = False

@@ -124,6 +124,7 @@ class _BaseGroup(Generic[_Store]):
         lease_s: float | timedelta = 10.0,
         on_change: Callable[[GroupChange], object] | None = None,
         partitioner: Callable[[list[str]], _Partitioner] = ConsistentHashPartitioner,
+        accept_lost_writes: bool = False,
     ) -> None:
         other_form = "Group" if self._IS_ASYNC else "AsyncGroup"
         self._runtime = runtime = runtime_for(store, is_async=self._IS_ASYNC, instead=other_form)
@@ -140,6 +141,7 @@ class _BaseGroup(Generic[_Store]):
             lease_s=lease_s,
             on_elected=self._on_joined,
             on_lost=self._wake,
+            accept_lost_writes=accept_lost_writes,
         )
         self._lease = self._membership.lease
         self._home = HomeProcess("this group")
@@ -337,7 +339,7 @@ class Group(_BaseGroup[Store]):
     `data` is a JSON value of up to 64 KiB. A member that crashes is dropped after `lease_s` seconds. One that
     was only paused or cut off joins again by itself. A new process replaces a member of the same name, which
     then waits until the name is free. `partitioner(names)` divides the keys among the sorted members; all
-    processes must pass the same.
+    processes must pass the same. `accept_lost_writes` is as for `Lock`.
 
     `on_change(change)` is called in the background, one call at a time, and its errors are logged. The first
     call reports all members as joined. Changes in quick succession may be merged, or cancel out.

@@ -8,12 +8,14 @@ import threading
 from datetime import timedelta
 from typing import Any
 
-from comity.blocks._arguments import duration_ns, in_seconds, integer, text_bytes
+from comity.blocks._arguments import boolean, duration_ns, in_seconds, integer, text_bytes
+from comity.blocks._durable_keys import require_safe_keyspace
 from comity.blocks._node_ids import NodeId, plain_id
-from comity.blocks.coordination.checks import require_safe_keyspace, time_limit_s
+from comity.blocks.coordination.checks import time_limit_s
+from comity.blocks.coordination.deadlines import Deadlines, deadlines_of
 from comity.blocks.coordination.turns import Turns
-from comity.client.leases import AsyncLease, Lease, _BaseLease, _text
-from comity.client.runtimes import STORE_ERRORS, AsyncStore, Store, is_transient
+from comity.client.leases import PAUSE_S, AsyncLease, Lease, _BaseLease, _text
+from comity.client.runtimes import STORE_ERRORS, AsyncStore, Flag, Store, is_transient
 from comity.system.forks import after_fork
 
 NOTICE = 0.1
@@ -21,13 +23,29 @@ NOTICE = 0.1
 
 After a failover to a node whose clock is ahead, the lease expires early by the difference.
 """
+CHECK_VALID_S = 5.0
+"""How long a passed check of a keyspace also counts for other locks on the same store."""
+YIELD_S = PAUSE_S[1] + 0.05
+"""How long a busy holder leaves the lock free. Every waiter polls within this time."""
+YIELD_SHARE = 0.1
+"""The free time that a holder owes for each second with the lock. It pauses once it owes `YIELD_S`.
+
+It cannot see waiters, because they write nothing. Gaps between its uses count, so most holders never pause.
+"""
 
 
 class _BaseLock(_BaseLease):
     _ACCEPTS_ANY_CLIENT = False
 
     def __init__(
-        self, store: Store | AsyncStore, name: str, count: int, lease_s: float, holder: NodeId
+        self,
+        store: Store | AsyncStore,
+        name: str,
+        count: int,
+        lease_s: float,
+        holder: NodeId,
+        *,
+        accept_lost_writes: bool,
     ) -> None:
         text_bytes("name", name)
         holder = str(plain_id("holder", holder))
@@ -35,12 +53,16 @@ class _BaseLock(_BaseLease):
         duration_ns("lease_s", lease_s)
         super().__init__(store, name, count=integer("count", count), lease_s=lease_s)
         self._label = holder
+        self._accepts_lost_writes = boolean("accept_lost_writes", accept_lost_writes)
         self._is_checked = False
+        self._own_deadlines = Deadlines()
+        self._busy_since_s = 0.0
+        """When this acquisition began, moved back by the earlier use for which free time is still owed."""
         self._may_read = True
         self._last_slots: list[str] = []
         self._turns = Turns()
-        self._caller: object = None
-        """The thread or task that has acquired it."""
+        self._turn: Flag | None = None
+        """The turn that has acquired it."""
         after_fork(self, _BaseLock._forget)
 
     @property
@@ -58,32 +80,76 @@ class _BaseLock(_BaseLease):
 
     def _forget(self) -> None:
         self._slot_value, self.number, self._is_acquiring = "", 0, False
-        self._ended, self._turns, self._caller = self._runtime.flag(), Turns(), None
+        self._ended, self._turns, self._turn = self._runtime.flag(), Turns(), None
+
+    @property
+    def _store_deadlines(self) -> Deadlines:
+        return deadlines_of(self.client) or self._own_deadlines
+
+    @property
+    def _holder_deadlines(self) -> Deadlines:
+        """With a count above 1, each object is a holder of its own, and must not make the others pause."""
+        return self._own_deadlines if len(self._permit_keys) > 1 else self._store_deadlines
 
     async def _acquire_in_turn(self, caller: object, timeout_s: float) -> bool:
-        if caller in self._turns:
-            raise RuntimeError(f"lock {self.name!r} is not reentrant; release it first")
         deadline_s, turn = self._runtime.now_s() + timeout_s, self._runtime.flag()
         try:
-            self._turns.join(caller, turn)
-            if not turn.is_set() and len(self._permit_keys) > 1:
-                raise RuntimeError(f"lock {self.name!r} has a count above 1; use one object per holder")
-            is_first = await turn.wait(None if timeout_s == math.inf else timeout_s)
-            if is_first and await self._acquire(deadline_s - self._runtime.now_s()):
-                self._caller = caller
-                return True
+            self._turns.join(turn, caller)
+            if turn.is_set() or await self._wait_for_turn(turn, caller, timeout_s):
+                await self._yield_to_waiters(deadline_s)
+                if await self._acquire(deadline_s - self._runtime.now_s()):
+                    self._turn = turn
+                    return True
         except BaseException:
-            self._turns.leave(caller)
+            self._turns.leave(turn)
             raise
-        self._turns.leave(caller)
+        self._turns.leave(turn)
         return False
 
+    async def _wait_for_turn(self, turn: Flag, caller: object, timeout_s: float) -> bool:
+        """A task that has the lock waits for itself. A thread of a pool may now serve another request."""
+        is_exclusive = len(self._permit_keys) == 1
+        patience_s = self.lease_s if is_exclusive and not self._IS_ASYNC else 0
+        if self._turns.count(caller) > 1 and timeout_s >= patience_s:
+            if patience_s:
+                await turn.wait(patience_s)
+            if self._turns.count(caller) > 1:
+                raise RuntimeError(f"lock {self.name!r} is not reentrant; release it first")
+            timeout_s -= patience_s
+        if not is_exclusive:
+            raise RuntimeError(f"lock {self.name!r} has a count above 1; use one object per holder")
+        return await turn.wait(None if timeout_s == math.inf else timeout_s)
+
+    async def _yield_to_waiters(self, deadline_s: float) -> None:
+        """Pause if that is due, unless it would take over half of the caller's time."""
+        now_s = self._runtime.now_s()
+        pause_s = self._holder_deadlines.left_s(("pause", self.name), now_s)
+        if 0 < pause_s <= (deadline_s - now_s) / 2:
+            await self._runtime.sleep(pause_s)
+
+    def _hold(self, owner: str, number: int, sent_s: float) -> None:
+        owed_s = self._holder_deadlines.left_s(("owed", self.name), sent_s)
+        self._busy_since_s = sent_s - owed_s / YIELD_SHARE
+        super()._hold(owner, number, sent_s)
+
+    def _owe_free_time(self) -> None:
+        now_s, deadlines = self._runtime.now_s(), self._holder_deadlines
+        owed_s = (now_s - self._busy_since_s) * YIELD_SHARE
+        deadlines.start(("owed", self.name), now_s, min(owed_s, YIELD_S))
+        if owed_s >= YIELD_S:
+            deadlines.start(("pause", self.name), now_s, YIELD_S)
+
     async def _release(self) -> None:
-        caller, self._caller = self._caller, None
-        try:
+        turn, self._turn = self._turn, None
+        if turn is None:
             await super()._release()
+            return
+        try:
+            self._turns.disown(turn)
+            await super()._release()
+            self._owe_free_time()
         finally:
-            self._turns.leave(caller)
+            self._turns.leave(turn)
 
     async def _is_taken_by_others(self, owner: str) -> bool:
         """Look with a read, because even a script that writes nothing is a log entry.
@@ -106,9 +172,16 @@ class _BaseLock(_BaseLease):
         return slots == earlier and all(each and not each.startswith(owner) for each in slots)
 
     async def _check_keyspace(self) -> None:
-        if not self._is_checked:
-            await require_safe_keyspace(self._runtime, self._token_counter_key)
-            self._is_checked = True
+        if self._is_checked:
+            return
+        runtime, key, is_accepted = self._runtime, self._token_counter_key, self._accepts_lost_writes
+        prefix, colon, _ = key.partition(":")
+        check = ("checked", prefix if colon else "", is_accepted)
+        now_s, deadlines = runtime.now_s(), self._store_deadlines
+        if not deadlines.left_s(check, now_s):
+            await require_safe_keyspace(runtime.execute, key, has_ttl=True, accept_lost_writes=is_accepted)
+            deadlines.start(check, now_s, CHECK_VALID_S)
+        self._is_checked = True
 
     async def _read_slots(self) -> Any:
         return await self._retry(self._read_slots_once)
@@ -124,7 +197,9 @@ class Lock(_BaseLock, Lease):
     """A lock across processes, which is renewed in the background. Usable as a context manager.
 
     It admits `count` holders, and expires `lease_s` seconds after its last renewal. `holder` is a label for
-    `holders` to report. It is not reentrant. Threads may share the object if `count` is 1.
+    `holders` to report. It is not reentrant. Threads may share the object if `count` is 1, and any of them
+    may release it. `accept_lost_writes` admits an external backend that can lose acknowledged writes, after
+    which the lock can have two holders.
     """
 
     _OTHER_FORM = "AsyncLock"
@@ -137,13 +212,17 @@ class Lock(_BaseLock, Lease):
         count: int = 1,
         lease_s: float | timedelta = 10.0,
         holder: NodeId = "",
+        accept_lost_writes: bool = False,
     ) -> None:
-        super().__init__(store, name, count, in_seconds(lease_s), holder)
+        super().__init__(
+            store, name, count, in_seconds(lease_s), holder, accept_lost_writes=accept_lost_writes
+        )
 
     def acquire(self, timeout_s: float | timedelta | None = None) -> bool:
         """Wait for the lock. Return True, or False after `timeout_s` seconds (None: wait forever).
 
-        Raises `ValueError` if the keyspace of `name` is not linearizable, or may lose or evict keys.
+        Raises `ValueError` if the keyspace of `name` is not linearizable, or may lose or evict keys. Raises
+        `RuntimeError` if this thread has acquired the object, and no thread releases it within `lease_s`.
         """
         return self._runtime.run(self._acquire_in_turn(threading.current_thread(), time_limit_s(timeout_s)))
 
@@ -161,10 +240,13 @@ class AsyncLock(_BaseLock, AsyncLease):
         count: int = 1,
         lease_s: float | timedelta = 10.0,
         holder: NodeId = "",
+        accept_lost_writes: bool = False,
     ) -> None:
-        super().__init__(store, name, count, in_seconds(lease_s), holder)
+        super().__init__(
+            store, name, count, in_seconds(lease_s), holder, accept_lost_writes=accept_lost_writes
+        )
 
     async def acquire(self, timeout_s: float | timedelta | None = None) -> bool:
-        """See `Lock.acquire`."""
+        """See `Lock.acquire`. A task that has already acquired the object gets `RuntimeError` at once."""
         work = self._acquire_in_turn(asyncio.current_task(), time_limit_s(timeout_s))
         return await self._runtime.arun(work)

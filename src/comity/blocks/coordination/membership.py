@@ -63,8 +63,8 @@ class MemberLease(_BaseLock):
 
     _IS_ASYNC, _OTHER_FORM = False, ""
 
-    def __init__(self, store: SharedRuntime, name: str, lease_s: float) -> None:
-        super().__init__(store, name, 1, lease_s, "")
+    def __init__(self, store: SharedRuntime, name: str, lease_s: float, accept_lost_writes: bool) -> None:
+        super().__init__(store, name, 1, lease_s, "", accept_lost_writes=accept_lost_writes)
         self._key = f"{name}.members"
         self.incarnation = ""
         """That of the latest join, or "" before the first."""
@@ -114,6 +114,8 @@ class Membership(_BaseElection[SharedRuntime]):
 
     _IS_ASYNC = False
 
-    def _new_lock(self, store: SharedRuntime, name: str, lease_s: float) -> MemberLease:
-        self.lease = MemberLease(store, name, lease_s)
+    def _new_lock(
+        self, store: SharedRuntime, name: str, lease_s: float, accept_lost_writes: bool
+    ) -> MemberLease:
+        self.lease = MemberLease(store, name, lease_s, accept_lost_writes)
         return self.lease

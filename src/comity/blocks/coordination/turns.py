@@ -8,27 +8,35 @@ from comity.client.runtimes import Flag
 
 
 class Turns:
-    """Callers in the order of their arrival."""
+    """Acquisitions in the order of their arrival. Each has a flag, and the thread or task that began it."""
 
     def __init__(self) -> None:
         self._mutex = threading.RLock()
-        self._flags: dict[object, Flag] = {}
+        self._callers: dict[Flag, object] = {}
 
-    def __contains__(self, caller: object) -> bool:
-        return caller in self._flags
-
-    def join(self, caller: object, turn: Flag) -> None:
-        """Add a caller, and set `turn` once it is the first."""
+    def count(self, caller: object) -> int:
+        """Return how many of the turns a thread or task has begun."""
         with self._mutex:
-            self._flags[caller] = turn
+            return list(self._callers.values()).count(caller)
+
+    def join(self, turn: Flag, caller: object) -> None:
+        """Add a turn, and set it once it is the first."""
+        with self._mutex:
+            self._callers[turn] = caller
             self._wake_first()
 
-    def leave(self, caller: object) -> None:
-        """Remove a caller, if it is there."""
+    def disown(self, turn: Flag) -> None:
+        """Keep the place of a turn that is ending, but no longer count it for its caller."""
         with self._mutex:
-            self._flags.pop(caller, None)
+            if turn in self._callers:
+                self._callers[turn] = None
+
+    def leave(self, turn: Flag) -> None:
+        """Remove a turn, if it is there."""
+        with self._mutex:
+            self._callers.pop(turn, None)
             self._wake_first()
 
     def _wake_first(self) -> None:
-        if self._flags:
-            next(iter(self._flags.values())).set()
+        if self._callers:
+            next(iter(self._callers)).set()

@@ -1,6 +1,7 @@
 """Locks and elections through faults, in virtual time."""
 
 import asyncio
+import math
 from datetime import timedelta
 
 import pytest
@@ -212,6 +213,7 @@ def test_misuse_is_rejected_at_once(cluster):
         (TypeError, lambda: Election(client, "job", 1.5)),
         (TypeError, lambda: AsyncElection(client, "job", on_lost=lose_reply)),
         (ValueError, lambda: Lock(client, "job", lease_s=float("nan"))),
+        (TypeError, lambda: Election(client, "job", resign_on_error="no")),
         (ValueError, lambda: Lock(client, "job").acquire(-1)),
         (RuntimeError, Election(client, "job").wait_until_elected),
         (RuntimeError, candidate(client, "a", []).start),
@@ -344,3 +346,84 @@ def test_lead_membership_and_lock_outlast_a_reshard(mode):
         assert list(group.members) == ["a"]
         assert lock.held
         assert not Lock(cluster.client(2), "k:lock").acquire(0)
+
+
+def test_thread_that_acquires_again_gets_an_error_only_after_a_lease_period(cluster):
+    with Lock(cluster.client(1), "job", lease_s=1) as lock:
+        assert not lock.acquire(0.5)
+        began_s = cluster.now_s
+        with pytest.raises(RuntimeError, match="not reentrant"):
+            lock.acquire()
+        assert cluster.now_s - began_s == pytest.approx(1, abs=0.01)
+        assert lock.held
+    assert lock.acquire(0)
+
+
+def test_thread_whose_acquisition_was_released_waits_for_a_slow_holder(cluster):
+    client = cluster.client(1)
+    lock, runtime = Lock(client, "job", lease_s=1), client.runtime
+
+    async def release_after(seconds):
+        await runtime.sleep(seconds)
+        await lock._release()
+
+    async def slow_request():
+        await lock._acquire_in_turn("another thread", math.inf)
+        await release_after(2)
+
+    lock.acquire()
+    runtime.spawn(slow_request())
+    runtime.spawn(release_after(0.5))
+    began_s = cluster.now_s
+    assert lock.acquire(5)
+    assert cluster.now_s > began_s + 2.5
+
+
+@pytest.mark.parametrize(("count", "reuses_object"), [(1, False), (1, True), (2, True)])
+def test_holders_that_acquire_again_at_once_let_a_waiter_in(cluster, count, reuses_object):
+    client = cluster.client(1)
+
+    async def hog(lock):
+        while await lock._acquire_in_turn("a thread", math.inf):
+            await client.runtime.sleep(0.8)
+            await lock._release()
+            lock = lock if reuses_object else Lock(client, "job")
+
+    for _ in range(count):
+        client.runtime.spawn(hog(Lock(client, "job", count=count)))
+    waiter = Lock(cluster.client(1), "job", count=count)
+    for _ in range(2):
+        cluster.run(0.5)
+        assert waiter.acquire(4)
+        waiter.release()
+
+
+@pytest.mark.parametrize(("gap_s", "timeout_s", "pauses"), [(0, None, 2), (0.06, None, 0), (0, 0, 0)])
+def test_holder_pauses_only_if_it_leaves_no_gaps_and_may_wait(cluster, gap_s, timeout_s, pauses):
+    lock, waits_s = Lock(cluster.client(1), "job"), []
+    for _ in range(15):
+        began_s = cluster.now_s
+        assert lock.acquire(timeout_s)
+        waits_s.append(cluster.now_s - began_s)
+        cluster.run(0.5)
+        lock.release()
+        if gap_s:
+            cluster.run(gap_s)
+    assert sum(each > 0.1 for each in waits_s) == pauses
+
+
+def test_leader_whose_callback_fails_keeps_the_lead_and_says_so(cluster, caplog):
+    with Election(cluster.client(1), "job", "a", on_elected=lambda _: 1 / 0) as election:
+        assert election.wait_until_elected(1)
+        assert not election.wait_until_lost(2)
+    assert "'a' keeps the lead of 'job'" in caplog.text
+
+
+def test_leader_that_resigns_tries_once_a_second_until_another_takes_over(cluster):
+    events = []
+    callbacks = {"on_elected": lambda _: events.append("+a") or 1 / 0, "on_lost": lambda: events.append("-a")}
+    with Election(cluster.client(1), "job", lease_s=600, resign_on_error=True, **callbacks):
+        cluster.run(2.5)
+        candidate(cluster.client(1), "b", events)
+        cluster.run(2)
+    assert events == ["+a", "-a"] * 3 + ["+b"]
