@@ -306,7 +306,9 @@ def test_base_backup_is_no_standby(postgresql, engine, tmp_path):
 
 def test_listing_gets_only_the_start_of_a_value(engine, space):
     engine.write(space, [Row(b"k1", b"a" * 9999, ANY), Row(b"k2", b"b" * 9999, ANY), Row(b"k3", b"", ANY)])
-    found = engine.scan_headers(space, Range(b"k", b"l"), 9, 2)
+    found = engine.scan_headers(space, Range(b"k", b"l"), 9, 2, [b"b"])
+    assert [row.value for row in found] == [b"aa", b"b" * 9999, b""]
+    found = engine.scan_headers(space, Range(b"k", b"l"), 9, 2, ())
     assert [row.value for row in found] == [b"aa", b"bb", b""]
     assert engine.read_headers(space, [b"k2", b"k4"], 2) == [found[1], *engine.read(space, [b"k4"])]
 

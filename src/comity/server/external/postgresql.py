@@ -60,7 +60,8 @@ _SCAN = """SELECT fence, place, sent, version FROM comity_spaces LEFT JOIN (
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY place"""
 _HEADER = "substr(value, 1, %(size)s::int)"
 READ, READ_HEADERS = _READ.format("value"), _READ.format(_HEADER)
-SCAN, SCAN_HEADERS = _SCAN.format("value"), _SCAN.format(_HEADER)
+SCAN = _SCAN.format("value")
+SCAN_HEADERS = _SCAN.format(f"CASE WHEN substr(value, 1, 1) = ANY (%(whole)s) THEN value ELSE {_HEADER} END")
 # In a list of ranges, a start without a stop stands for one row. OFFSET 0 makes each range one index scan.
 SNAPSHOT = """WITH found AS MATERIALIZED (
         SELECT held.*, sum(length(place) + length(value)) OVER (ROWS UNBOUNDED PRECEDING) AS total
@@ -260,9 +261,11 @@ class PostgreSQL:
         """Like `read`, but cut each value to `size` bytes."""
         return self._rows(READ_HEADERS, space, places=list(places), size=size)
 
-    def scan_headers(self, space: Space, keys: Range, most: int, size: int) -> list[Row]:
-        """Like `scan`, but cut each value to `size` bytes."""
-        return self._rows(SCAN_HEADERS, space, **keys._asdict(), most=most, size=size)
+    def scan_headers(
+        self, space: Space, keys: Range, most: int, size: int, whole: Sequence[bytes]
+    ) -> list[Row]:
+        """Like `scan`, but cut each value to `size` bytes unless its first byte is one of `whole`."""
+        return self._rows(SCAN_HEADERS, space, **keys._asdict(), most=most, size=size, whole=list(whole))
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Commit the rows whose stored version is the expected one, and return for each whether it was."""

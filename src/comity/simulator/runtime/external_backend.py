@@ -107,9 +107,11 @@ class SimulatedEngine:
         """Like `read`, but cut each value to `size` bytes. A driver need not have this method."""
         return _cut(SimulatedEngine.read(self, space, places), size)
 
-    def scan_headers(self, space: Space, keys: Range, most: int, size: int) -> list[Row]:
-        """Like `scan`, but cut each value to `size` bytes. A driver need not have this method."""
-        return _cut(self.scan(space, *keys, most), size)
+    def scan_headers(
+        self, space: Space, keys: Range, most: int, size: int, whole: Sequence[bytes]
+    ) -> list[Row]:
+        """Like `scan`, but cut each value to `size` bytes unless its first byte is one of `whole`."""
+        return _cut(self.scan(space, *keys, most), size, whole)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Write each row whose expected version matches, and return which were written."""
@@ -169,8 +171,11 @@ class SimulatedEngine:
         """Do nothing, as there is no connection to close."""
 
 
-def _cut(rows: list[Row], size: int) -> list[Row]:
-    return [row._replace(value=row.value and row.value[:size]) for row in rows]
+def _cut(rows: list[Row], size: int, whole: Sequence[bytes] = ()) -> list[Row]:
+    return [
+        row._replace(value=row.value[:size]) if row.value and row.value[:1] not in whole else row
+        for row in rows
+    ]
 
 
 def _places_in(rows: dict[bytes, Row], ranges: Sequence[Range]) -> list[bytes]:

@@ -47,7 +47,7 @@ _INTEGER_BYTES = {b"\xcc": 2, b"\xcd": 3, b"\xce": 5, b"\xcf": 9}
 """The length of an unsigned integer in MessagePack by its first byte, unless that is its only one."""
 _ARRAY_OF_ONE = b"\x91"
 _HAS_ROWS = 128
-_ANY_WITH_FIELD_TTLS = _WITH_FIELD_TTLS | {bytes((kind[0] | _HAS_ROWS,)) for kind in _WITH_FIELD_TTLS}
+KINDS_WITH_FIELD_TTLS = _WITH_FIELD_TTLS | {bytes((kind[0] | _HAS_ROWS,)) for kind in _WITH_FIELD_TTLS}
 _METADATA = 3
 """The position of `Value.metadata` in `Value.record`."""
 _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -122,7 +122,7 @@ def may_have_field_ttls(preview: bytes) -> bool:
     """Return False if the first `PREVIEW_BYTES` of a register show that only its header can have a TTL. A
     hash has one tree until its first field TTL.
     """
-    if preview[:1] not in _ANY_WITH_FIELD_TTLS:
+    if preview[:1] not in KINDS_WITH_FIELD_TTLS:
         return False
     at = _HEADER.size + 1
     for _ in range(2):  # In `Value.record`, two integers precede the roots.
@@ -135,7 +135,7 @@ def first_deadline(value: bytes) -> int:
     the fields.
     """
     expires = expires_ms(value)
-    if value[:1] not in _ANY_WITH_FIELD_TTLS:
+    if value[:1] not in KINDS_WITH_FIELD_TTLS:
         return expires
     try:
         field_ms = _decode_number(_decode_parts(memoryview(value)[_HEADER.size :])[_METADATA])

@@ -276,3 +276,24 @@ def test_size_of_a_large_value_is_forgotten_once_it_is_gone(cluster: BackendClus
     assert router.key_size(0, b"far:a") > LARGE_VALUE_BYTES
     cluster.ask(command)
     assert router.key_size(0, b"far:a") == 0
+
+
+@pytest.mark.slow
+def test_driver_with_the_scan_headers_of_0_5_lists_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, calls = BackendCluster(), []
+
+    def scan_headers(self, space, keys, most, size, whole):
+        calls.append(whole)
+        rows = self.scan(space, *keys, most)
+        return (row if row.value[:1] in whole else row._replace(value=row.value[:size]) for row in rows)
+
+    monkeypatch.setattr(type(cluster.foreign), "scan_headers", scan_headers)
+    monkeypatch.delattr(type(cluster.foreign), "read_headers")
+    cluster.elect()
+    cluster.change(f"CREATE far {ENGINE}")
+    for key, ttl_ms in (("far:kept", 999_999), ("far:gone", 500)):
+        cluster.ask(f"HSET {key} field {'v' * 100}")
+        assert cluster.ask(f"HPEXPIRE {key} {ttl_ms} FIELDS 1 field") == b"*1\r\n:1\r\n"
+    cluster.run(600)
+    assert cluster.ask("KEYS far:*") == b"*1\r\n$8\r\nfar:kept\r\n"
+    assert calls and all(calls)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.protocols.engine.contract import Engine, Range, Row, Space
-from comity.store.leaderless.registers import PREVIEW_BYTES, may_have_field_ttls
+from comity.store.leaderless.registers import KINDS_WITH_FIELD_TTLS, PREVIEW_BYTES, may_have_field_ttls
 
 
 def read_versions(engine: Engine, space: Space, places: Sequence[bytes]) -> list[Row]:
@@ -23,7 +23,9 @@ def scan_headers(engine: Engine, space: Space, keys: Range, limit: int) -> list[
     """Like `Engine.scan`, but a value may end after the part that tells its type and TTLs."""
     if not (scan := vars(type(engine)).get("scan_headers")):
         return engine.scan(space, *keys, limit)
-    rows: list[Row] = scan(engine, space, keys, limit, PREVIEW_BYTES)
+    if "read_headers" not in vars(type(engine)):  # A driver for 0.5 may rely on `whole` not being empty.
+        return list(scan(engine, space, keys, limit, PREVIEW_BYTES, sorted(KINDS_WITH_FIELD_TTLS)))
+    rows: list[Row] = list(scan(engine, space, keys, limit, PREVIEW_BYTES, ()))
     if not (places := [row.place for row in rows if may_have_field_ttls(row.value or b"")]):
         return rows
     whole = {row.place: row for row in engine.read(space, places[: engine.abilities.keys_at_once])}
