@@ -145,7 +145,7 @@ MESSAGES = {
     ),
     "the clock of a peer is far ahead": "Peer clock is far ahead of this node's clock",
     "the cluster's key cannot be kept": "Could not save the cluster key",
-    "the cluster's key is known": "Saved the cluster key",
+    "the cluster's key is known": "The cluster key is in use",
     "the graceful stop took too long; stopping at once, nothing acknowledged is lost": (
         "Graceful shutdown timed out; stopping now without losing acknowledged writes"
     ),
