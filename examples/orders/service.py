@@ -1,12 +1,13 @@
 """One process of the service: a copy of the shop behind HTTP.
 
 Usage: ORDERS_KEY=... python service.py DIRECTORY NODE HTTP_PORT PEER...
-It stops when its standard input closes, so it does not outlive the program that started it.
+It stops on SIGTERM, or when its standard input closes, so it does not outlive the program that started it.
 """
 
 import json
 import logging
 import os
+import signal
 import sys
 import threading
 from contextlib import suppress
@@ -64,6 +65,8 @@ class Handler(BaseHTTPRequestHandler):
 if __name__ == "__main__":
     directory, node, port, *peers = sys.argv[1:]
     logging.basicConfig(filename=f"{directory}.log")  # The node warns of each peer that it loses.
+    # By default, SIGTERM skips the end of `with`: the copy would store no snapshot, and others wait for it.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with (
         comity.open(directory, node=int(node), peers=peers) as store,
         ReplicatedObject(Shop, store, timeout_s=5) as shop,

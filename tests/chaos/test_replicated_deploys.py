@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from types import SimpleNamespace
 
 import pytest
-from tests.releases.old_sources import SIXTH, environment_of
+from tests.releases.old_sources import LAST, SIXTH, environment_of
 from tests.support.lives import web
 from tests.support.lives.oracle import Oracle, Write
 from tests.support.lives.program import Release
@@ -189,6 +189,29 @@ def test_acknowledged_results_hold_and_two_copies_serve_through_deploys(tmp_path
         upgrade_the_library(site)
         deploy_a_method_and_a_field(site)
         deploy_a_fault_and_roll_back(site)
+        for node in NODES:
+            site.drain(node)
+        for node in NODES:
+            site.audit(node)
+
+
+def test_copies_of_the_last_release_agree_with_current_ones_through_a_rolling_deploy(tmp_path, store_ports):
+    released = environment_of(LAST)
+    with closing(Site(tmp_path, store_ports)) as site:
+        for node in NODES:
+            site.start(node, FIRST, released)
+        for node in NODES:
+            site.put_in_service(node)
+            assert site.post(node, "library")[1].startswith(released["PYTHONPATH"])
+        deploy_a_fault_and_roll_back(site)  # Two released copies outvote a current one.
+        site.deploy(2, COMPATIBLE)
+        assert site.write(2, "bonus0")[0] == "NotDoneError"
+        site.deploy(3, COMPATIBLE)
+        assert site.write(2, "bonus0")[0] == "ok"
+        site.stop(1)
+        site.start(1, COMPATIBLE, released)  # It loads a snapshot of the current library.
+        site.put_in_service(1)
+        site.wait_for_calls()
         for node in NODES:
             site.drain(node)
         for node in NODES:

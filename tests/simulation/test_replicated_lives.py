@@ -7,6 +7,7 @@ from comity.blocks.replicated.protocol import membership
 from comity.blocks.replicated.protocol.copy import Copy
 from comity.blocks.replicated.protocol.ledger import Ledger
 from comity.blocks.replicated.protocol.replay import Replay
+from comity.blocks.replicated.protocol.standby import Standby
 from comity.blocks.replicated.values import Codec
 
 
@@ -50,6 +51,18 @@ def count_reports_of_each_restart(monkeypatch):
     monkeypatch.setattr(Ledger, "_join", planted)
 
 
+def stay_stopped(monkeypatch):
+    monkeypatch.setattr(Copy, "_standby_after", lambda *_: None)
+
+
+def wait_for_dead_copies(monkeypatch):
+    monkeypatch.setattr(Standby, "_next_entry", lambda _: None)
+
+
+def repeat_calls_unchecked(monkeypatch):
+    monkeypatch.setattr(Standby, "_on_verdict", lambda *_: None)
+
+
 def decode_without_new_fields(monkeypatch):
     decode = Codec.decode
     monkeypatch.setattr(Codec, "decode", lambda codec, data, written=None: decode(codec, data))
@@ -63,6 +76,9 @@ def decode_without_new_fields(monkeypatch):
         (send_calls_that_others_lack, "add_method", 0, "a correct copy does not"),
         (outvote_slow_copies, "faulty_canary", 2, "a faulty copy decided|a correct copy does not"),
         (count_reports_of_each_restart, "crash_loop", 4, "one process holds up|a correct copy does not"),
+        (stay_stopped, "outlast_old_code", 0, "a correct copy does not serve within"),
+        (wait_for_dead_copies, "outlast_old_code", 1, "a correct copy does not serve within"),
+        (repeat_calls_unchecked, "outlast_old_code", 5, "acknowledged calls are lost"),
         (decode_without_new_fields, "add_fields", 0, "a correct copy does not"),
     ],
 )

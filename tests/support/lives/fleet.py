@@ -13,6 +13,8 @@ from comity.blocks import CopyStoppedError, ReplicatedObject
 SLOTS = (0, 1, 2)
 SILENCE_S = 15
 """After this long, the others no longer wait for a copy."""
+PROGRESS_S = 25
+"""Covers 5 s until a dead copy is asked, its silence, and a snapshot."""
 TIMEOUT_S = 60
 
 
@@ -125,6 +127,18 @@ class Fleet:
             if process.held is None:
                 self.call(slot, method)
         self.settle()
+
+    def require_progress(self):
+        """Every process must complete a write in time. One that has refused calls may not do so again."""
+        deadline_s = self.cluster.now_s + PROGRESS_S
+        for slot in self.running:
+            while self.call(slot, "deposit").exception() and self.cluster.now_s < deadline_s:
+                self.settle()
+                self.cluster.run(1)
+        self.settle()
+        assert self.cluster.now_s < deadline_s, f"a correct copy does not serve within {PROGRESS_S} s"
+        for process in self.running.values():
+            process.may_stop = False
 
     def _random_method(self, release):
         methods = ["withdraw", "keep", "keep", "tag", "audit"]

@@ -1,6 +1,7 @@
 """The generated life of a program: restarts, pauses, deploys and rollbacks, with calls in flight.
 
-Each episode begins and ends with three processes that run one correct release.
+Each episode begins and ends with three processes that run one correct release. All of them must then serve
+within `PROGRESS_S`, without a restart.
 """
 
 import random
@@ -21,6 +22,7 @@ DEPLOYS = (
     "faulty_canary",
     "faulty_everywhere",
     "crash_loop",
+    "outlast_old_code",
 )
 
 
@@ -54,7 +56,7 @@ class Life:
                 self.fleet.load()
                 getattr(self, episode)()
                 self.fleet.load()
-                self.fleet.call_everywhere("deposit")
+                self.fleet.require_progress()
                 self.fleet.call_everywhere("audit")
             self.fleet.running[0].copy.snapshot()
             self.fleet.call_everywhere("audit")
@@ -119,7 +121,7 @@ class Life:
             fleet.running[0].copy.snapshot()
             for slot in SLOTS:
                 self._replace(slot, new)
-        else:  # Whichever copies are outvoted stop, and are restarted at the end.
+        else:  # Whichever copies are outvoted refuse calls, until the other rule has gone.
             fleet.fees = {self.release.fee, new.fee}
             fleet.settle()
             for slot in SLOTS:
@@ -127,9 +129,35 @@ class Life:
                 self._replace(slot, new, "close", may_stop=True)
                 fleet.load()
                 fleet.settle()
-            for slot in SLOTS:
-                self._replace(slot, new, "close")
         self.release, fleet.fees = new, {new.fee}
+
+    def outlast_old_code(self):
+        """Two processes with a new rule cannot serve beside the last old one, which may be killed."""
+        fleet, new = self.fleet, replace(self.release, fee=self.release.fee + 1)
+        last, *others = self.rng.sample(SLOTS, 3)
+        for slot in others:
+            self._replace(slot, new, may_stop=True)
+            fleet.call(last, "deposit").exception()
+            fleet.call_everywhere("audit")
+        fleet.load()
+        fleet.settle()
+        fleet.running[last].copy.snapshot()
+        self.cluster.run(self.rng.choice((0.1, 8)))
+        ending = ("close", "abort", "abort with an unsaved call")[self.seed % 3]
+        if ending != "abort":
+            fleet.call(last, "deposit").exception()
+        fleet.stop(last, "close" if ending == "close" else "abort")
+        if ending == "abort with an unsaved call":  # Only the old code can repeat it.
+            for _ in range(3):
+                fleet.call_everywhere("audit")
+                self.cluster.run(SILENCE_S)
+            fleet.start(last, self.release)
+            fleet.call(last, "audit").exception()
+            fleet.stop(last, "close")
+        self.release, fleet.fees = new, {new.fee}
+        if self.rng.random() < 0.5:
+            fleet.require_progress()
+        fleet.start(last, new)
 
     def faulty_canary(self):
         """One process gets a faulty release, while the other two may be slow."""

@@ -22,7 +22,10 @@ class Handler(BaseHTTPRequestHandler):
         try:
             if name == "keep":
                 arguments = [arguments[0], "Data", self.server.module["Data"](*arguments)]
-            reply = "ok", getattr(copy if name == "upgrade" else copy.proxy, name)(*arguments)
+            if name == "library":
+                reply = "ok", comity.__file__
+            else:
+                reply = "ok", getattr(copy if name == "upgrade" else copy.proxy, name)(*arguments)
         except Exception as error:  # noqa: BLE001  # The test judges it.
             reply = type(error).__name__, str(error)
         self.send_response_only(200)

@@ -42,9 +42,14 @@ _POP_FIRST = "pop_first"
 """How `set.pop` is logged. Release 0.4 stops at this name, instead of removing another member."""
 
 
+def is_container(cls: type) -> bool:
+    """Return whether a class is a built-in container that can be the object itself."""
+    return cls in _INTERFACES
+
+
 def methods_of(cls: type, types: Types) -> Methods:
     """Return the calls of a container or of a user's class."""
-    return (_ContainerMethods if cls in _INTERFACES else Methods)(cls, types)
+    return (_ContainerMethods if is_container(cls) else Methods)(cls, types)
 
 
 class _Proxy:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import operator
 import sys
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec
 
 from comity.blocks._arguments import duration_ns, text_bytes
 from comity.blocks.replicated.calls import Call, CopyStoppedError
-from comity.blocks.replicated.containers import methods_of
+from comity.blocks.replicated.containers import is_container, methods_of
 from comity.blocks.replicated.methods import Methods
 from comity.blocks.replicated.protocol.copy import UPGRADE, Copy
 from comity.blocks.replicated.protocol.entries import Snapshot, State, encode
@@ -97,6 +98,11 @@ class ReplicatedObject(Generic[T]):
             first = (
                 Snapshot(0, state, {}) if format == 1 else State(0, state, code, encode(Ledger(Position())))
             )
+        if name is None and is_container(cls):
+            message = (
+                "every replicated %s without a name is the same object; pass a name, or %r to keep its data"
+            )
+            logging.getLogger("comity").warning(message, cls.__name__, self.name)
         self._driver = _start(
             lambda host: Copy(Local(self.name, methods, host, code, accept_history), first), store
         )

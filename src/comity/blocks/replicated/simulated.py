@@ -13,6 +13,7 @@ import hiredis
 
 from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.protocol.copy import CLOSE_S, Copy
+from comity.blocks.replicated.protocol.entries import Join
 from comity.blocks.replicated.protocol.local import Host
 from comity.blocks.replicated.protocol.stream import Pause
 from comity.formats.calls import Command, CommandError, IndeterminateError, encode_command, error_of
@@ -66,7 +67,7 @@ class SimulatedDriver(RespConnection):
         """Return the virtual time."""
         return self._simulation.now_s
 
-    def has_exited(self, process: str) -> bool:
+    def has_exited(self, join: Join) -> bool:
         """Return False, as for copies on different machines."""
         return False
 

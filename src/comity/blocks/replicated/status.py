@@ -13,7 +13,7 @@ class CopyStatus:
     """The result of `ReplicatedObject.status`."""
 
     state: CopyState
-    """Calls wait while the copy is "starting" or "unavailable", and fail once it has "stopped"."""
+    """Calls wait while the copy is "starting" or "unavailable", and fail while it is "stopped"."""
     reason: str
     """Why it is unavailable or has stopped, or ""."""
     log_index: int

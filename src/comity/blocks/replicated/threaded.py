@@ -12,12 +12,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import redis
 
 from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.poller import Poller, poller_of
 from comity.blocks.replicated.protocol.copy import CLOSE_S, MIN_POLL_S, Copy
+from comity.blocks.replicated.protocol.entries import Join
 from comity.blocks.replicated.protocol.local import Host
 from comity.blocks.replicated.protocol.stream import Pause
 from comity.client.errors import NotDoneError, reply_code
@@ -27,6 +29,10 @@ from comity.system.forks import HomeProcess
 if TYPE_CHECKING:
     from comity.client import Client
     from comity.server.embedded import Embedded
+
+_CALLER_BYTES = 12
+_RUN_BYTES = 6
+_RUNS: WeakKeyDictionary[Embedded, bytes] = WeakKeyDictionary()
 
 
 def _pid_namespace() -> str:
@@ -42,7 +48,8 @@ class ThreadDriver:
     """Executes the steps of a copy on a thread of its own. Thread-safe."""
 
     def __init__(self, new_copy: Callable[[Host], Copy], link: EmbeddedLink | ClientLink) -> None:
-        self.caller = os.urandom(12)
+        self.caller = os.urandom(_CALLER_BYTES) + link.run
+        """It ends with the run, because release 0.5 parses all of `process`."""
         self.home = HomeProcess("this copy")
         self._namespace = _pid_namespace()
         self.process = f"{self._namespace}/{os.getpid()}"
@@ -60,9 +67,12 @@ class ThreadDriver:
         """Return the monotonic time."""
         return time.monotonic()
 
-    def has_exited(self, process: str) -> bool:
-        """Return True if the process of another copy ran on this machine, and is gone."""
-        namespace, _, pid = process.rpartition("/")
+    def has_exited(self, join: Join) -> bool:
+        """Return True if a copy ran in an earlier run of this embedded node, or in a dead local process."""
+        ours, theirs = self._link.run, join.caller[_CALLER_BYTES:]
+        if ours and ours != theirs and ours[_RUN_BYTES:] == theirs[_RUN_BYTES:]:
+            return True
+        namespace, _, pid = join.process.rpartition("/")
         if self._namespace and namespace == self._namespace:
             try:
                 os.kill(int(pid), 0)
@@ -178,6 +188,8 @@ class EmbeddedLink:
     """Executes commands in a session of its own, so that it never waits behind the user's commands."""
 
     def __init__(self, store: Embedded) -> None:
+        self.run = _RUNS.setdefault(store, os.urandom(_RUN_BYTES)) + b"%d" % store.node.settings.node
+        """Random bytes for each opening of the store, and the node's ID. A node has one run at a time."""
         self._store = store
         self._session = store.session()
 
@@ -220,6 +232,8 @@ class ClientLink:
     """Executes commands through a client, with the replies and errors of an embedded store."""
 
     def __init__(self, client: Client) -> None:
+        self.run = b""
+        """Empty, because a client outlives the runs of its nodes."""
         self._client = client
 
     def execute(self, *command: Argument) -> Any:

@@ -306,3 +306,53 @@ def test_upgrade_does_not_bring_back_a_deleted_attribute(start):
     copy.upgrade()
     assert not hasattr(copy.proxy, "voucher")
     assert not hasattr(start(WithVoucher).proxy, "voucher")
+
+
+def outvoted_beside(old, start):
+    old.snapshot()
+    new = start(WithFee)
+    with pytest.raises(UnknownOutcomeError):
+        new.proxy.deposit(100)
+    return new
+
+
+def test_outvoted_copy_refuses_calls_until_the_older_code_has_closed(cluster, start):
+    old = start()
+    new = outvoted_beside(old, start)
+    for _ in range(3):
+        cluster.run(10)
+        with pytest.raises(DivergedError, match=r"not executed.*tries again"):
+            new.proxy.deposit(7)
+    assert new.status().state == "stopped"
+    assert old.proxy.deposit(1) == 101
+    old.close()
+    assert new.proxy.deposit(10) == 110
+    assert new.status().state == "ready"
+
+
+def test_outvoted_copy_outlasts_a_killed_one_without_any_call(cluster, start):
+    old = start()
+    new = outvoted_beside(old, start)
+    old.snapshot()
+    old.abort()
+    cluster.run(25)
+    assert new.status().state == "ready"
+    assert new.proxy.balance == 100
+
+
+def test_copy_that_lacks_a_logged_method_serves_after_a_snapshot(start):
+    newer = start(Newer)
+    newer.proxy.deposit(1)
+    newer.proxy.double()
+    newer.abort()
+    rolled_back = start()
+    assert number_to_accept(rolled_back)
+    start(Newer).snapshot()
+    assert rolled_back.proxy.balance == 2
+
+
+def test_silence_of_a_dead_copy_counts_before_the_first_call(cluster, start):
+    deposit_and_crash(start())
+    new = start(Newer, timeout_s=1)
+    cluster.run(16)
+    assert new.proxy.double() is None

@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import uuid
 from dataclasses import dataclass
 
 import pytest
@@ -60,6 +61,11 @@ class Shelf:
 class FaultyShelf(Shelf):
     def add(self, item):
         return super().add("wrong")
+
+
+class RandomShelf(Shelf):
+    def add_id(self):
+        return self.add(uuid.uuid4())[-1]
 
 
 class NewerShelf(Shelf):
@@ -263,3 +269,44 @@ def test_proxy_is_a_participant_and_its_handle_says_so(cluster, start, name):
     with TwoPhaseCoordinator({"ledger": copy.proxy}, log).transaction() as transaction:
         pass
     assert start(Ledger, node=2).proxy.committed == [transaction.id]
+
+
+def test_replay_with_another_result_warns_once_and_names_the_method(start, caplog):
+    first = start(RandomShelf)
+    first.proxy.add(list(range(1000)))
+    acknowledged = [first.proxy.add_id() for _ in range(2)]
+    first.abort()
+    assert start(RandomShelf).proxy.items[1:] != acknowledged
+    (warning,) = [each for each in caplog.messages if "another result" in each]
+    assert "add_id" in warning
+
+
+def test_copy_that_differs_from_the_same_code_says_so_and_stays_stopped(start):
+    first, second = start(RandomShelf), start(RandomShelf)
+    assert len(second.proxy) == 0
+    first.proxy.add_id()
+    first.close()
+    with pytest.raises(DivergedError, match=r"The same code.*not deterministic"):
+        len(second.proxy)
+
+
+def test_only_a_container_without_a_name_warns(start, caplog):
+    start(dict, name="replicated:dict")
+    start(name=None)
+    assert "without a name" not in caplog.text
+    assert start(dict[str, int], name=None).name == "replicated:dict"
+    assert "every replicated dict without a name" in caplog.text
+
+
+def test_all_copies_stop_after_a_restore_and_the_next_one_does_not_wait_for_them(cluster, start, name):
+    shelves = [start(node=node).proxy for node in (1, 2, 3)]
+    cluster.run(1)
+    backup = cluster.execute(1, "DUMP", name)
+    shelves[0].add(1)
+    assert list(map(len, shelves)) == [1, 1, 1]
+    cluster.execute(1, "RESTORE", name, 0, backup, "REPLACE")
+    cluster.run(2)
+    for each in shelves:
+        with pytest.raises(CopyStoppedError, match="restored"):
+            len(each)
+    assert start(NewerShelf, timeout_s=2).proxy.reverse() is None

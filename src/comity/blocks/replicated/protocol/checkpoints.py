@@ -20,13 +20,14 @@ SMALL_STATE_BYTES = 32 * KIB
 _LOG = logging.getLogger("comity")
 
 
-class _Stopwatch:
+class Stopwatch:
     """Measures how long an index has stayed the same."""
 
     def __init__(self) -> None:
         self._index, self._since_s = -1, 0.0
 
     def elapsed_s(self, index: int, now_s: float) -> float:
+        """Return the time since the first of the consecutive calls with this index."""
         if index != self._index:
             self._index, self._since_s = index, now_s
         return now_s - self._since_s
@@ -42,8 +43,8 @@ class Schedule:
         """The checkpoint at which `error` kept the state from being encoded."""
         self._local = local
         self._position = position
-        self._first_change = _Stopwatch()
-        self._last_change = _Stopwatch()
+        self._first_change = Stopwatch()
+        self._last_change = Stopwatch()
 
     def is_due(self, is_wanted: bool) -> bool:
         """Return whether a checkpoint should begin, given that none is open."""

@@ -24,7 +24,9 @@ from comity.blocks.replicated.protocol.entries import Join, Leave, Snapshot, Sta
 from comity.blocks.replicated.protocol.format_1 import FirstReplica
 from comity.blocks.replicated.protocol.local import InFlight, Local
 from comity.blocks.replicated.protocol.log import AnyReplica, Log
-from comity.blocks.replicated.protocol.stream import DELETED, Pause, Rest, Steps, is_transient
+from comity.blocks.replicated.protocol.replica import Replica
+from comity.blocks.replicated.protocol.standby import Standby
+from comity.blocks.replicated.protocol.stream import Pause, Rest, Steps, StreamReplacedError, is_transient
 from comity.blocks.replicated.protocol.waiters import Wait, Waiters
 from comity.blocks.replicated.status import CopyStatus
 from comity.client.errors import DEFINITE_FAILURES
@@ -41,6 +43,8 @@ STALE_S = 2.0
 RETRY_S = 0.05
 CLOSE_S = 60.0
 """The longest that a closing copy works on its snapshot."""
+NOTICE_S = 2 * MAX_POLL_S
+"""The time that other copies get to notice a restore. They do so by the shorter log, which appends hide."""
 MAX_RESTARTS = 3
 """How often a copy that is in use tries again because its code has changed."""
 UPGRADE = "upgrade"
@@ -48,6 +52,11 @@ UPGRADE = "upgrade"
 
 _NOT_EXECUTED = DEFINITE_FAILURES | {"CLOSED", "NOAUTH", "NOPERM", "WRONGTYPE"}
 _LOG = logging.getLogger("comity")
+
+
+def _stop_if_final(error: CommandError) -> None:
+    if error.prefix in ("CLOSED", "FAILED", "WRONGTYPE"):
+        raise CopyStoppedError(str(error)) from error
 
 
 class Copy:
@@ -81,6 +90,8 @@ class Copy:
         self._poll_s = MIN_POLL_S
         self._started_s = self._described_s = self.clock()
         self._restarts = 0
+        self._refusal: CopyStoppedError | None = None
+        """Why it refuses calls, while it stands by."""
 
     def run(self) -> Steps[None]:
         """Serve calls until the copy stops."""
@@ -97,6 +108,8 @@ class Copy:
             if self.stopped is None and getattr(error.__cause__, "prefix", "") != "CLOSED":
                 _LOG.error("the copy of %s has stopped: %s", self._local.key, error)
             self.stopped = self.stopped or error
+            if isinstance(error, StreamReplacedError):
+                yield from self._leave_restored_log()
         except Exception as error:  # noqa: BLE001  # Callers must not wait for a copy that has failed.
             if self.stopped is None:
                 _LOG.exception("the copy of %s has failed", self._local.key)
@@ -147,8 +160,9 @@ class Copy:
                 self._reject(call)
 
     def _reject(self, call: Call) -> None:
-        kind = DivergedError if isinstance(self.stopped, DivergedError) else CopyStoppedError
-        call.abandon(f"this copy of {self._local.key!r} has stopped: {self.stopped}", kind)
+        reason = self.stopped or self._refusal
+        kind = DivergedError if isinstance(reason, DivergedError) else CopyStoppedError
+        call.abandon(f"this copy of {self._local.key!r} has stopped: {reason}", kind)
 
     def time_out(self, call: Call) -> None:
         """Fail a call whose deadline has passed."""
@@ -162,8 +176,8 @@ class Copy:
         """Return what the copy knows about itself. For any thread."""
         current_s, trouble, index = self._current_s, self.trouble, self._log.index
         age_s = None if current_s is None else self.clock() - current_s
-        if self.stopped is not None:
-            return CopyStatus("stopped", str(self.stopped), index, age_s)
+        if reason := self.stopped or self._refusal:
+            return CopyStatus("stopped", str(reason), index, age_s)
         if trouble or (age_s is not None and age_s > STALE_S):
             return CopyStatus(
                 "unavailable", trouble or "the store or a method is slow to answer", index, age_s
@@ -185,21 +199,61 @@ class Copy:
         return self._local.refresh_code()
 
     def _wait_for_other_code(self, error: CopyStoppedError) -> Steps[None]:
-        """Raise `error` at the next call, unless the code has changed. Its module may have been importing."""
+        """Return once the copy may start again, and refuse calls until then.
+
+        The other copies' code may go, or its own may change, since its module may have been importing. If
+        no other code is involved, raise `error` at the next call.
+        """
+        local, standby = self._local, self._standby_after(error)
         self._log.replica, self._is_healthy, self.trouble = None, False, str(error)
         yield from self._leave()
-        self._restarts += self._local.is_used
-        if self._restarts > MAX_RESTARTS:
-            raise error
         if not self._waiting_calls():
-            _LOG.warning("the copy of %s cannot continue with its present code: %s", self._local.key, error)
-        while self.stopped is None and not self._waiting_calls():
-            if self._refresh_code():
+            _LOG.warning("the copy of %s cannot continue with its present code: %s", local.key, error)
+        while self.stopped is None:
+            self._sort_inbox()
+            calls = self._waiting_calls()
+            if self._refusal is None and self._restarts < MAX_RESTARTS:
+                has_changed = local.refresh_code() if calls else self._refresh_code()
+                may_get_snapshot = isinstance(error, MissingCodeError) and not local.is_used
+                if has_changed or (calls and may_get_snapshot):
+                    self._restarts += local.is_used
+                    return
+            if standby is None:
+                if calls:
+                    raise error
+            elif (yield from self._poll_standby(standby, has_calls=bool(calls))):
+                _LOG.info("the copy of %s starts again from a newer snapshot", local.key)
+                self._refusal, self.trouble = None, "it is loading the state again"
                 return
+            elif calls:
+                self._refuse(calls, error)
             yield Pause(MAX_POLL_S, is_idle=True)
-        may_have_snapshot = isinstance(error, MissingCodeError) and not self._local.is_used
-        if not (self._local.refresh_code() or may_have_snapshot):
-            raise error
+
+    def _standby_after(self, error: CopyStoppedError) -> Standby | None:
+        """Return None if the error is final. A method that is not deterministic would diverge again."""
+        log = self._log
+        if not log.has_ledger:
+            return None
+        if isinstance(error, MissingCodeError):
+            return Standby(self._local, log, [])
+        codes = log.replica.rival_codes() if isinstance(log.replica, Replica) else []
+        return Standby(self._local, log, codes) if codes else None
+
+    def _poll_standby(self, standby: Standby, *, has_calls: bool) -> Steps[bool]:
+        try:
+            return (yield from standby.poll(has_calls=has_calls))
+        except CommandError as error:
+            _stop_if_final(error)
+            return False
+
+    def _refuse(self, calls: list[Call], error: CopyStoppedError) -> None:
+        if self._refusal is None:
+            self._refusal = type(error)(f"it tries again once the other code has closed. For now, {error}")
+            _LOG.error("the copy of %s has stopped: %s", self._local.key, self._refusal)
+        self._local.is_used = True
+        for call in calls:
+            self._reject(call)
+        self._forget_finished_calls()
 
     def _store_last_snapshot(self) -> Steps[None]:
         """Leave no call that the next start would have to repeat, perhaps with other code."""
@@ -233,6 +287,20 @@ class Copy:
             self._has_joined = False
             with suppress(CommandError):  # The others then notice its silence.
                 yield from self._log.stream.append(Leave(self._local.host.caller, None))
+
+    def _leave_restored_log(self) -> Steps[None]:
+        """A restored log may list this copy as a member, for which the next copies would wait."""
+        self.reject_waiting_calls()
+        self._log.replica = None
+        leave_at_s = self.clock() + NOTICE_S
+        with suppress(CommandError, StreamReplacedError):
+            while self._has_joined and not self._is_aborted:
+                yield from self._log.stream.last_index(0)  # Raises if it is another object by now.
+                self.answered_s = self.clock()
+                if self.clock() < leave_at_s:
+                    yield Pause(MAX_POLL_S)
+                else:
+                    yield from self._leave()
 
     # -- one round
 
@@ -282,7 +350,7 @@ class Copy:
         replica = yield from self._append_owed_entries(replica)
         self._is_healthy, self.trouble = True, replica.trouble or obstacle
 
-    def _collect_calls(self) -> None:
+    def _sort_inbox(self) -> None:
         """Sort the new calls. Reads must be collected before the command that finds the end of the log."""
         while self.inbox:
             call = self.inbox.popleft()
@@ -294,6 +362,9 @@ class Copy:
                 self._reads.append(call)
             else:
                 self._snapshot_waiters[call] = None
+
+    def _collect_calls(self) -> None:
+        self._sort_inbox()
         local = self._local
         is_first_call = not local.is_used and bool(self._waiting_calls())
         has_changed = local.refresh_code() if is_first_call else self._refresh_code()
@@ -326,8 +397,7 @@ class Copy:
         return [*in_flight, *collected, *self.inbox.copy()]
 
     def _on_error(self, error: CommandError) -> None:
-        if error.prefix in ("CLOSED", "FAILED", "WRONGTYPE"):
-            raise CopyStoppedError(str(error)) from error
+        _stop_if_final(error)
         self._is_healthy, self.trouble = False, str(error)
         replica = self._log.replica
         if isinstance(replica, FirstReplica):
@@ -423,7 +493,7 @@ class Copy:
         if index is None and not flight.may_be_logged:
             self._requeue(flight)
         if index is None or index <= log.index:
-            raise CopyStoppedError(DELETED)
+            raise StreamReplacedError
         flight.may_be_logged = True
         return (yield from log.catch_up(index, flight.batch))
 

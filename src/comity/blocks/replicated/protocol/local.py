@@ -10,7 +10,7 @@ from typing import Protocol
 from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.code import Code
 from comity.blocks.replicated.methods import Methods
-from comity.blocks.replicated.protocol.entries import Batch, Calls
+from comity.blocks.replicated.protocol.entries import Batch, Calls, Join
 
 Encoded = tuple[bytes, bytes]
 """An encoded state and its digest."""
@@ -26,8 +26,8 @@ class Host(Protocol):
     def now_s(self) -> float:
         """Return the monotonic time."""
 
-    def has_exited(self, process: str) -> bool:
-        """Return True only if the `process` of another copy is certainly gone."""
+    def has_exited(self, join: Join) -> bool:
+        """Return True only if the copy that registered with `join` is certainly gone."""
 
     def in_background(self, work: Callable[[], None]) -> None:
         """Run `work` without holding up the copy."""
@@ -60,6 +60,8 @@ class Local:
     """The index and the number of calls that had raised, and are left out because they would succeed here."""
     defects: dict[tuple[str, str | None], int] = field(default_factory=dict)
     """A method and one of `DEFECTS` -> the index up to which all such calls are left out, to save reloads."""
+    warned_methods: set[str] = field(default_factory=set)
+    """The methods of which the user was told that a result differs."""
 
     def next_sequence(self) -> int:
         """Return the number for a new batch."""

@@ -12,7 +12,7 @@ from comity.blocks.replicated.protocol.format_1 import FirstReplica
 from comity.blocks.replicated.protocol.local import InFlight, Local
 from comity.blocks.replicated.protocol.replay import ReloadError
 from comity.blocks.replicated.protocol.replica import Replica
-from comity.blocks.replicated.protocol.stream import DELETED, Steps, Stream
+from comity.blocks.replicated.protocol.stream import Steps, Stream, StreamReplacedError
 from comity.client.errors import UnknownOutcomeError
 
 AnyReplica = Replica | FirstReplica
@@ -29,6 +29,10 @@ class Log:
         """None until it is loaded. Set it to None to have it loaded again."""
         self.index = 0
         """The last entry that any replica of this copy has read."""
+        self.loaded_index = 0
+        """The snapshot from which it last tried to start."""
+        self.has_ledger = False
+        """Whether it has seen a snapshot of format 2."""
         self._local = local
         self._requeue = requeue
         self._has_loaded = False
@@ -55,7 +59,7 @@ class Log:
         """Append an entry that does no harm if it is lost or repeated, and apply the log up to it."""
         index = yield from self.stream.append(entry)
         if index is None or index <= self.index:
-            raise CopyStoppedError(DELETED)
+            raise StreamReplacedError
         return (yield from self.catch_up(index, entry))
 
     def _apply_page(self, page: list[tuple[int, Entry]]) -> bool:
@@ -72,14 +76,16 @@ class Log:
                 flight = self._local.flight_of(entry)
                 if flight is not None and not replica.position.includes(entry):
                     self._requeue(flight)  # It came too late, and so does any duplicate.
+            elif isinstance(entry, State):
+                self.has_ledger = True
         return bool(page)
 
     def _upgraded(self, old: FirstReplica) -> Replica:
         old.position.changed_index = old.position.index
         return Replica(self._local, ledger.Ledger(old.position), old.state, old.schedule.state_bytes)
 
-    def _reload(self) -> Steps[None]:
-        """Start again from the newest snapshot."""
+    def read_from_snapshot(self) -> Steps[tuple[Snapshot | State, list[tuple[int, Entry]]]]:
+        """Return the newest snapshot, and the entries after its checkpoint."""
         last = yield from self.stream.last_index(self.index)
         newest: Snapshot | State | None = None
         tail: list[tuple[int, Entry]] = []
@@ -87,7 +93,7 @@ class Log:
         while position <= last:
             page = yield from self.stream.read(position)
             if not page:
-                raise CopyStoppedError(DELETED)
+                raise StreamReplacedError
             if page[0][0] != position:  # A trim: the snapshot that allowed it may be beyond `last`.
                 last = yield from self.stream.last_index(last)
             tail += page
@@ -97,6 +103,12 @@ class Log:
             position = page[-1][0] + 1
         if newest is None or len(tail) != position - 1 - newest.index:
             raise CopyStoppedError("entries of its stream were removed by another program")
+        return newest, tail
+
+    def _reload(self) -> Steps[None]:
+        """Start again from the newest snapshot."""
+        newest, tail = yield from self.read_from_snapshot()
+        self.loaded_index, self.has_ledger = newest.index, isinstance(newest, State)
         if isinstance(newest, State):
             state = self._local.methods.load(newest.state, newest.code.fields)
             self._local.methods.check_stored(state)

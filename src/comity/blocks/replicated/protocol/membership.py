@@ -136,7 +136,7 @@ class Membership:
                 )
                 if (seen < ledger.asked_index and not is_voting) or silence_s >= SILENCE_S / 5:
                     return Report(caller, ledger.decided_index, [])
-            elif silence_s >= SILENCE_S or host.has_exited(ledger.members[caller].join.process):
+            elif silence_s >= SILENCE_S or host.has_exited(ledger.members[caller].join):
                 _LOG.info("%s: a copy has exited or does not answer, so it no longer counts", self._local.key)
                 return Leave(caller, seen)
             elif silence_s >= ledger.members[caller].silence_s + SILENCE_S / 4:

@@ -18,6 +18,7 @@ from numbers import Number
 from typing import Any, NamedTuple
 
 from comity.blocks.replicated.calls import Call, DivergedError, MissingCodeError
+from comity.blocks.replicated.code import Code
 from comity.blocks.replicated.methods import DEFECTS, Result, answer_for
 from comity.blocks.replicated.protocol.entries import Calls, Outcome
 from comity.blocks.replicated.protocol.ledger import Ledger, Verdict
@@ -30,6 +31,7 @@ NOT_APPLIED = ""
 """Stands for the exception of a call that the reporting copy had no code for. No copy executes it."""
 _NUMBER = b"#"
 _STATE = ""
+_BE_DETERMINISTIC = "pass random IDs and the time as arguments, and sort sets"
 _LOG = logging.getLogger("comity")
 
 
@@ -73,6 +75,8 @@ class Replay:
         self._ledger = ledger
         self._foreign_index = 0
         """The last batch whose verdict came from other code."""
+        self._last_code: Code | None = None
+        """The code of the last verdict."""
         self._harmless: set[str] = set()
         """The doubts that were settled. They are not raised again."""
         self._answers: list[Callable[[], None]] = []
@@ -87,7 +91,6 @@ class Replay:
         flight, results = self._local.flight_of(step.batch), [b""] * len(step.batch.calls)
         scalars = {}  # Later calls cannot change them, so they get digests only if the state has none.
         recorded = dict(step.verdict.outcome.raised) if step.verdict else {}
-        needs_results = step.verdict is None or self._is_foreign(step.verdict) or not self.is_author
         raised = []
         for number, (encoded, call) in enumerate(
             zip_longest(step.batch.calls, flight.calls if flight else ())
@@ -100,7 +103,7 @@ class Replay:
                 step.errors[number] = result.error
             if call is not None:
                 step.answers.append(answer_for(call, result or _left_out(call)))
-            if result is not None and needs_results:
+            if result is not None and (step.verdict is None or step.verdict.outcome.results[number]):
                 if type(result.value) in SCALARS:
                     scalars[number] = result.value
                 else:
@@ -154,6 +157,7 @@ class Replay:
         assert step.outcome is not None
         assert step.verdict is not None
         ours, theirs = step.outcome, step.verdict.outcome
+        self._last_code = step.verdict.code
         if self._is_foreign(step.verdict):
             self._foreign_index = step.index
         if ours.raised != theirs.raised:
@@ -167,7 +171,19 @@ class Replay:
             for reason, is_grave in self._signs_of_change(step, ours, step.verdict):
                 if reason not in self._harmless:
                     self.doubts.setdefault(reason, Doubt(step.index, reason, is_grave))
+        if ours.results != theirs.results:
+            self._warn_of_other_results(step, ours, theirs)
         self._answers += step.answers
+
+    def _warn_of_other_results(self, step: Step, ours: Outcome, theirs: Outcome) -> None:
+        for name, mine, other in zip(step.names, ours.results, theirs.results, strict=True):
+            if mine and other and mine != other and name not in self._local.warned_methods:
+                self._local.warned_methods.add(name)
+                _LOG.warning(
+                    "%s: a call of %s returns another result in this copy than the recorded one. Unless its "
+                    "code has changed, it is not deterministic: %s",
+                    *(self._local.key, name, _BE_DETERMINISTIC),
+                )
 
     def _signs_of_change(self, step: Step, ours: Outcome, verdict: Verdict) -> Iterator[tuple[str, bool]]:
         """Yield the reasons to doubt a state without a digest, and whether each is grave."""
@@ -212,6 +228,11 @@ class Replay:
 
     def diverged(self, reason: str) -> DivergedError:
         """Return the error that stops this copy."""
+        if self.is_author and self._last_code == self._local.code:
+            return DivergedError(
+                f"{reason}. The same code made the last calls, so a read changed the state, a library "
+                f"differs, or a method is not deterministic: {_BE_DETERMINISTIC}. {self._how_to_accept()}"
+            )
         causes = "A method is not deterministic, a read changed the state, or the code differs"
         return DivergedError(f"{reason}. {causes}. {self.advice()}")
 
@@ -219,9 +240,12 @@ class Replay:
         """Return what the user can do about a history that this code cannot repeat."""
         return (
             "To recover, start the code that made the last calls again, and close it before you deploy other "
-            "code. To keep what this code computes instead, stop all "
-            f"copies and pass accept_history={self._ledger.position.changed_index}"
+            f"code. {self._how_to_accept()}"
         )
+
+    def _how_to_accept(self) -> str:
+        index = self._ledger.position.changed_index
+        return f"To keep what this code computes instead, stop all copies and pass accept_history={index}"
 
     def settle_doubts(self, index: int, *, is_agreed: bool) -> None:
         """Act on the end of the checkpoint at `index`, at which this state has won or none has."""

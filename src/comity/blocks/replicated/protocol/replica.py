@@ -10,9 +10,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from comity.blocks.replicated.calls import Call, MissingCodeError
+from comity.blocks.replicated.code import Code
 from comity.blocks.replicated.protocol import entries
 from comity.blocks.replicated.protocol.checkpoints import Schedule
-from comity.blocks.replicated.protocol.entries import Calls, Checkpoint, Digest, Entry, Report, State
+from comity.blocks.replicated.protocol.entries import Calls, Checkpoint, Digest, Entry, Join, Report, State
 from comity.blocks.replicated.protocol.ledger import Ledger, Verdict
 from comity.blocks.replicated.protocol.local import Encoded, Local
 from comity.blocks.replicated.protocol.membership import Membership
@@ -56,6 +57,8 @@ class Replica:
         self._checks: dict[int, _Check] = {}
         self._missing: tuple[int, MissingCodeError] | None = None
         """The batch at which this copy is stuck, until others store a snapshot beyond it."""
+        self._codes = [each.join.code for each in ledger.members.values()]
+        """Every code that was registered since the state was loaded."""
 
     def apply(self, entry: Entry) -> None:
         """Read the next entry."""
@@ -64,6 +67,8 @@ class Replica:
         if isinstance(entry, Calls) and position.changed_index == index:
             written = ledger.members[entry.caller].join.code.fields
             self._steps[index] = Step(index, entry, written, ledger.defaults)
+        elif isinstance(entry, Join) and entry.code not in self._codes:
+            self._codes.append(entry.code)
         elif position.checked_index == index:
             self._steps[index] = self._checks[index] = _Check(index, entries.encode(ledger), ledger.defaults)
         for decision in decisions:
@@ -165,6 +170,12 @@ class Replica:
         if self._replay.doubts:
             return "the copies are comparing states that may differ"
         return "a copy with other code has not yet confirmed a call" if self.is_tentative else ""
+
+    def rival_codes(self) -> list[Code]:
+        """Return the other code that may be why this copy has diverged."""
+        ours, version_of = self._local.code, self.ledger.version_of
+        others = [code for code in self._codes if code != ours]
+        return [code for code in others if version_of(code) != version_of(ours)] or others
 
     def screen(self, call: Call) -> str:
         """Return why a write must wait, or "" if it can be sent or has been refused."""

@@ -20,8 +20,14 @@ T = TypeVar("T")
 
 PAGE_ENTRIES = 256
 LINEARIZABLE = ("COMITY.AT", "linearizable")
-DELETED = "its stream was deleted, evicted or restored to an earlier time"
 _CREATE = "if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('XADD', KEYS[1], '*', ARGV[1], ARGV[2]) end"
+
+
+class StreamReplacedError(CopyStoppedError):
+    """The stream no longer has the entries that this copy has read."""
+
+    def __init__(self) -> None:
+        super().__init__("its stream was deleted, evicted or restored to an earlier time")
 
 
 class Rest(NamedTuple):
@@ -50,7 +56,7 @@ def is_transient(error: CommandError) -> bool:
 
 
 class Stream:
-    """The stream in the key `key`. Its methods raise `CopyStoppedError` if it has been replaced."""
+    """The stream in the key `key`. Its methods raise `StreamReplacedError` if it has been replaced."""
 
     def __init__(self, key: str) -> None:
         self.key = key
@@ -74,7 +80,7 @@ class Stream:
         """Return the index of the last entry. Every append that has returned is included."""
         epoch, index = yield from self._last_id()
         if epoch != self._epoch or index < at_least:
-            raise CopyStoppedError(DELETED)
+            raise StreamReplacedError
         return index
 
     def append(self, entry: Entry) -> Steps[int | None]:
