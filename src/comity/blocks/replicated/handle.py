@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, cast, get_origin
 
-from comity.blocks._arguments import duration_ns, text_bytes
+from comity.blocks._arguments import boolean, duration_ns, text_bytes
 from comity.blocks.replicated.calls import Call, CopyStoppedError
 from comity.blocks.replicated.containers import is_container, methods_of
 from comity.blocks.replicated.methods import Methods
@@ -55,6 +55,7 @@ class ReplicatedObject(Generic[T]):
 
     `format=1` creates a new object in the format that comity 0.4 can share. `accept_history` takes the number
     in the message of a `DivergedError`, and accepts that the calls up to there now have other effects.
+    `accept_lost_writes` admits an external backend that can lose acknowledged writes, and with them calls.
 
     Calls are linearizable, durable before they return, and executed at most once. A call raises the method's
     own exception, `TypeError` for arguments that cannot be replicated, or `CopyStoppedError`. After
@@ -74,6 +75,7 @@ class ReplicatedObject(Generic[T]):
         types: Types = (),
         format: int = 2,  # noqa: A002
         accept_history: int = 0,
+        accept_lost_writes: bool = False,
     ) -> None:
         cls = get_origin(cls) or cls
         if not isinstance(cls, type):
@@ -82,8 +84,8 @@ class ReplicatedObject(Generic[T]):
         self.name = methods.default_key if name is None else name
         if not text_bytes("name", self.name):
             raise ValueError("name must not be empty")
-        if not isinstance(create, bool):
-            raise TypeError(f"create must be True or False, not {create!r}")
+        boolean("create", create)
+        boolean("accept_lost_writes", accept_lost_writes)
         duration_ns("timeout_s", timeout_s)
         self._timeout_s = timeout_s
         if type(format) is not int or format not in (1, 2):
@@ -104,7 +106,10 @@ class ReplicatedObject(Generic[T]):
             )
             logging.getLogger("comity").warning(message, cls.__name__, self.name)
         self._driver = _start(
-            lambda host: Copy(Local(self.name, methods, host, code, accept_history), first), store
+            lambda host: Copy(
+                Local(self.name, methods, host, code, accept_history, accept_lost_writes), first
+            ),
+            store,
         )
         if isinstance(self._driver, ThreadDriver):
             weakref.finalize(self, self._driver.copy.close)
@@ -131,8 +136,8 @@ class ReplicatedObject(Generic[T]):
         """Wait until `condition(object)` returns a true value, and return a copy of that value.
 
         The condition must be quick and change nothing. It runs on the copy's thread: first on a state with
-        all completed calls, and then after changes, of which it may see several at once. Waiting writes
-        nothing, and outlasts a loss of quorum. Raises the condition's own exception, `TimeoutError`,
+        all completed calls, and then after changes, of which it may see several at once. A wait adds no
+        entry, and outlasts a loss of quorum. Raises the condition's own exception, `TimeoutError`,
         `CopyStoppedError`, `NotDoneError` if the store denies access, or `TypeError` if it notices that the
         condition has changed the object, which it then restores.
         """

@@ -52,6 +52,7 @@ class Local:
     code: Code
     accepted_index: int = 0
     """The user accepts that the calls up to this index now have other effects."""
+    accepts_lost_writes: bool = False
     is_used: bool = False
     """Whether the program has made a call. Until then, its module may still be importing."""
     flight: InFlight | None = None

@@ -24,7 +24,7 @@ class Log:
     """`requeue` takes back the batch in flight, once it is clear that it will never be executed."""
 
     def __init__(self, local: Local, requeue: Callable[[InFlight], None]) -> None:
-        self.stream = Stream(local.key)
+        self.stream = Stream(local.key, accept_lost_writes=local.accepts_lost_writes)
         self.replica: AnyReplica | None = None
         """None until it is loaded. Set it to None to have it loaded again."""
         self.index = 0

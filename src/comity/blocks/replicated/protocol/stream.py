@@ -58,15 +58,16 @@ def is_transient(error: CommandError) -> bool:
 class Stream:
     """The stream in the key `key`. Its methods raise `StreamReplacedError` if it has been replaced."""
 
-    def __init__(self, key: str) -> None:
+    def __init__(self, key: str, *, accept_lost_writes: bool = False) -> None:
         self.key = key
+        self._accepts_lost_writes = accept_lost_writes
         self._epoch = 0
         self._ask_last_id = ("COMITY.LASTID", key)
 
     def open(self, initial: Entry | None) -> Steps[None]:
         """Check that the store is safe for the stream, and create it with `initial` unless it exists."""
         try:
-            yield from check_keyspace(self.key)
+            yield from check_keyspace(self.key, accept_lost_writes=self._accepts_lost_writes)
         except UnsuitableKeyspaceError as error:
             raise CopyStoppedError(str(error)) from None
         if not (yield from self._last_id())[0] and initial is not None:
