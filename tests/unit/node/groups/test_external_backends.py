@@ -296,4 +296,5 @@ def test_driver_with_the_scan_headers_of_0_5_lists_keys(monkeypatch: pytest.Monk
         assert cluster.ask(f"HPEXPIRE {key} {ttl_ms} FIELDS 1 field") == b"*1\r\n:1\r\n"
     cluster.run(600)
     assert cluster.ask("KEYS far:*") == b"*1\r\n$8\r\nfar:kept\r\n"
-    assert calls and all(calls)
+    assert calls
+    assert all(calls)
