@@ -42,7 +42,7 @@ help:
 	@echo "make docs-generate  regenerate the manual's tables and pictures"
 	@echo "make mutants        record a catching seed for each mutant that has none, or a stale one (5 minutes)"
 	@echo "make compatibility  run Valkey's test suite from the checkout VALKEY=path, and update its page"
-	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (an hour)"
+	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (a day or more; with SEEDS=40, over an hour)"
 	@echo "make figures        measure the manual's stale performance figures on an idle machine (over an hour)"
 	@echo "make targets        run chaos tests on etcd and PostgreSQL, and update their page (25 minutes, as root)"
 	@echo "make bench          compare throughput and latency with etcd, Valkey, Kvrocks and the previous release"
