@@ -176,6 +176,8 @@ class Life:
         faulty = replace(self.release, fault=self.rng.choice(list(FAULTS)))
         fleet.settle()
         self._replace(canary, faulty, "close")
+        if any(each.release not in (self.release, faulty) for each in fleet.started):
+            self.cluster.run(SILENCE_S + 2)  # A dead copy of an earlier release may rightly hold up calls.
         slow = others[: self.rng.randrange(3)]
         with fleet.paused(slow):
             for _ in range(4):
