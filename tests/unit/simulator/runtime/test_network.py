@@ -18,7 +18,7 @@ class Machine:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.generation = 1
+        self.generation = self.incarnation = 1
         self.listening = True
         self.directory = ""
         self.frames: list[tuple[int, bytes | memoryview]] = []
