@@ -57,6 +57,8 @@ NOT_RUN = {
     "comity import redis://old-host:6379 --url redis://127.0.0.1:7001,": ("stays in the foreground", CUTOVER),
     "comity import redis://127.0.0.1:7001 --url redis://old-host": ("stays in the foreground", CUTOVER),
     "comity cutover": ("needs a running import", CUTOVER),
+    "// connection.mjs": ("needs BullMQ and a secure cluster", "tests/chaos/test_recipe.py"),
+    "# sidekiq_redis.rb": ("needs Sidekiq and a secure cluster", "tests/chaos/test_recipe.py"),
     "peers = ": ("needs several hosts", "tests/integration/test_replicated_objects.py"),
     "store.remove_peer(": ("needs several hosts", "tests/integration/test_replicated_objects.py"),
     "python -c 'from glide_sync ": ("needs a package index", "tests/integration/test_glide.py"),
@@ -82,7 +84,7 @@ def examples(page: str) -> Iterator[tuple[str, list[str]]]:
         joined = block.replace("\\\n", "")
         if language == "python":
             yield f"python -c {shlex.quote(block)}", re.findall(r"print\(.*\)  # (.*)", block)
-        elif language == "py":  # A fragment, which needs an entry in NOT_RUN.
+        elif language in ("py", "js", "ruby"):  # A fragment, which needs an entry in NOT_RUN.
             yield block, []
         elif language == "sh":
             yield from ((command.strip(), []) for command in joined.splitlines())
