@@ -7,6 +7,8 @@ import pytest
 
 from comity.server.backend_url import public_url
 
+pytestmark = pytest.mark.slow
+
 PASSWORDS = [f"hunter{a}hunter{b}hunter" for a, b in product(["", *"@/:?#&=%[], \né"], repeat=2)]
 FORMS = [
     "postgres://app:{}@db:5432/shop?sslmode=require",
