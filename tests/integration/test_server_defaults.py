@@ -41,7 +41,7 @@ IN_MEMORY = {
     **WITHOUT_A_MACHINE,
     **because("computing takes no virtual time", "hooks.cpu_time_ns"),
     **because("there are no files to read; `scrubbing_cluster` imitates them", "hooks.stored_files"),
-    **because("a repair needs a driver that restarts its node, as the simulator does", "hooks.repair"),
+    **because("only servers and the simulator can restart a node", "hooks.repair", "hooks.restart"),
 }
 SIMULATED = {
     **DEFAULTS,

@@ -48,7 +48,7 @@ def test_option_names_are_consistent_across_commands() -> None:
 def test_every_command_that_reports_has_json() -> None:
     reporting = {name for name, command in every_command() if any("--json" in p.opts for p in command.params)}
     silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol", "new exercise"}
-    silent |= {f"keyspace {word}" for word in ("alter", "attach", "create", "drop", "lead")}
+    silent |= {f"keyspace {word}" for word in ("alter", "attach", "create", "drop", "isolate", "lead")}
     silent |= {"cli", "manual"}  # They print replies and Markdown.
     changes = {f"member {word}" for word in ("add", "update", "promote", "remove", "transfer")}
     changes |= {f"certs {word}" for word in ("issue", "renew", "revoke")} | {"init", "encryption-keys rotate"}
