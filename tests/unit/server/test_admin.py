@@ -32,6 +32,7 @@ class Admin:
 
     def __init__(self) -> None:
         self.operations: list[Any] = []
+        self.audited: list[str] = []
         host = SimpleNamespace(
             access=SimpleNamespace(users={DEFAULT_USER_NAME: Permissions(DEFAULT_USER_NAME, DEFAULT_USER)}),
             context=SimpleNamespace(memory=RequestMemory(1 << 30)),
@@ -48,7 +49,7 @@ class Admin:
             ),
             clients=SimpleNamespace(
                 rate_limiter=SimpleNamespace(allows=lambda address: True),
-                audit=SimpleNamespace(record=lambda *words, allowed=True: None),
+                audit=SimpleNamespace(record=lambda *words, allowed=True: self.audited.append(words[-1])),
             ),
         )
         driver = SimpleNamespace(
@@ -143,6 +144,20 @@ def test_deeply_nested_body_is_rejected_with_the_limit(path: str) -> None:
         status, _, output = await admin.request(sent)
         assert status == 400
         assert b"more than 100 levels" in output
+
+    run(body)
+
+
+def test_audit_log_has_the_body_of_a_membership_change_but_no_backend_password() -> None:
+    def loopback(receive: Callable[[bytes], None], user: bytes) -> SimpleNamespace:
+        return SimpleNamespace(send=lambda command: receive(b"-ERR no\r\n"), close=lambda: None)
+
+    async def body(admin: Admin) -> None:
+        cast("Any", admin.port.driver).clients = SimpleNamespace(loopback=loopback)
+        words = b'{"words": ["STORED", "postgresql://shop:planted@db/shop"]}'
+        await admin.request(request("POST /keyspaces", words, Content_Type="application/json"))
+        await admin.request(request("POST /members", MEMBERSHIP_REQUEST, Content_Type="application/json"))
+        assert admin.audited == ["keyspaces", f"members {MEMBERSHIP_REQUEST.decode()}"]
 
     run(body)
 
