@@ -82,6 +82,11 @@ class AuditChecker:
                 if line.kind == "head":
                     position, _, digest = line.what.partition(" ")
                     heads.append((log, int(line.address.removeprefix("node ")), int(position), digest))
+        # Rotation may have deleted a log's start record. A hash that a peer has recorded also identifies it.
+        for _, node, number, digest in heads:
+            for log, found in self.digests.items():
+                if found.get(number) == digest:
+                    log_of_node.setdefault(node, log)
         for log, node, number, digest in heads:
             found = self.digests[log_of_node[node]] if node in log_of_node else {}
             if found and number >= min(found) and found.get(number) != digest:

@@ -52,6 +52,21 @@ def test_audit_log_tampering_is_detected(tmp_path: Path) -> None:
     assert verified(one, two) == 0
 
 
+def test_truncation_is_detected_after_rotation_has_deleted_the_start_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comity.server.audit.MAX_FILE_BYTES", 1)
+    one, two = tmp_path / "one", tmp_path / "two"
+    log_of(one, 1)
+    log = AuditLog(str(one), max_bytes=1)
+    heads = [log.append([Line(at_ms, "login", "ann", "10.0.0.1:5", "")]) for at_ms in (3, 4)]
+    log_of(two, 2, *((1, head) for head in heads))
+    assert all(b"start" not in file.read_bytes() for file in one.iterdir())
+    assert verified(one, two) == 0
+    (one / files_in(str(one))[-1]).unlink()
+    assert verified(one, two) == 1
+
+
 def test_audit_log_resumes_after_torn_record(tmp_path: Path) -> None:
     log_of(tmp_path, 1)
     file = tmp_path / files_in(str(tmp_path))[0]
