@@ -66,7 +66,7 @@ class Entries:
         return entries.Batch(caller, 99, self.position.index, [b"add"], checkpoint=True)
 
     def skip(self, count):
-        """Stands for so many entries without effect."""
+        """Simulate `count` entries that have no effect."""
         self.position.index += count - 1
         return entries.Upgrade()
 

@@ -104,7 +104,7 @@ class Continue:
 
 @dataclass(frozen=True)
 class Finished:
-    """The command has been carried out already."""
+    """The command has already completed."""
 
     record: Record
 

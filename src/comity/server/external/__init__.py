@@ -35,7 +35,7 @@ class _WithoutTransactions:
 def connect(url: str, *, trusted: bool = False) -> Engine:
     """Return the driver for a backend URL, without contacting the backend. Raises `Rejected`.
 
-    A `trusted` URL comes from whoever has started this process, so it may have secrets and name files. Only
+    A `trusted` URL comes from the operator of this process, so it may have secrets and name files. Only
     a driver with `takes_trusted_urls` gets a secret, because another might quote it in an error.
     """
     known = {point.name: point for point in entry_points(group=GROUP)}

@@ -45,7 +45,7 @@ END_STALLED_WRITERS = """DO $$ BEGIN
 EXCEPTION WHEN insufficient_privilege THEN NULL;
 END $$"""
 STALL_CHECK_INTERVAL_S = 10.0
-"""How often a connection looks for stalled writers. One whose keys nobody needs still holds up vacuum."""
+"""How often a connection looks for stalled writers. Even one that blocks no other writer delays vacuum."""
 SERVER_SHARE = 5 / 6
 """The part of a timeout after which the server ends a statement, so that the outcome is known."""
 ROWS_AT_ONCE = 1000

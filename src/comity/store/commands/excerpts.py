@@ -102,7 +102,7 @@ def _rows_below(
         requested = number & LAST_ROW in wanted
         if requested or (left and at <= 1) or (right and at >= last - 1):
             child = rows.load(number)
-            if isinstance(child, Placeholder):  # Go on, to find the other missing rows of this level.
+            if isinstance(child, Placeholder):  # Keep looking for the other missing rows of this level.
                 continue
             if requested or child.size <= 2 * MAX_LEAF_BYTES:
                 yield number & LAST_ROW, child

@@ -62,7 +62,7 @@ class Local:
     defects: dict[tuple[str, str | None], int] = field(default_factory=dict)
     """A method and one of `DEFECTS` -> the index up to which all such calls are left out, to save reloads."""
     warned_methods: set[str] = field(default_factory=set)
-    """The methods of which the user was told that a result differs."""
+    """The methods that have already caused a warning about a differing result."""
 
     def next_sequence(self) -> int:
         """Return the number for a new batch."""

@@ -55,7 +55,7 @@ class Contents(Protocol):
         """Return what was queued up to a time, or b"". `with_state` means that a reader knows nothing yet."""
 
     def discard(self, until_ns: int) -> None:
-        """Forget what was queued up to a time, because there was nobody to read it."""
+        """Discard what was queued up to a time, because it had no readers."""
 
     def on_batch(self, sender: bytes, batch: bytes) -> None:
         """Handle the next batch of another process."""
@@ -64,7 +64,7 @@ class Contents(Protocol):
         """Note that the backend has lost stored batches, which the others may never have seen."""
 
     def on_batch_lost(self) -> None:
-        """Note that the last result of `take_batch` may have reached nobody."""
+        """Note that the last result of `take_batch` may not have reached any other process."""
 
     def on_gap(self, reason: str) -> None:
         """Note that this process has missed batches."""

@@ -1,6 +1,6 @@
 """The published messages that wait for a process's log.
 
-While the backend is only slow, publishers wait for room. While it fails, they go on, because local
+While the backend is only slow, publishers wait for room. While it fails, they continue, because local
 subscribers can still be served, and the oldest messages are dropped.
 """
 
@@ -37,7 +37,7 @@ class Outbox:
 
     size_bytes: int = 0
     has_dropped: bool = False
-    """Whether messages before the first were lost. Whoever tells the readers resets this."""
+    """Whether messages before the first were lost. The caller resets this when it reports the loss."""
     _queue: deque[tuple[int, Message]] = field(default_factory=deque)
     """Each message with the time of its publication."""
 
