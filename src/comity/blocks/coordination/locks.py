@@ -58,6 +58,7 @@ class _BaseLock(_BaseLease):
         self._own_deadlines = Deadlines()
         self._busy_since_s = 0.0
         """When this acquisition began, moved back by the earlier use for which free time is still owed."""
+        self._pauses_at_release = False
         self._may_read = True
         self._last_slots: list[str] = []
         self._turns = Turns()
@@ -109,7 +110,9 @@ class _BaseLock(_BaseLease):
     async def _wait_for_turn(self, turn: Flag, caller: object, timeout_s: float) -> bool:
         """A task that has the lock waits for itself. A thread of a pool may now serve another request."""
         is_exclusive = len(self._permit_keys) == 1
-        patience_s = self.lease_s if is_exclusive and not self._IS_ASYNC else 0
+        patience_s, now_s = 0.0, self._runtime.now_s()
+        if is_exclusive and not self._IS_ASYNC:  # Many short attempts count as one long one.
+            patience_s = max(0.0, self.lease_s - (now_s - self._turns.record_repeat(caller, now_s)))
         if self._turns.count(caller) > 1 and timeout_s >= patience_s:
             if patience_s:
                 await turn.wait(patience_s)
@@ -121,11 +124,14 @@ class _BaseLock(_BaseLease):
         return await turn.wait(None if timeout_s == math.inf else timeout_s)
 
     async def _yield_to_waiters(self, deadline_s: float) -> None:
-        """Pause if that is due, unless it would take over half of the caller's time."""
-        now_s = self._runtime.now_s()
-        pause_s = self._holder_deadlines.left_s(("pause", self.name), now_s)
-        if 0 < pause_s <= (deadline_s - now_s) / 2:
+        """Pause if that is due, unless it would take over half of the caller's time. Then `release` does."""
+        pause_s = self._due_pause_s()
+        self._pauses_at_release = pause_s > max(0.0, deadline_s - self._runtime.now_s()) / 2
+        if pause_s and not self._pauses_at_release:
             await self._runtime.sleep(pause_s)
+
+    def _due_pause_s(self) -> float:
+        return self._holder_deadlines.left_s(("pause", self.name), self._runtime.now_s())
 
     def _hold(self, owner: str, number: int, sent_s: float) -> None:
         owed_s = self._holder_deadlines.left_s(("owed", self.name), sent_s)
@@ -148,8 +154,11 @@ class _BaseLock(_BaseLease):
             self._turns.disown(turn)
             await super()._release()
             self._owe_free_time()
+            pause_s = self._due_pause_s() if self._pauses_at_release else 0
         finally:
             self._turns.leave(turn)
+        if pause_s:
+            await self._runtime.sleep(pause_s)
 
     async def _is_taken_by_others(self, owner: str) -> bool:
         """Look with a read, because even a script that writes nothing is a log entry.

@@ -350,13 +350,24 @@ def test_lead_membership_and_lock_outlast_a_reshard(mode):
 
 def test_thread_that_acquires_again_gets_an_error_only_after_a_lease_period(cluster):
     with Lock(cluster.client(1), "job", lease_s=1) as lock:
-        assert not lock.acquire(0.5)
         began_s = cluster.now_s
+        assert not lock.acquire(0.5)
         with pytest.raises(RuntimeError, match="not reentrant"):
             lock.acquire()
         assert cluster.now_s - began_s == pytest.approx(1, abs=0.01)
         assert lock.held
     assert lock.acquire(0)
+
+
+def test_short_nested_attempts_get_the_error_a_lease_period_after_the_first(cluster):
+    lock = Lock(cluster.client(1), "job", lease_s=1)
+    for _ in range(2):
+        with lock:
+            cluster.run(1.5)
+            assert not any(lock.acquire(0.3) for _ in range(3))
+            for timeout_s in (0.3, 0):
+                with pytest.raises(RuntimeError, match="not reentrant"):
+                    lock.acquire(timeout_s)
 
 
 def test_thread_whose_acquisition_was_released_waits_for_a_slow_holder(cluster):
@@ -380,11 +391,14 @@ def test_thread_whose_acquisition_was_released_waits_for_a_slow_holder(cluster):
 
 
 @pytest.mark.parametrize(("count", "reuses_object"), [(1, False), (1, True), (2, True)])
-def test_holders_that_acquire_again_at_once_let_a_waiter_in(cluster, count, reuses_object):
+@pytest.mark.parametrize("timeout_s", [math.inf, 0])
+def test_holders_that_acquire_again_at_once_let_a_waiter_in(cluster, count, reuses_object, timeout_s):
     client = cluster.client(1)
 
     async def hog(lock):
-        while await lock._acquire_in_turn("a thread", math.inf):
+        while True:
+            if not await lock._acquire_in_turn("a thread", timeout_s):
+                continue
             await client.runtime.sleep(0.8)
             await lock._release()
             lock = lock if reuses_object else Lock(client, "job")
@@ -394,12 +408,12 @@ def test_holders_that_acquire_again_at_once_let_a_waiter_in(cluster, count, reus
     waiter = Lock(cluster.client(1), "job", count=count)
     for _ in range(2):
         cluster.run(0.5)
-        assert waiter.acquire(4)
+        assert waiter.acquire(4 if timeout_s else 5)  # A pause at the release comes one turn later.
         waiter.release()
 
 
 @pytest.mark.parametrize(("gap_s", "timeout_s", "pauses"), [(0, None, 2), (0.06, None, 0), (0, 0, 0)])
-def test_holder_pauses_only_if_it_leaves_no_gaps_and_may_wait(cluster, gap_s, timeout_s, pauses):
+def test_acquire_pauses_only_if_it_leaves_no_gaps_and_may_wait(cluster, gap_s, timeout_s, pauses):
     lock, waits_s = Lock(cluster.client(1), "job"), []
     for _ in range(15):
         began_s = cluster.now_s
