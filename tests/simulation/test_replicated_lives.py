@@ -18,6 +18,11 @@ def test_acknowledged_results_hold_and_correct_copies_serve(seed):
     assert len(Life(seed).run().split()) >= 25
 
 
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=[pytest.mark.soak] if n else []) for n in range(10)])
+def test_process_that_is_still_importing_fails_no_call_of_the_others(seed):
+    Life(seed).run(["slow_import"])
+
+
 def test_same_seed_gives_same_history():
     assert Life(0).run(["restart_one"]) == Life(0).run(["restart_one"])
 
@@ -32,6 +37,10 @@ def close_without_a_snapshot(monkeypatch):
 
 def send_calls_that_others_lack(monkeypatch):
     monkeypatch.setattr(membership.Membership, "screen", lambda *_: "")
+
+
+def refuse_calls_during_an_import(monkeypatch):
+    monkeypatch.setattr(membership, "IMPORT_S", 0)
 
 
 def outvote_slow_copies(monkeypatch):
@@ -74,6 +83,7 @@ def decode_without_new_fields(monkeypatch):
         (ignore_recorded_outcomes, "faulty_everywhere", 0, "acknowledged calls are lost"),
         (close_without_a_snapshot, "change_rule", 2, "acknowledged calls are lost|a correct copy does not"),
         (send_calls_that_others_lack, "add_method", 0, "a correct copy does not"),
+        (refuse_calls_during_an_import, "slow_import", 0, "a correct copy does not serve.*lacks the class"),
         (outvote_slow_copies, "faulty_canary", 2, "a faulty copy decided|a correct copy does not"),
         (count_reports_of_each_restart, "crash_loop", 4, "one process holds up|a correct copy does not"),
         (stay_stopped, "outlast_old_code", 0, "a correct copy does not serve within"),

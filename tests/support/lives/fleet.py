@@ -21,7 +21,7 @@ TIMEOUT_S = 60
 class Process:
     """A module of its own, and the copy that it creates."""
 
-    def __init__(self, release, client, import_s, **options):
+    def __init__(self, release, client, import_s, meanwhile, **options):
         self.release, self.module = release, {"__name__": "bank"}
         self.may_stop = bool(release.fault)
         self.interruptions = 0
@@ -38,6 +38,8 @@ class Process:
         self._deliver, self.copy._driver._resume = self.copy._driver._resume, self._hold_or_deliver
         if import_s:
             client.cluster.run(import_s)
+            if meanwhile:
+                meanwhile()
             exec(release.bottom(), self.module)
 
     def type(self, kind):
@@ -77,10 +79,12 @@ class Fleet:
     def note(self, text):
         self.diary.append(f"{self.cluster.now_s:8.3f} {text}")
 
-    def start(self, slot, release):
-        import_s = self.rng.choice((0, 0, 0, 0.1))
+    def start(self, slot, release, meanwhile=None):
+        """Start a process. `meanwhile` runs when it has created its copy, and is still importing."""
+        import_s = 0.1 if meanwhile else self.rng.choice((0, 0, 0, 0.1))
         self.note(f"start {slot}, importing for {import_s} s: {release}")
-        process = Process(release, self.cluster.client(1 + slot % self.nodes), import_s, **self.options)
+        client = self.cluster.client(1 + slot % self.nodes)
+        process = Process(release, client, import_s, meanwhile, **self.options)
         self.running[slot] = process
         self.started.append(process)
         return process

@@ -46,6 +46,8 @@ class Life:
             self.fleet.options = {"format": 1}
         try:
             self._start_all(self.release)
+            if "slow_import" in episodes:  # Only while the state has no records can that copy load it.
+                self.slow_import()
             self.fleet.call(0, "subscribe")
             for kind in KINDS:
                 self.fleet.call(0, "keep", kind)
@@ -83,6 +85,19 @@ class Life:
     def pause(self):
         seconds = self.rng.choice((0.5, 4, SILENCE_S + 3))
         self._pause([self.rng.choice(SLOTS)], seconds)
+
+    def slow_import(self):
+        """The others make calls with classes that a restarted process has yet to define."""
+        fleet, (slot, *others) = self.fleet, self.rng.sample(SLOTS, 3)
+        fleet.stop(slot, self.rng.choice(("close", "abort")))
+
+        def meanwhile():
+            for _ in range(3):
+                fleet.call(self.rng.choice(others), self.rng.choice(("keep", "keep", "deposit")))
+                self.cluster.run(self.rng.choice((0.02, 0.3, 1.3)))
+
+        fleet.start(slot, self.release, meanwhile)
+        fleet.settle()
 
     def upgrade(self):
         self.fleet.running[self.rng.choice(SLOTS)].copy.upgrade()
@@ -176,7 +191,8 @@ class Life:
         faulty = replace(self.release, fault=self.rng.choice(list(FAULTS)))
         fleet.settle()
         self._replace(canary, faulty, "close")
-        if any(each.release not in (self.release, faulty) for each in fleet.started):
+        counted = {each.release for each in fleet.started if each.counts_until_s > self.cluster.now_s}
+        if counted - {self.release, faulty}:
             self.cluster.run(SILENCE_S + 2)  # A dead copy of an earlier release may rightly hold up calls.
         slow = others[: self.rng.randrange(3)]
         with fleet.paused(slow):

@@ -340,6 +340,26 @@ def test_outvoted_copy_outlasts_a_killed_one_without_any_call(cluster, start):
     assert new.proxy.balance == 100
 
 
+@pytest.mark.parametrize("accepts", [False, True])
+def test_both_remedies_in_a_refusal_work_after_the_older_code_is_killed(cluster, start, accepts):
+    old = start()
+    new = outvoted_beside(old, start)
+    first = number_to_accept(new)
+    old.proxy.deposit(50)
+    old.abort()
+    cluster.run(1)
+    assert "once another copy has stored a newer snapshot" in new.status().reason
+    assert (latest := number_to_accept(new)) > first
+    if accepts:
+        new.close()
+        assert start(WithFee, accept_history=latest).proxy.balance in (148, 149)
+    else:
+        with start() as again:
+            assert again.balance == 150
+        cluster.run(25)
+        assert new.proxy.balance == 150
+
+
 def test_copy_that_lacks_a_logged_method_serves_after_a_snapshot(start):
     newer = start(Newer)
     newer.proxy.deposit(1)

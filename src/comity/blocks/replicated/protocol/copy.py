@@ -225,8 +225,8 @@ class Copy:
                 _LOG.info("the copy of %s starts again from a newer snapshot", local.key)
                 self._refusal, self.trouble = None, "it is loading the state again"
                 return
-            elif calls:
-                self._refuse(calls, error)
+            elif calls or self._refusal:
+                self._refuse(calls, type(error)(standby.explain(error)))
             yield Pause(MAX_POLL_S, is_idle=True)
 
     def _standby_after(self, error: CopyStoppedError) -> Standby | None:
@@ -246,11 +246,10 @@ class Copy:
             _stop_if_final(error)
             return False
 
-    def _refuse(self, calls: list[Call], error: CopyStoppedError) -> None:
+    def _refuse(self, calls: list[Call], refusal: CopyStoppedError) -> None:
         if self._refusal is None:
-            self._refusal = type(error)(f"it tries again once the other code has closed. For now, {error}")
-            _LOG.error("the copy of %s has stopped: %s", self._local.key, self._refusal)
-        self._local.is_used = True
+            _LOG.error("the copy of %s has stopped: %s", self._local.key, refusal)
+        self._refusal, self._local.is_used = refusal, True
         for call in calls:
             self._reject(call)
         self._forget_finished_calls()

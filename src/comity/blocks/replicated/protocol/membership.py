@@ -11,6 +11,8 @@ import logging
 from concurrent.futures import Future
 from typing import Any
 
+from msgspec.structs import replace
+
 from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.protocol.entries import Entry, Join, Leave, Report, Silence
 from comity.blocks.replicated.protocol.ledger import Ledger, Member
@@ -21,6 +23,8 @@ MAX_TICK_S = 1.0
 """The most silence that counts at once. If this copy was paused or cut off, the others may have been."""
 PROOF_S = 1.0
 """How long an answer shows that a member is alive."""
+IMPORT_S = 5.0
+"""How long a new member that has made no write gets to define the rest of its module's classes."""
 
 _LOG = logging.getLogger("comity")
 
@@ -80,6 +84,8 @@ class Membership:
         """The future of the call that `screen` last made wait."""
         self._compared = (-1, local.code)
         self._differing: list[bytes] = []
+        self._met_s: dict[bytes, float] = {}
+        """When this copy first compared its code with each member's."""
 
     def differing(self) -> list[bytes]:
         """Return the members that are registered with other code than this copy has now."""
@@ -87,6 +93,8 @@ class Membership:
         if self._compared[0] != self._ledger.joined_index or self._compared[1] is not code:
             self._compared = (self._ledger.joined_index, code)
             self._differing = [caller for caller, each in members.items() if each.join.code != code]
+            now_s = self._local.host.now_s()
+            self._met_s = {caller: self._met_s.get(caller, now_s) for caller in members}
         return [caller for caller in self._differing if caller in members]
 
     def join(self, *, has_state: bool) -> Join | None:
@@ -107,12 +115,22 @@ class Membership:
                 self._probe.ask(now_s)
                 if is_current and self._probe.is_answered_by(member):
                     self._probe.accept_answer(now_s)
-                    call.abandon(f"a running copy lacks {missing}; deploy the new code everywhere first")
-                    return ""
+                    if not self._may_be_importing(member.join, call):
+                        call.abandon(f"a running copy lacks {missing}; deploy the new code everywhere first")
+                        return ""
                 self._probe.include(member)
                 self._held = call.future
-                waiting_for = f"a copy that lacks {missing} has not answered, and may still be running"
+                waiting_for = f"a copy that lacks {missing} has not answered, or may still be starting"
         return waiting_for
+
+    def _may_be_importing(self, join: Join, call: Call) -> bool:
+        """Return whether a member is new, and lacks only classes, which its module may define further on."""
+        local = self._local
+        is_new = local.host.now_s() < self._met_s[join.caller] + IMPORT_S
+        if not is_new or join.caller in self._ledger.position.callers:
+            return False
+        complete = replace(join.code, fields=local.code.fields | join.code.fields)
+        return not local.methods.missing_in(complete, call.encoded)
 
     def next_entry(self) -> Entry | None:
         """Return a question, an answer or the removal of a member, if one is due."""

@@ -23,6 +23,7 @@ from comity.blocks.replicated.methods import DEFECTS, Result, answer_for
 from comity.blocks.replicated.protocol.entries import Calls, Outcome
 from comity.blocks.replicated.protocol.ledger import Ledger, Verdict
 from comity.blocks.replicated.protocol.local import Local
+from comity.blocks.replicated.protocol.position import Position
 from comity.blocks.replicated.values import SCALARS, Fields
 from comity.blocks.replicated.values.digests import SMALL_VALUES, digest
 from comity.client.errors import UnknownOutcomeError
@@ -231,7 +232,8 @@ class Replay:
         if self.is_author and self._last_code == self._local.code:
             return DivergedError(
                 f"{reason}. The same code made the last calls, so a read changed the state, a library "
-                f"differs, or a method is not deterministic: {_BE_DETERMINISTIC}. {self._how_to_accept()}"
+                f"differs, or a method is not deterministic: {_BE_DETERMINISTIC}. "
+                + how_to_accept(self._ledger.position)
             )
         causes = "A method is not deterministic, a read changed the state, or the code differs"
         return DivergedError(f"{reason}. {causes}. {self.advice()}")
@@ -239,13 +241,9 @@ class Replay:
     def advice(self) -> str:
         """Return what the user can do about a history that this code cannot repeat."""
         return (
-            "To recover, start the code that made the last calls again, and close it before you deploy other "
-            f"code. {self._how_to_accept()}"
+            "To recover, close the code that made the last calls; if it was killed, start it again first. "
+            + how_to_accept(self._ledger.position)
         )
-
-    def _how_to_accept(self) -> str:
-        index = self._ledger.position.changed_index
-        return f"To keep what this code computes instead, stop all copies and pass accept_history={index}"
 
     def settle_doubts(self, index: int, *, is_agreed: bool) -> None:
         """Act on the end of the checkpoint at `index`, at which this state has won or none has."""
@@ -266,6 +264,12 @@ class Replay:
             answers, self._answers = self._answers, []
             for answer in answers:
                 answer()
+
+
+def how_to_accept(position: Position) -> str:
+    """Return the last sentence of an error about a history that this code cannot repeat."""
+    index = position.changed_index
+    return f"To keep what this code computes instead, stop all copies and pass accept_history={index}"
 
 
 def _left_out(call: Call) -> Result:
