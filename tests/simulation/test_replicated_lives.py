@@ -18,7 +18,9 @@ def test_acknowledged_results_hold_and_correct_copies_serve(seed):
     assert len(Life(seed).run().split()) >= 25
 
 
-@pytest.mark.parametrize("seed", [pytest.param(n, marks=[pytest.mark.soak] if n else []) for n in range(10)])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=[pytest.mark.soak] if n != 3 else []) for n in range(10)]
+)
 def test_process_that_is_still_importing_fails_no_call_of_the_others(seed):
     Life(seed).run(["slow_import"])
 

@@ -20,7 +20,7 @@ from functools import partial
 
 from comity.blocks.replicated.calls import Call, CopyStoppedError, DivergedError, MissingCodeError
 from comity.blocks.replicated.methods import answer_for, run
-from comity.blocks.replicated.protocol.entries import Join, Leave, Snapshot, State, Upgrade
+from comity.blocks.replicated.protocol.entries import Join, Leave, Report, Snapshot, State, Upgrade
 from comity.blocks.replicated.protocol.format_1 import FirstReplica
 from comity.blocks.replicated.protocol.local import InFlight, Local
 from comity.blocks.replicated.protocol.log import AnyReplica, Log
@@ -446,6 +446,11 @@ class Copy:
             entry = Upgrade() if is_upgrade else replica.next_entry(wants_snapshot=bool(waiting))
             if entry is None or self._is_aborted:
                 break
+            is_answer = isinstance(entry, Report) and not entry.outcomes
+            if is_answer and not self._local.is_used and self._local.refresh_code():
+                self._log.replica = None  # The answer would confirm a registration that is out of date.
+                replica = yield from self._log.catch_up(self._log.index)
+                continue
             self._has_joined |= isinstance(entry, Join)
             replica = yield from self._log.append(entry)
             self._owes_trim = isinstance(entry, Snapshot | State)

@@ -43,8 +43,8 @@ class _Probe:
         self._state = _ProbeState.UNASKED
         self._index = 0
         """Once asked: a member that has written an entry after this index is alive."""
-        self._expires_s = 0.0
-        """Once answered: when the answer is too old."""
+        self.answered_s = 0.0
+        """Once answered: when that was."""
 
     @property
     def owes_question(self) -> bool:
@@ -53,7 +53,7 @@ class _Probe:
 
     def ask(self, now_s: float) -> None:
         """Begin a question, unless one is open or was just answered."""
-        has_expired = self._state is _ProbeState.ANSWERED and now_s >= self._expires_s
+        has_expired = self._state is _ProbeState.ANSWERED and now_s >= self.answered_s + PROOF_S
         if self._state is _ProbeState.UNASKED or has_expired:
             self._state, self._index = _ProbeState.ASKED, self._ledger.position.index
 
@@ -66,7 +66,7 @@ class _Probe:
 
     def accept_answer(self, now_s: float) -> None:
         if self._state is _ProbeState.ASKED:
-            self._state, self._expires_s = _ProbeState.ANSWERED, now_s + PROOF_S
+            self._state, self.answered_s = _ProbeState.ANSWERED, now_s
 
 
 class Membership:
@@ -126,7 +126,7 @@ class Membership:
     def _may_be_importing(self, join: Join, call: Call) -> bool:
         """Return whether a member is new, and lacks only classes, which its module may define further on."""
         local = self._local
-        is_new = local.host.now_s() < self._met_s[join.caller] + IMPORT_S
+        is_new = self._probe.answered_s < self._met_s[join.caller] + IMPORT_S
         if not is_new or join.caller in self._ledger.position.callers:
             return False
         complete = replace(join.code, fields=local.code.fields | join.code.fields)
