@@ -382,6 +382,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
         name="never_gateways", default=msgspec.UNSET
     )
     """The nodes that cannot become gateways, because they may have voted. Stored like `gateways`."""
+    isolation: str | msgspec.UnsetType = msgspec.field(name="isolation", default=msgspec.UNSET)
+    """The stage of KEYSPACE ISOLATE; see `gateways`. Not stored until then, from format 14 on."""
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

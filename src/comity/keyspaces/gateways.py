@@ -1,4 +1,4 @@
-"""Gateways in the catalogue: learners of the metadata group that have never voted or stored a keyspace.
+"""Gateways in the catalogue: learners of the metadata group that neither vote nor store a keyspace.
 
 No quorum depends on a gateway's disk, so it may return with another data directory. Its batches,
 transactions and tickets are named after its incarnation, which a new directory would count from 1 again.
@@ -9,11 +9,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from comity.formats.versions import WITH_GATEWAYS
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_GATEWAYS
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.replica import Members
 
 INCARNATIONS_PER_DIRECTORY = 10**9
+
+ISOLATING, ISOLATED = "begun", "done"
+"""The values of `Catalogue.isolation`. With either, migrations give the metadata group no stored replies."""
 
 
 def first_incarnations(catalogue: Catalogue, members: Members) -> dict[int, int]:
@@ -57,6 +60,32 @@ def with_new_directory(catalogue: Catalogue, node: int, directory: str) -> Catal
 
 
 def hold_data(catalogue: Catalogue) -> bool:
-    """Return whether the metadata group, which gateways replicate, still has the keys of `default`."""
-    move = catalogue.migrations.get(DEFAULT)
-    return DEFAULT not in catalogue.shards or (move is not None and 0 in move.sources)
+    """Return whether the metadata group, which gateways replicate, may have values: in keys, in the events of
+    a feed, or in stored replies.
+    """
+    return catalogue.isolation != ISOLATED
+
+
+def isolation_obstacle(catalogue: Catalogue) -> str:
+    """Return why the metadata group cannot give up its values now, or ""."""
+    if catalogue.format < WITH_GATEWAYS:
+        return f"moving database 0 off the gateways {REQUIRES_FINALIZE}"
+    if DEFAULT in (catalogue.feeds or {}) and _has_keys_or_events(catalogue):
+        return (
+            "gateways would still get the values in the change feed; let its readers catch up, run "
+            "CONFIG SET comity-changes no, and turn it on again after the move"
+        )
+    return ""
+
+
+def may_finish_isolation(catalogue: Catalogue) -> bool:
+    """Return whether only stored replies remain. A migration that is copying may still read or add some."""
+    return (
+        catalogue.isolation == ISOLATING
+        and not _has_keys_or_events(catalogue)
+        and not any(move.targets or 0 in move.sources for move in catalogue.migrations.values())
+    )
+
+
+def _has_keys_or_events(catalogue: Catalogue) -> bool:
+    return DEFAULT not in catalogue.shards or 0 in catalogue.retired_groups()

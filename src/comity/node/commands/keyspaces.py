@@ -14,7 +14,7 @@ from comity.formats import resp
 from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
 from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_DESCRIPTIONS, WITH_SHARDS
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import creation, databases, migrations
+from comity.keyspaces import creation, databases, gateways, migrations
 from comity.keyspaces.backends.choice import Request
 from comity.keyspaces.backends.datasets import namesakes, survey
 from comity.keyspaces.backends.takeover import check_attachable
@@ -511,24 +511,26 @@ class KeyspaceCommands(Commands):
         return self.updates.change(connection, edit, f"the change to keyspace '{name}'", holds)
 
     def _isolate(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """Give `default` a group like that of any other database: on all voters, and never split."""
+        """Give `default` a group like that of any other database: on all voters, and never split. One that
+        has left the metadata group stays as it is. `GatewayRoles` finishes the isolation.
+        """
         name = definition.DEFAULT
         if len(args) != 2:
             raise KeyspaceError("too many arguments; see KEYSPACE HELP")
         database = databases.database_of(self.metadata.catalogue, name)
         if denial := self.admission.access.keyspace_rejection(connection, [*args, name.encode()], database):
             return denial
-        if self.metadata.catalogue.has_keyspace(name):
+        if not gateways.hold_data(self.metadata.catalogue):
             return resp.OK
 
         def edit(catalogue: Catalogue) -> Catalogue:
+            if obstacle := gateways.isolation_obstacle(catalogue):
+                raise KeyspaceError(obstacle)
+            catalogue = msgspec.structs.replace(
+                catalogue, isolation=catalogue.isolation or gateways.ISOLATING
+            )
             if catalogue.has_keyspace(name) or name in catalogue.desired:
-                return msgspec.structs.replace(catalogue)  # Committing it shows that this copy is current.
-            if name in (catalogue.feeds or {}):
-                raise KeyspaceError(
-                    "gateways would still get the values in the change feed; let its readers catch up, run "
-                    "CONFIG SET comity-changes no, and turn it on again after the move"
-                )
+                return migrations.without_error(catalogue, name)
             moving = self._with_migration(catalogue, name, self._desired_state(name))
             return definition.with_all_voters(moving, name, wanted=True)
 

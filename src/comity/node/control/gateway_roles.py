@@ -8,6 +8,10 @@ No node accepts a data directory that contradicts its records. A gateway returns
 
 The role ends in the catalogue before a promotion begins. Step 1 is a compare-and-swap of the catalogue, so it
 cannot succeed for a voter.
+
+Nothing records who voted before format 14, so such a node can return as a learner and get the role. No quorum
+can count it: a node that accepts the new directory has applied the earlier removal too, and the gateway
+starts from a snapshot, so it never replays a membership in which it voted.
 """
 
 from __future__ import annotations
@@ -16,16 +20,20 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
+
 from comity.formats import resp
 from comity.keyspaces import gateways
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
 from comity.node.control.join_tokens import JOINED_PREFIX
 from comity.node.control.metadata_group import MetadataGroup
+from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.peers import Peers
 from comity.node.runtime.context import NodeContext
 from comity.replica import REASON_BUSY, AddMember, Operation, Outcome, PromoteMember, Refused, ReplaceMembers
 from comity.replica.logged import LoggedCore
+from comity.store.commands.migration import DROP_REPLIES
 from comity.units import SECOND_NS
 
 RETRY_NS = SECOND_NS
@@ -42,18 +50,23 @@ class GatewayRoles:
     peers: Peers
     is_unrecorded: bool = False
     """Whether this node was started as a gateway, and has yet to record that."""
+    is_isolation_due: bool = False
+    """Whether the leader should call `finish_isolation`."""
     _retry_ns: int = 0
+    _hidden_for: tuple[bool, int] = (False, 0)
+    """Changes with the isolation and with each readmission. Either hides the log up to that point."""
 
     def on_catalogue_changed(self) -> None:
-        """Check this node's own role, and keep the values in the metadata group's log from new members."""
+        """Check this node's own role, and keep the metadata group's old log entries from empty members."""
         config, catalogue, group = self.peers.config, self.metadata.catalogue, self.peers.router.default
         self.is_unrecorded = (
             config.gateway and config.joining and gateways.may_get_role(catalogue, config.node)
         )
         self._retry_ns = 0
-        if isinstance(group.core, LoggedCore) and not gateways.hold_data(catalogue):
-            followers = group.core.followers
-            followers.hidden_through = followers.hidden_through or group.machine.applied
+        self.is_isolation_due = gateways.may_finish_isolation(catalogue)
+        reasons = not gateways.hold_data(catalogue), sum((catalogue.gateways or {}).values())
+        if isinstance(group.core, LoggedCore) and reasons != self._hidden_for:
+            self._hidden_for, group.core.followers.hidden_through = reasons, group.machine.applied
 
     # -- at a gateway
 
@@ -86,6 +99,19 @@ class GatewayRoles:
         return first is None or (self.context.incarnation >= first and self._has_recorded_directory())
 
     # -- at the leader
+
+    def finish_isolation(self) -> None:
+        """Drop the metadata group's stored replies, and then record that it has no values."""
+        metadata, group = self.metadata, self.metadata.router.default
+
+        def on_dropped(replies: list[bytes]) -> None:
+            if replies == [resp.OK] and self.is_isolation_due:
+                metadata.propose(replace(metadata.catalogue, isolation=gateways.ISOLATED), lambda _: None)
+
+        has_events = bool(group.machine.feed.settings.epoch)
+        if metadata.ready and metadata.is_leader and not has_events and self.context.now_ns >= self._retry_ns:
+            self._retry_ns = self.context.now_ns + RETRY_NS
+            submit_or_fail(group, [[DROP_REPLIES]], on_dropped)
 
     def readmit(self, node: int, directory: str) -> None:
         """Propose the new data directory of an authenticated gateway, which retries until it is accepted."""

@@ -245,6 +245,7 @@ class CatalogueReconciler:
             or not self.cluster_version.is_up_to_date
             or self.identities.has_unrecorded_names
             or self.gateway_roles.is_unrecorded
+            or self.gateway_roles.is_isolation_due
             or self.static_keyspaces.missing_keyspaces
         )
 
@@ -263,6 +264,8 @@ class CatalogueReconciler:
             self.identities.tick()
         if self.gateway_roles.is_unrecorded and self._has_caught_up():
             self.gateway_roles.tick()
+        if self.gateway_roles.is_isolation_due:
+            self.gateway_roles.finish_isolation()
         if self.static_keyspaces.missing_keyspaces:
             self.static_keyspaces.tick()
 

@@ -146,6 +146,7 @@ class LocalStatus:
             "needs_join_token": catalogue.acl_enforced,
             "gateways": self.reconciler.metadata.gateways,
             "gateways_hold_data": gateways.hold_data(catalogue),
+            "isolation_obstacle": gateways.isolation_obstacle(catalogue),
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),

@@ -12,7 +12,6 @@ from comity.formats.reply_arrays import split_array
 from comity.formats.versions import WITH_SEARCH
 from comity.store.command import command
 from comity.store.compat.arguments import integer
-from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.receipts import ANY_SCOPE, Receipt, digest_of
 from comity.store.state.context import CommandContext
 
@@ -30,9 +29,9 @@ def remembered(reply: bytes) -> set[int]:
     return {int(item[1:]) for item in split_array(reply)}
 
 
-def is_first_attempt(table: SessionTable, client: bytes) -> bool:
+def is_first_attempt(client: bytes, receipts: Iterable[Receipt]) -> bool:
     """Return whether a session holds this command's numbers, and so no client's reply."""
-    return any(client == _CLIENT_PREFIX + each.digest for each in table.receipts(client) or ())
+    return any(client == _CLIENT_PREFIX + each.digest for each in receipts)
 
 
 def remember(ctx: CommandContext, args: list[bytes]) -> bytes:

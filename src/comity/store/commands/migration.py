@@ -265,6 +265,17 @@ def import_sessions(ctx: CommandContext, args: list[bytes]) -> bytes:
     return OK
 
 
+def without_replies(args: list[bytes]) -> list[bytes]:
+    """Return a COMITY.REMEMBER that records the same requests, but none of their replies."""
+    clients = _decode_clients(args[1])
+    for client, record in clients:
+        record.answers = {sequence: (protocol, None) for sequence, (protocol, _) in record.answers.items()}
+        for receipts in (record.receipts.own, record.receipts.inherited) if record.receipts else ():
+            if not is_first_attempt(client, receipts):
+                receipts[:] = [msgspec.structs.replace(each, reply=None) for each in receipts]
+    return [args[0], msgspec.msgpack.encode(clients), args[2]]
+
+
 def delete_migrated(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.GONE key...: delete keys that have migrated to another group."""
     for key in args[1:]:
@@ -275,7 +286,9 @@ def delete_migrated(ctx: CommandContext, args: list[bytes]) -> bytes:
 def drop_replies(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.DROPREPLIES: drop the stored replies of a group whose sessions have migrated."""
     table = ctx.clients
-    table.drop_all_replies([client for client in table.rows if not is_first_attempt(table, client)])
+    table.drop_all_replies(
+        [client for client, row in table.rows.items() if not is_first_attempt(client, row.receipts or ())]
+    )
     return OK
 
 

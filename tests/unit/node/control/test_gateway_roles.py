@@ -91,6 +91,37 @@ class Site(Cluster):
     def gateways(self):
         return self.leader.status()["gateways"]
 
+    def upgrade(self):
+        self.formats = SUPPORTED
+        for node in list(self.hosts):
+            self.restart(node)
+        self.pass_time(3000)
+        self.admin = Client(self, self.elect())
+        assert self.admin("COMITY.FINALIZE") == SUPPORTED.newest
+        self.pass_time()
+
+    def migrate(self, change):
+        assert self.admin(f"KEYSPACE {change}") == OK
+        self.wait_while(lambda: self.leader.metadata_group.catalogue.migrations)
+
+    def isolate(self):
+        assert self.admin("KEYSPACE ISOLATE") == OK
+        self.wait_while(lambda: self.leader.status()["gateways_hold_data"])
+
+    def wait_while(self, condition):
+        deadline_ns = self.now_ns + 20 * 10**9
+        while condition():
+            assert self.now_ns < deadline_ns
+            self.run(10)
+
+    def watch_gateway(self):
+        """Return a buffer that collects all that is sent to the joining node."""
+        received = bytearray()
+        self.turned = lambda _, turn: received.extend(
+            b"".join(body for peer, frame in turn.frames if peer == GATEWAY for *_, body in frame)
+        )
+        return received
+
 
 def test_gateway_writes_once_in_each_life():
     site = Site().join()
@@ -177,7 +208,7 @@ def test_cluster_with_users_needs_a_new_token_for_each_disk():
 
 @pytest.mark.parametrize("is_isolated", [False, True])
 def test_values_reach_a_new_gateway_only_without_isolation(is_isolated):
-    site, received = Site(), []
+    site = Site()
     assert site.admin("CONFIG SET comity-changes yes") == OK
     assert site.admin("SET before secret-1") == OK
     for key in ("jobs", "garbage"):
@@ -189,20 +220,112 @@ def test_values_reach_a_new_gateway_only_without_isolation(is_isolated):
         assert "comity-changes no" in site.admin("KEYSPACE ISOLATE")
         assert site.admin("CONFIG SET comity-changes no") == OK
         assert Client(site, 2).pipeline("KEYSPACE ISOLATE", "KEYSPACE ISOLATE") == [OK, OK]
-        while site.leader.status()["gateways_hold_data"]:
-            assert site.now_ns < 20 * 10**9
-            site.run(10)
-    site.turned = lambda _, turn: received.extend(
-        bytes(body) for peer, frame in turn.frames if peer == GATEWAY for *_, body in frame
-    )
+        site.isolate()
+    received = site.watch_gateway()
     site.join()
     assert site.admin("SET after secret-2") == OK
     assert site.start_empty() == "ready"
     for value in (b"secret-1", b"secret-2"):
-        assert any(value in body for body in received) != is_isolated
+        assert (value in received) != is_isolated
     assert Client(site, GATEWAY)("MGET before after") == [b"secret-1", b"secret-2"]
     retried = Client(site, GATEWAY).pipeline(*transaction, pop, "LLEN jobs")
     assert retried[2:] == [[b"secret-1"], b"secret-1", 1998]
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "ALTER default SHARDS 2, upgrade, isolate, CREATE k",
+        "CREATE k REPLICATION paxos, isolate",
+        "ALTER default SHARDS 2, CREATE k REPLICATION paxos, isolate",
+        "isolate, CREATE k SHARDS 2, ALTER k REPLICATION paxos",
+    ],
+)
+def test_no_stored_reply_reaches_a_new_gateway_and_no_retry_runs_again(steps):
+    site = Site(formats=Formats(FIRST, 13) if "upgrade" in steps else SUPPORTED)
+    requests = ["CLIENT ONCE worker 1 GETSET k:a new"]
+    for client, keys in (("other", "bc"), ("shared~comity-txn", "de")):
+        requests += ["MULTI", *(f"GETSET k:{key} new" for key in keys), f"CLIENT ONCE {client} 1 EXEC"]
+    site.admin.pipeline(*(f"SET k:{key} secret" for key in "abcde"))
+    assert site.admin.pipeline(*requests)[::4] == [b"secret", [b"secret"] * 2, [b"secret"] * 2]
+    site.admin.pipeline(*(f"SET k:{key} last" for key in "abcde"))
+    for step in steps.split(", "):
+        if step == "upgrade":
+            assert "upgrade finalize" in site.admin("KEYSPACE ISOLATE")
+            site.upgrade()
+        elif step == "isolate":
+            site.isolate()
+        else:
+            site.migrate(step)
+    received = site.watch_gateway()
+    site.join()
+    site.migrate("ALTER k REPLICATION raft")
+    assert b"secret" not in received
+    for reply in site.admin.pipeline(*requests)[::4]:
+        assert ("INDETERMINATE" if "paxos" in steps else "secret") in str(reply)
+    assert site.admin("MGET k:a k:b k:c k:d k:e") == [b"last"] * 5
+
+
+def test_migration_after_the_isolation_sends_no_reply_to_a_running_gateway():
+    site = Site().join()
+    site.isolate()
+    received = site.watch_gateway()
+    assert site.admin.pipeline("SET a secret", "CLIENT ONCE worker 1 GETDEL a") == [OK, b"secret"]
+    site.migrate("CREATE k REPLICATION paxos")
+    assert b"worker" in received
+    assert b"secret" not in received
+
+
+def test_isolation_is_refused_while_a_feed_keeps_events_from_before_a_resharding():
+    site = Site(1)
+    assert site.admin.pipeline("CONFIG SET comity-changes yes", "SET key secret") == [OK, OK]
+    site.migrate("ALTER default SHARDS 2")
+    assert "comity-changes no" in site.admin("KEYSPACE ISOLATE")
+    assert site.admin("CONFIG SET comity-changes no") == OK
+    site.isolate()
+    assert site.admin.pipeline("CONFIG SET comity-changes yes", "KEYSPACE ISOLATE") == [OK, OK]
+    received = site.watch_gateway()
+    site.join()
+    assert b"secret" not in received
+
+
+@pytest.mark.parametrize("event", ["nothing", "failover", "restart"])
+def test_new_gateway_gets_none_of_the_entries_that_servers_keep_for_an_absent_voter(event):
+    site = Site(3)
+    leader = site.leader.context.node
+    site.kill(absent := leader % 3 + 1)
+    assert site.admin.pipeline("SET key secret", "DEL key") == [OK, 1]
+    site.isolate()
+    if event == "failover":
+        site.start(absent)
+        site.pass_time()
+        site.kill(leader)
+    elif event == "restart":
+        for node in list(site.hosts):
+            site.restart(node)
+    site.pass_time(3000)
+    received = site.watch_gateway()
+    site.join()
+    assert any(b"secret" in each for each in site.segments[site.leader.context.node].values())
+    assert b"secret" not in received
+
+
+def test_wiped_gateway_that_voted_before_format_14_never_returns_to_that_time():
+    site = Site(formats=Formats(FIRST, 13)).join()
+    for operation in (PromoteMember(GATEWAY), RemoveMember(GATEWAY), AddMember(MEMBER)):
+        assert site.admin.pipeline("SET key old-entry", "DEL key") == [OK, 1]
+        assert not site.change(operation)
+    site.upgrade()
+    assert site.gateways() == [GATEWAY]
+    site.kill(outdated := site.leader.context.node % 3 + 1)
+    received = site.watch_gateway()
+    assert site.start_empty() == "ready"
+    assert b"old-entry" not in received
+    site.start(outdated)
+    gateway = site.hosts[GATEWAY]
+    assert site.hosts[outdated].peers.directory_rejection(
+        GATEWAY, gateway.incarnation, gateway.config.directory
+    )
 
 
 def test_flush_that_is_retried_after_the_isolation_runs_once():

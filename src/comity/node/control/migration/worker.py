@@ -20,7 +20,6 @@ from comity.formats.keyspace_names import key_prefix
 from comity.formats.versions import (
     WITH_BACKEND_TRANSACTIONS,
     WITH_ENTRY_FORMATS,
-    WITH_GATEWAYS,
     WITH_PAGED_CRDTS,
     WITH_RECORD_BLOCKS,
 )
@@ -63,7 +62,7 @@ from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import LINEARIZABLE, NEVER, KeyedProtocol
 from comity.store.bulk.blocks import LOAD, Records, load_command
-from comity.store.commands.migration import DELETE_MIGRATED, DROP_REPLIES, EXPORT_KEY, as_element_commands
+from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_element_commands, without_replies
 from comity.store.errors import CommandError
 from comity.store.machine.migration_cursor import RECORDS_PER_KEY
 from comity.units import MILLISECOND_NS
@@ -476,7 +475,8 @@ class MigrationWorker:
             return False
 
         for number in self._session_targets():
-            self._send_sessions(number, command)
+            hides_replies = number == 0 and self.change_feeds.metadata.catalogue.isolation
+            self._send_sessions(number, without_replies(command) if hides_replies else command)
         return True
 
     def _session_targets(self) -> list[int]:
@@ -543,11 +543,7 @@ class MigrationWorker:
             self.stage_done = self.source.txns_finished
         elif is_retired or self.keyspace_name == DEFAULT:
             if not self.inflight_commands and not self.stage_done:
-                commands = [[b"FLUSHALL"]]
-                is_isolation = source == 0 and DEFAULT in self.change_feeds.metadata.catalogue.on_all_voters
-                if is_isolation and self.context.format >= WITH_GATEWAYS:
-                    commands.append([DROP_REPLIES])  # They contain values, which gateways must not get.
-                self._send(source, commands, on_done=self._on_flushed)
+                self._send(source, [[b"FLUSHALL"]], on_done=self._on_flushed)
         elif self.source.error:
             self._reopen_source()  # The controller cannot restart a migration after the cutover.
         elif self._can_send():
@@ -559,7 +555,7 @@ class MigrationWorker:
             self.stage_done = self.source.is_drained and not self.inflight_commands
 
     def _on_flushed(self, replies: list[bytes]) -> None:
-        self.stage_done = set(replies) == {resp.OK}
+        self.stage_done = replies == [resp.OK]
 
     # -- requests in flight
 
