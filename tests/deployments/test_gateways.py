@@ -53,6 +53,10 @@ def test_move_is_offered_and_keeps_database_0_off_a_new_gateway(life):
     assert "--move-database-0" in add(life, FIRST)
     assert stored_bytes(life, FIRST) > 500_000
     life.machines[FIRST].power_off()
+    call(life.truth.hosts, "CONFIG", "SET", "comity-changes", "yes")
+    move = "add", "--gateway", SECOND, "--package", life.wheel, "--move-database-0"
+    assert "comity-changes no" in life.deploy(life.secrets, *move, "--dry-run").stderr
+    call(life.truth.hosts, "CONFIG", "SET", "comity-changes", "no")
     add(life, SECOND, "--move-database-0")
     call([SECOND], "SET", "after", value)
     assert call([SECOND], "MGET", "before", "after") == [value, value]
@@ -94,6 +98,21 @@ def test_gateway_that_no_task_has_seen_gets_no_vote_from_the_restore_of_lost_ser
     assert "taken its place" in refusal(life, "remove", 4)
     life.task("uninstall")
     assert not any(each.is_active(NODE) for each in life.machines.values())
+
+
+def test_restore_does_not_guess_an_unknown_role_and_keeps_database_0_isolated(life, monkeypatch):
+    assert not comity("keyspace", "isolate", "--url", url_of(life.truth.hosts)).returncode
+    life.check()
+    monkeypatch.setattr(life, "_record_changes", lambda: time.sleep(3))
+    life.add_learner_as_gateway()
+    for address in (*life.truth.hosts, *life.truth.gateways):
+        life.machines[address].stop(NODE)
+    assert "may be a gateway" in refusal(life, "restore")
+    life.task("restore", *life.truth.hosts)
+    host = life.network.nodes[life.truth.hosts[0]].host
+    assert set(host.default.core.members.voters) == {1, 2, 3}
+    assert "default" in host.metadata_group.catalogue.on_all_voters
+    assert not host.status()["gateways_hold_data"]
 
 
 @pytest.mark.soak

@@ -125,6 +125,8 @@ def restored_catalogue(image: Image, node: int, version: int, min_shift: int = 0
         dropped_with_keys=old.dropped_with_keys,
         requested_shards=old.requested_shards,
         databases=old.databases,
+        on_all_voters=tuple(name for name in old.on_all_voters if name in placed),
+        isolation=old.isolation,
         index_names=old.index_names,
         indexes={home: each for home, each in old.indexes.items() if home not in left_out}
         if old.indexes is not UNSET

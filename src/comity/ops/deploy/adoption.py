@@ -79,7 +79,8 @@ def _members(found: Description, pki: PkiDirectory, per_host: int) -> tuple[Memb
     for node, address in current_hosts(pki).items():
         if node not in before:
             place = address, instance_of(node, per_host)
-            places[place] = replace(places.get(place, Member(node, address)), id=node)
+            new = Member(node, address, is_unconfirmed=bool(found.members))
+            places[place] = replace(places.get(place, new), id=node)
     members = {each.id: each for each in places.values()}
     members |= {each.id: each for each in found.members if each.is_gateway}
     return tuple(sorted((at for at in members.values() if at.id not in before - now), key=lambda at: at.id))

@@ -24,6 +24,8 @@ class Member(msgspec.Struct, frozen=True):
     settings: dict[str, Any] | None = None
     """The operator's settings as `own_settings` records them, or None if they have never been read."""
     is_gateway: bool = False
+    is_unconfirmed: bool = False
+    """Whether it got its certificate by hand, and no task has asked a leader for its role since."""
 
 
 class Backup(msgspec.Struct, frozen=True):

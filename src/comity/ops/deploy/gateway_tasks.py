@@ -76,6 +76,8 @@ def _holds_data(state: ClusterState) -> bool:
 
 def _plan_move(plan: Plan, survey: Survey) -> None:
     deployment, cluster = survey.deployment, survey.deployment.cluster
+    if obstacle := (survey.state.leader.status or {}).get("isolation_obstacle"):
+        refuse(obstacle)
     for node in survey.healthy:
         checks.check_space(node, deployment.facts(node), survey.data_bytes)
     plan.warnings += [f"the files of {each} may keep values from before the move" for each in survey.gateways]
@@ -108,7 +110,7 @@ def _plan_gateway(
         checks.check_network(deployment, [node], survey.healthy)
         if gets_data:
             plan.losses.append(
-                f"{node.address} will store all of database 0; to prevent that, run "
+                f"{node.address} will store values of database 0; to prevent that, run "
                 f"{gateways.install_command(node)} --move-database-0"
             )
         if facts.node.is_active:

@@ -43,6 +43,8 @@ def choose_nodes(
     named = {each.address: list(each.names) for each in hosts}
     if len(named) < len(hosts):
         refuse("name each host once", 2)
+    if not (hosts or is_practice):
+        _require_known_roles(deployment)
     named = named or {each.address: [each.address] for each in present.values()}
     chosen: dict[Node, list[str]] = {}
     for (address, names), instance in itertools.product(named.items(), deployment.instances):
@@ -65,6 +67,16 @@ def choose_nodes(
         checks.check_host(deployment, node, may_be_blank=True)
         chosen[node] = list(dict.fromkeys([*(issued[old.id] if old else ()), *names]))
     return chosen
+
+
+def _require_known_roles(deployment: Deployment) -> None:
+    unseen = [each for each in deployment.description.servers if each.is_unconfirmed]
+    if unseen and not any(each.status for each in deployment.cluster.statuses()):
+        refuse(
+            f"node {unseen[0].id} on {unseen[0].address} was added by hand and may be a gateway, so name all "
+            "servers of the new cluster as arguments",
+            2,
+        )
 
 
 def readers(

@@ -8,7 +8,7 @@ from comity.ops.backup_control import RECOVERY_POINT_TIMEOUT_S
 from comity.ops.deploy import admin_profile, checks, gateways, services
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host, ServiceFacts
-from comity.ops.deploy.plan import Plan
+from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.errors import CommandError
 from comity.ops.hosts.layout import BACKUP_SERVICE
 from comity.ops.profile import delete_profile
@@ -25,10 +25,7 @@ def plan_uninstall(deployment: Deployment) -> Plan:
     backup_hosts = (backup_host, *filter(deployment.can_reach, deployment.former_backup_hosts()))
     places += [at for at in backup_hosts if at and all(str(each.host) != str(at) for each in nodes)]
     reachable = [each for each in places if deployment.can_reach(each)]
-    running = {each.node for each in deployment.cluster.statuses() if each.status}
-    for node in nodes:
-        if node.id in running and node in reachable:
-            checks.check_stoppable(deployment, node)
+    _check_running_servers(deployment)
     missed = [
         f"{each} was left out: {deployment.login_error(each)}" for each in places if each not in reachable
     ]
@@ -36,12 +33,8 @@ def plan_uninstall(deployment: Deployment) -> Plan:
         f"the cluster is uninstalled; keep {deployment.path} as long as you need its data or its backup",
         warnings=[*missed],
     )
-
-    def is_installed(found: ServiceFacts) -> bool:
-        return bool(found.installed_id) and deployment.is_ours(found.authority)
-
     for host, place in {each.host if isinstance(each, Node) else each: each for each in reachable}.items():
-        if is_installed(found := deployment.facts(place).backup):
+        if _is_installed(deployment, found := deployment.facts(place).backup):
             plan.add(
                 f"let the backup on {host} store the last writes, and remove its service",
                 partial(_remove_backup, deployment, host, is_running=found.is_active),
@@ -49,7 +42,7 @@ def plan_uninstall(deployment: Deployment) -> Plan:
     if backup_host is None and deployment.backup_target() and not missed:
         plan.warnings.append("no node's host has the backup; if another host has, pass --backup-host")
     for node in nodes:
-        if node in reachable and is_installed(deployment.facts(node).node):
+        if node in reachable and _is_installed(deployment, deployment.facts(node).node):
             services.plan_removal(plan, deployment, node)
     for node in deployment.gateways():
         gateways.plan_removal(plan, deployment, node)
@@ -66,6 +59,20 @@ def plan_uninstall(deployment: Deployment) -> Plan:
 
     plan.add("check that no node responds, and delete the cluster's profile", verify)
     return plan
+
+
+def _is_installed(deployment: Deployment, found: ServiceFacts) -> bool:
+    return bool(found.installed_id) and deployment.is_ours(found.authority)
+
+
+def _check_running_servers(deployment: Deployment) -> None:
+    running = {each.node for each in deployment.cluster.statuses() if each.status}
+    for node in (each for each in deployment.nodes() if each.id in running):
+        if error := deployment.login_error(node):
+            refuse(f"{node} is running, but {error}; stop it first")
+        if not _is_installed(deployment, deployment.facts(node).node):
+            refuse(f"{node} is running, but no installer has set it up; stop it first")
+        checks.check_stoppable(deployment, node)
 
 
 def _remove_backup(deployment: Deployment, host: Host, *, is_running: bool) -> None:

@@ -65,7 +65,7 @@ def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: b
         if not is_changing:
             _check_uniform(found)
         if not (release and found.backup):
-            _check_backup_release(deployment)
+            _check_backup_release(deployment, release)
         plan.losses.append("finalizing cannot be undone: no older release can run this cluster afterwards")
         plan.add("finalize the upgrade", partial(_finalize, deployment))
 
@@ -252,8 +252,11 @@ def _check_uniform(found: _Survey) -> None:
             refuse(f"the backup on {found.backup} does not run the new release; {advice}")
 
 
-def _check_backup_release(deployment: Deployment) -> None:
-    if (progress := backup_progress(deployment.cluster.url)) and progress.is_outdated:
+def _check_backup_release(deployment: Deployment, release: Release | None = None) -> None:
+    """Refuse if the backup is older than the nodes, or than the `release` that they are about to get."""
+    if (progress := backup_progress(deployment.cluster.url)) is None:
+        return
+    if progress.is_outdated or (release and _numbers(progress.version) < _numbers(release.version)):
         refuse(
             f"the backup process {progress.process} runs an older release; upgrade it yourself, or run "
             "comity deploy upgrade WHEEL --backup-host HOST"

@@ -428,6 +428,15 @@ def test_removed_node_keeps_running_while_a_shard_needs_it(world: World) -> None
 
 
 @pytest.mark.slow
+def test_uninstall_stops_nothing_if_it_cannot_stop_a_running_server(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(Cluster, "statuses", lambda _: list(world.state().responding.values()))
+    world.change(3, installed_id="")
+    assert "stop it first" in world.refusal(plan_uninstall)
+    world.hosts[3] = None
+    assert "ssh" in world.refusal(plan_uninstall)
+
+
+@pytest.mark.slow
 def test_uninstall_asks_and_leaves_another_cluster_alone(world: World) -> None:
     world.change(2, authority="theirs")
     plan = world.plan(plan_uninstall)

@@ -97,10 +97,12 @@ def test_finalizing_is_refused_while_the_backup_runs_the_old_release(world):
 
 def test_finalizing_is_refused_while_an_old_backup_runs_on_an_unknown_host(world, monkeypatch):
     world.backup_host, world.backup_target = lambda _: None, lambda: "s3://bucket"
-    monkeypatch.setattr(upgrade, "backup_progress", lambda _: Progress(process="7 on far", is_outdated=True))
+    progress = Progress(process="7 on far", version=A.version)  # Only upgraded nodes call it outdated.
+    monkeypatch.setattr(upgrade, "backup_progress", lambda _: progress)
     with pytest.raises(CommandError, match="7 on far"):
-        world.upgrade(B, finalize=True)
-    assert world.format == 11
+        plan_upgrade(world, B, finalize=True)
+    progress = Progress(version=B.version)
+    world.upgrade(B, finalize=True)
 
 
 def test_rollback_is_refused_without_a_common_previous_release(world):
