@@ -12,6 +12,8 @@ ARGS   ?=
 SEED   ?= 1
 SEEDS  ?= 1000
 SIMULATE := $(BIN)/comity simulate --seeds $(SEEDS) --json
+# The default mode gets at least this many seeds in the evidence.
+RAFT_SEEDS ?= 200
 # If pytest loaded comity's own plugin, it would rewrite the assertions of the whole package, which is slow.
 PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
 PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 10 --cpu-times 15
@@ -24,7 +26,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-unit-sample test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install lint format docs docs-serve docs-generate mutants compatibility evidence figures proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-unit-sample test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install lint format docs docs-serve docs-generate mutants guards compatibility evidence evidence-raft figures proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -41,8 +43,10 @@ help:
 	@echo "make docs           build the manual as a searchable site in site/; make docs-serve also serves it"
 	@echo "make docs-generate  regenerate the manual's tables and pictures"
 	@echo "make mutants        record a catching seed for each mutant that has none, or a stale one (5 minutes)"
+	@echo "make guards         disable 100 random conditions that guard data, and see which the tests catch (SEED=1; 30 minutes of CPU)"
 	@echo "make compatibility  run Valkey's test suite from the checkout VALKEY=path, and update its page"
 	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (a day or more; with SEEDS=40, over an hour)"
+	@echo "make evidence-raft  update that page for the default mode alone (RAFT_SEEDS=200)"
 	@echo "make figures        measure the manual's stale performance figures on an idle machine (over an hour)"
 	@echo "make targets        run chaos tests on etcd and PostgreSQL, and update their page (25 minutes, as root)"
 	@echo "make bench          compare throughput and latency with etcd, Valkey, Kvrocks and the previous release"
@@ -164,7 +168,16 @@ evidence: setup
 	$(SIMULATE) --replication byzantine --nodes 4 --byzantine 1 > results/seeds-byzantine.json
 	$(SIMULATE) --replication engine > results/seeds-engine.json
 	$(BIN)/python -m tools.docs.evidence results/seeds-*.json
+	if [ $(SEEDS) -lt $(RAFT_SEEDS) ]; then $(MAKE) evidence-raft; fi
 	$(MAKE) mutants
+
+evidence-raft: setup
+	mkdir -p results
+	$(BIN)/comity simulate --seeds $(RAFT_SEEDS) --json > results/raft-seeds.json
+	$(BIN)/python -m tools.docs.evidence results/raft-seeds.json
+
+guards: setup
+	$(BIN)/python -m tools.guards sample --seed $(SEED) $(ARGS)
 
 figures: setup
 	$(BIN)/python -m tools.docs.figures $(ARGS)

@@ -4,12 +4,15 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * *"
 
 permissions:
   contents: read
 
 jobs:
   part:
+    if: github.event_name != 'schedule'
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
@@ -36,3 +39,20 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: bash .ci/run ${{ matrix.part }}
+
+  new-seeds:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make .venv/.user
+      - name: Simulate the default mode with seeds that no earlier run had
+        run: .venv/bin/comity simulate --start-seed "$((1000000 + GITHUB_RUN_NUMBER * 200))" --seeds 200
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: failing-cases
+          path: results/simulation

@@ -4,18 +4,20 @@
 
 Each file is the output of one command in `COMMANDS`, run on the current commit. The script merges the results
 into evidence.json, where a new result replaces the earlier one for the same mode, and then writes the page.
-The figures on mutants are those that `make mutants` has recorded. The page is left as it is from
-`FIRST_KEPT_HEADING` on.
+The figures on mutants are those that `make mutants` has recorded, and the files in samples/.
+The page is left as it is from `FIRST_KEPT_HEADING` on.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tools.docs import random_mutants
 from tools.provenance import stamp
 
 from comity.simulator.coverage import catching_seeds
@@ -30,10 +32,15 @@ FIRST_KEPT_HEADING = "\n## Tests of each guarantee\n"
 SEPARATE = ("byzantine", "engine")
 """Replication modes that `--all` does not run."""
 MODES = {**TRIALS, **{name: VARIANTS[name] for name in SEPARATE}}
+DEFAULT_RUN = re.compile(
+    r"--replication raft --nodes 5 --start-seed \d+ --seeds \d+ --seconds \S+ --rate \d+"
+)
+"""The options of a run of the default mode with all its workloads and faults."""
 FIELDS = ("seeds", "passed", "simulated_ms", "faults", "operations", "restarts")
 
 COMMANDS = """\
 comity simulate --all --seeds N --json
+comity simulate --seeds N --json
 comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds N --json
 comity simulate --replication engine --seeds N --json"""
 
@@ -65,8 +72,9 @@ MUTANT_HEAD = """
 
 def merge(found: dict[str, Any], result: dict[str, Any], origin: dict[str, str]) -> None:
     """Add the output of one command to `found`. Raises `ValueError` for any other output."""
-    # A single run names only its protocol, so it cannot tell `quorum` from `quorum-eventual`.
-    rows = {result["protocol"]: result} if result.get("protocol") in SEPARATE else result
+    # The protocol of a single run does not tell a mode from its variants.
+    is_single = result.get("protocol") in SEPARATE or DEFAULT_RUN.fullmatch(result.get("options", ""))
+    rows = {result["protocol"]: result} if is_single else result
     if not rows or not rows.keys() <= MODES.keys():
         raise ValueError(f"expected the output of one of these commands:\n{COMMANDS}")
     for mode, row in rows.items():
@@ -92,6 +100,7 @@ def _mode_row(mode: str, found: dict[str, Any]) -> str:
 def page(found: dict[str, Any]) -> str:
     """Return the text of the page."""
     text = HEAD + "".join(_mode_row(mode, found) for mode in sorted(MODES)) + MUTANT_HEAD
+    text += random_mutants.section(random_mutants.published())
     current = PAGE.read_text()
     return text + current[current.index(FIRST_KEPT_HEADING) :]
 

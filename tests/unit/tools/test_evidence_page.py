@@ -58,3 +58,24 @@ def test_results_of_separate_runs_are_merged() -> None:
 def test_a_single_run_that_could_be_a_variant_is_rejected() -> None:
     with pytest.raises(ValueError, match="expected the output of"):
         _build().merge({"seeds": {}}, {"protocol": "quorum", **RESULT}, ORIGIN)
+
+
+def test_default_mode_alone_is_accepted_only_with_all_its_workloads() -> None:
+    options = "--replication raft --nodes 5 --start-seed 0 --seeds 7 --seconds 10 --rate 40"
+    found: dict[str, Any] = {"seeds": {}}
+    _build().merge(found, {"protocol": "raft", "options": options, **RESULT}, ORIGIN)
+    assert found["seeds"]["raft"]["seeds"] == 7
+    for other in (f"{options} --no-generated", options.replace("raft", "raft-quiet")):
+        with pytest.raises(ValueError, match="expected the output of"):
+            _build().merge(found, {"protocol": "raft", "options": other, **RESULT}, ORIGIN)
+
+
+def test_share_of_a_sample_needs_all_labels_and_ignores_later_catches() -> None:
+    section = _build().random_mutants.section
+    mutants = [{"status": status} for status in ("caught", "hung", "survived", "out of time")]
+    sample = dict.fromkeys(("seed", "conditions", "measured_tests", "related_tests", "seconds"), 9)
+    sample |= {"mutants": mutants, **ORIGIN}
+    mutants[2] |= {"label": "harmful", "now_caught_by": "a test"}
+    assert "mutants caught | not labelled |" in section([sample])
+    mutants[3]["label"] = "harmless"
+    assert "mutants caught | 2 of 3 |" in section([sample])

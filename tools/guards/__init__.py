@@ -1,0 +1,1 @@
+"""Measures the tests by disabling a random sample of the conditions that guard data."""

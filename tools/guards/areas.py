@@ -1,0 +1,74 @@
+"""The modules that guard data, and the tests that a sample runs. Each pattern is a glob without `.py`."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCE = ROOT / "src/comity"
+
+MODULES = {
+    "Raft": "protocols/raft/* replica/logged/* replica/term_bound node/fast_path/*",
+    "Log and recovery": """formats/wal* formats/snapshots node/storage/* store/persistence/*
+        server/wal* server/*segment* server/sync_policy server/stored_files""",
+    "Deduplication": """store/sessions/* store/machine/batch_dedup store/machine/ticket_records
+        store/commands/once_* store/commands/first_attempts store/commands/settlement
+        store/commands/session_export node/groups/idempotency node/groups/log/*ticket*
+        node/groups/log/forward_filter node/control/session_copy protocols/engine/receipts""",
+    "Transactions": """node/txn/* node/txn/commit/* node/txn/execute/* node/txn/route/* node/txn/validate/*
+        store/commands/transactions store/commands/*_phase store/machine/lock_checks
+        store/state/txn_table store/state/key_versions""",
+    "Migration": """node/control/migration/* keyspaces/migrations store/commands/migration
+        store/machine/migration_cursor node/groups/lineage""",
+    "Backup and restore": """backup/* ops/restore/* node/commands/backup* node/groups/backup_barrier
+        node/runtime/backup_buffer""",
+    "Backends": "protocols/engine/* node/groups/external/* keyspaces/backends/* server/external/*",
+    "Objects' ledger": "blocks/replicated/protocol/*",
+}
+# These only describe a protocol to users and to the simulator.
+NOT_GUARDS = ("guarantees", "sim_profiles")
+
+TESTS = """
+    papers/* scenarios/**/* unit/protocols/raft/* unit/protocols/*engine* unit/replica/**/*
+    unit/node/fast_path/* unit/node/storage/* unit/node/txn/* unit/node/repair/* unit/node/*shutdown
+    unit/node/control/migration/* unit/node/control/*attaching unit/node/control/*lost_data*
+    unit/node/control/*replica_moves unit/node/control/*member_removal unit/node/control/*disk_stalls
+    unit/node/groups/*catch_up unit/node/groups/*commit* unit/node/groups/*proxy* unit/node/groups/*quiescence
+    unit/node/groups/*transfers unit/node/groups/*hostile_peers unit/node/groups/*batched_reads
+    unit/node/dispatch/*not_executed unit/node/commands/*_wait unit/node/feed/*migrations
+    unit/**/*backend* unit/**/*backup* unit/**/*_wal* unit/**/*segment* unit/**/*snapshot*
+    unit/**/*retries unit/**/*tickets unit/**/*guard* unit/backup/* unit/cli/*restore*
+    unit/ops/*file_swap unit/ops/*undo* unit/server/*sync_policy unit/server/*stored_files
+    unit/server/*postgresql* unit/server/*engine* unit/server/*durable* unit/keyspaces/*desired_state
+    unit/store/sessions/* unit/store/*transactions unit/store/*state_machine* unit/store/machine/*batches
+    unit/blocks/replicated/*copy unit/blocks/replicated/*changed_code unit/blocks/replicated/*waiters
+    unit/blocks/replicated/*threaded unit/blocks/replicated/*stored_form
+    releases/*ledger_rules releases/*backend_rows releases/*backup_archives releases/*library_data
+    integration/*replicated_objects integration/*undo_after_changes
+    simulation/test_seeds simulation/*per_mode simulation/*generated* simulation/*attachments
+    simulation/*disk_seeds simulation/*raft* simulation/*replicated* simulation/*shortcuts simulation/*queues
+    deployments/*restores deployments/*backup* deployments/*lives
+"""
+MARKERS = "not soak and not processes and not mutants"
+# Tests that plant bugs, inspect code or compare traces can fail although the behaviour is correct.
+NOT_EVIDENCE = re.compile(
+    r"::.*(mutant|planted|fails_a_scenario|bytecode|same_trace|same_history|is_deterministic|the_last_release)"
+)
+OTHER_MODES = re.compile(r"^tests/simulation/.*::.*(chain|primary-backup|paxos|quorum|gossip|byzantine)")
+
+
+def matching(folder: Path, patterns: str) -> list[Path]:
+    return sorted({path for pattern in patterns.split() for path in folder.glob(f"{pattern}.py")})
+
+
+def guarding_modules() -> dict[Path, str]:
+    """Each module, with the first area that lists it."""
+    return {
+        path: area
+        for area, patterns in reversed(MODULES.items())
+        for path in matching(SOURCE, patterns)
+        if path.stem not in NOT_GUARDS
+    }
+
+
+def related_tests() -> list[str]:
+    return [str(path) for path in matching(ROOT / "tests", TESTS) if path.name.startswith("test_")]
