@@ -12,6 +12,7 @@ from comity.node import DriverHooks, Host, HostConfig, Job, KeyspaceConfig, Node
 from comity.node.clients.connection import MASTER
 from comity.node.fast_path import CollectedOutput
 from comity.node.runtime.turn import EngineCall, Envelope
+from comity.node.storage.kept_segments import MemorySegmentStore
 from comity.placement import UNLABELLED, Machine
 from comity.protocols import load
 from comity.replica import NEVER, Member
@@ -63,6 +64,7 @@ class Cluster:
         self.keyspaces = tuple(KeyspaceConfig(name=name) for name in keyspaces)
         self.members = tuple(Member(node, f"host{node}:1") for node in range(1, count + 1))
         self.segments: dict[int, dict[str, bytes | bytearray]] = {node: {} for node in range(1, count + 1)}
+        self.kept: dict[int, dict[str, tuple[bytearray, int]]] = {}
         self.engines = {node: MemoryEngine() for node in range(1, count + 1)}
         self.foreign = SimulatedEngine()
         self.hosts: dict[int, Host] = {}
@@ -85,6 +87,7 @@ class Cluster:
             self.segments[node][name] = self.segments[node][name][:valid]
             if not valid:
                 del self.segments[node][name]
+        journal.keep_segments_in(MemorySegmentStore(self.segments[node], self.kept.setdefault(node, {})))
         config = HostConfig(
             node=node,
             members=self.members,
@@ -213,7 +216,8 @@ class Cluster:
                 segments.setdefault(write.segment, bytearray())  # Appending to bytes would copy the segment.
                 segments[write.segment] += write.data
                 for name in write.removes:
-                    del segments[name]
+                    if host.wal.kept is None or not host.wal.kept.offer(name):
+                        del segments[name]
                 self._offer(node, host.fast_path.on_wal_written, write.sequence)
                 woken.append(node)
         if turn.cluster_key:

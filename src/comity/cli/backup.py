@@ -179,6 +179,16 @@ def start(
         time.sleep(0.5)
 
 
+def _describe_start(progress: Progress) -> str:
+    """Say how far this run has come. The target may also have the recovery points of earlier runs."""
+    if progress.age_ms <= MAX_HEALTHY_AGE_MS:
+        return f"recovery points start at {format_time(progress.newest_ms)} UTC"
+    reason = progress.trouble or "it is catching up"
+    if progress.newest_ms:
+        return f"the newest recovery point is at {format_time(progress.newest_ms)} UTC: {reason}"
+    return f"this run has added no recovery point yet: {reason}"
+
+
 def _serve(service: Service) -> None:
     """Run the backup until it is stopped."""
     began_s, ready, last_problem = time.monotonic(), False, ""
@@ -192,11 +202,7 @@ def _serve(service: Service) -> None:
         ):
             ready = True
             service.capture.poll_nodes()
-            state = (
-                f"nothing can be restored yet: {problem}"
-                if progress.age_ms > MAX_HEALTHY_AGE_MS
-                else f"recovery points start at {format_time(progress.newest_ms)} UTC"
-            )
+            state = _describe_start(progress)
             typer.echo(f"ready: process {os.getpid()} is backing up to {progress.target}; {state}")
         if ready and problem[:40] != last_problem[:40]:
             _log(problem or "the backup is up to date")

@@ -35,6 +35,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 from crc32c import crc32c
@@ -48,7 +49,7 @@ BLOCK_BYTES = 512
 """The unit that a crash is assumed to leave either completely written or not written at all."""
 SUFFIX = ".wal"
 VERIFY_BYTES = 1 << 20
-"""The size of the reads of `verify`."""
+"""The size of the reads of `verify` and `read_frames`."""
 
 _HEADER = struct.Struct(">4sIQI")
 _CRC = struct.Struct(">I")
@@ -80,6 +81,14 @@ class LogFrame(msgspec.Struct, frozen=True):
     sequence: int
     offset: int
     records: list[LogRecord]
+
+
+class FramePosition(NamedTuple):
+    """Where the frame `sequence` is: the sequence of its segment's first frame, and its byte offset."""
+
+    segment: int
+    offset: int
+    sequence: int
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -206,6 +215,37 @@ def verify(name: str, last: int, read: Callable[[int, int], bytes]) -> Iterator[
             yield size
         if checksum != header[2]:
             raise CorruptLog(name, offset, "body checksum mismatch")
+
+
+def read_frames(
+    first: FramePosition, read: Callable[[str, int, int], bytes], decrypt: CipherFunction | None
+) -> Iterator[tuple[FramePosition, int, list[LogRecord]]]:
+    """Yield the position, size and records of each frame from `first` on, across segments. `read` returns the
+    bytes at (file name, offset, size). Raise `CorruptLog` at damage, and at the end of the log.
+    """
+    segment, offset, sequence = first
+    name, start, data = segment_name(segment), offset, b""
+
+    def take(at: int, size: int) -> bytes:
+        nonlocal start, data
+        if at + size > start + len(data):
+            start, data = at, read(name, at, max(size, VERIFY_BYTES))
+        return data[at - start : at - start + size]
+
+    while True:
+        head = take(offset, HEADER_BYTES)
+        if offset and not head:
+            segment, name, offset, start = sequence, segment_name(sequence), 0, 0
+            continue
+        header = _header_at(head, 0)
+        if header is None or header[1] != sequence or header[0] > MAX_BODY_BYTES:
+            raise CorruptLog(name, offset, f"the header of frame {sequence} is missing or invalid")
+        body = take(offset + HEADER_BYTES, header[0])
+        if crc32c(body) != header[2]:
+            raise CorruptLog(name, offset, "body checksum mismatch")
+        position, size = FramePosition(segment, offset, sequence), HEADER_BYTES + len(body)
+        yield position, size, _decode_records(name, offset, sequence, body, decrypt)
+        offset, sequence = offset + size, sequence + 1
 
 
 def _header_at(data: bytes, offset: int) -> tuple[int, int, int] | None:

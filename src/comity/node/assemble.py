@@ -97,6 +97,7 @@ from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding_handl
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
+from comity.node.groups.segment_retention import Readers
 from comity.node.groups.space_reclaimer import SpaceReclaimer
 from comity.node.repair.coordinator import Repairs
 from comity.node.repair.hooks import RepairHooks
@@ -243,6 +244,7 @@ class Components:
             router.replicas,
             upcalls.on_flush_begin,
             hooks.free_disk_bytes,
+            upcalls.log_readers,
         )
         self.reclaimer = SpaceReclaimer(self.jobs, upcalls.is_receiving_migration)
         self.metadata_group = MetadataGroup(
@@ -763,6 +765,16 @@ class _Upcalls:
 
     def on_flush_begin(self) -> None:
         self._node.reclaimer.on_flush_begin()
+
+    def log_readers(self) -> Readers:
+        node, peers = self._node, self._node.peers
+        if node.config.gateway:
+            return Readers()
+        servers = peers.members - {node.context.node, *peers.gateway_incarnations()}
+        is_away = not all(map(peers.is_in_service, servers))
+        backup = node.backup.progress()
+        exist = bool(servers or backup or node.backup.has_exports)
+        return Readers(exist, is_away, backup, node.metadata_group.ready)
 
     def is_receiving_migration(self) -> bool:
         return self._node.reconciler.migration_workers.targets.local_count > 0

@@ -135,6 +135,7 @@ MESSAGES = {
     "scrub interrupted": "Scrub was interrupted, and will be repeated",
     "shard restored": "Restored a shard from a peer",
     "script says": "Script log message",
+    "kept log is unreadable": "Could not read a kept WAL segment; a snapshot is used instead",
     "snapshot refused": "Rejected a snapshot",
     "save ignored": "SAVE or BGSAVE wrote no file; start the node with --export-dir, or use `comity export`",
     "state engine cannot write, and is tried until it can": "Storage engine cannot write; retrying",

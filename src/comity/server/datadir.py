@@ -4,6 +4,7 @@ DIR/identity.json   cluster, node ID, format, a unique directory ID and the init
 DIR/cluster.key     the secret for peer authentication (`comity.server.cluster_key`)
 DIR/lock            flock'ed by the process that uses the directory; holds its pid
 DIR/wal/*.wal       the WAL segments
+DIR/kept/*.wal      finished segments, for replicas and backups that catch up
 DIR/written         the sequence number of a WAL frame that is known to be durable
 DIR/state/          the storage engine (RocksDB)
 DIR/reserve         the ballast file, released when the disk is full
@@ -153,6 +154,7 @@ class DataDirectory:
     def __init__(self, path: str, cluster: str, node: int, began: Bootstrap = SINGLE_NODE_BOOTSTRAP) -> None:
         self.path = os.path.abspath(path)
         self.wal_path = os.path.join(self.path, "wal")
+        self.kept_path = os.path.join(self.path, "kept")
         self.state_path = os.path.join(self.path, "state")
         self.identity_path = os.path.join(self.path, _IDENTITY)
         self.ballast_path = os.path.join(self.path, "reserve")

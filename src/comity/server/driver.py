@@ -96,6 +96,7 @@ class AsyncioDriver(HostLoop):
         self._unchecked_bytes = 0
         """The bytes appended to the WAL since disk space was last checked."""
         self._preallocating = False
+        self._is_giving_way = False
         self._low_on_space = False
         """Whether disk space is low, with a timer pending to check it again."""
         self._closed = False
@@ -272,7 +273,8 @@ class AsyncioDriver(HostLoop):
         if self.files.low_space_reason:
             self._on_low_space(self.files.low_space_reason)
         elif self.headroom is not None and (shortage := self.headroom.low_space_reason()):
-            self._on_low_space(shortage)
+            if not self._give_way():
+                self._on_low_space(shortage)
         elif self._sync_policy.inline:
             self.files.allow_in_place(SPACE_CHECK_BYTES)
         self.host.metrics.wal_appends.settle()
@@ -311,6 +313,25 @@ class AsyncioDriver(HostLoop):
         # An error is harmless, since appends extend the file too.
         self._preallocating = False
 
+    def _give_way(self) -> bool:
+        """Start deleting kept segments for lack of disk space. Return False if there are none."""
+        kept = self.host.wal.kept
+        if not self._is_giving_way and kept is not None and kept.files:
+            self._is_giving_way = True
+            # The engine's thread may be busy with a compaction, and appends should wait for the space.
+            self._wal_worker.submit(kept.give_way, self._on_gave_way)
+        return self._is_giving_way
+
+    def _on_gave_way(self, error: BaseException | None) -> None:
+        self._is_giving_way = False
+        if self._closed:
+            return
+        if self.headroom is not None and (shortage := self.headroom.low_space_reason()):
+            if not self._give_way():
+                self._on_low_space(shortage)
+        elif self.host.jobs.disk_full:
+            self.deliver(self.host.jobs.retry_now)
+
     def _on_low_space(self, reason: str) -> None:
         """Make the node reject writes that add data, until the ballast file (reserved disk space) is refilled
         and compaction has enough space.
@@ -329,6 +350,8 @@ class AsyncioDriver(HostLoop):
         reason = self.files.low_space_reason
         if not reason and self.headroom is not None and not self._closed:
             reason = self.headroom.low_space_reason(resuming=was_low)
+            if reason and self._give_way() and not was_low:
+                return
         if reason:
             self._on_low_space(reason)
         elif was_low:
@@ -347,8 +370,10 @@ class AsyncioDriver(HostLoop):
         self.deliver(
             self.host.on_job_done, job.number, None if error is None else f"{type(error).__name__}: {error}"
         )
-        if self.host.jobs.disk_full and self.files.release_ballast(
-            ENGINE_WRITE_BYTES, "the storage engine is out of disk space"
+        if (
+            self.host.jobs.disk_full
+            and not self._give_way()
+            and self.files.release_ballast(ENGINE_WRITE_BYTES, "the storage engine is out of disk space")
         ):
             self._on_low_space(self.files.low_space_reason)
 

@@ -53,6 +53,7 @@ from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
 from comity.server.repair_files import RepairFiles
 from comity.server.resources import resource_reader
+from comity.server.segment_store import FileSegmentStore
 from comity.server.start_files import UnchangingFile
 from comity.server.stored_files import DataDirectoryFiles
 from comity.server.tls import CERTIFICATE_FILE, Tls
@@ -431,7 +432,8 @@ class Node:
                 os.unlink(os.path.join(directory.wal_path, name))
         directory.sync_log()
         reserve = BallastFile(directory.ballast_path, reserve_bytes) if reserve_bytes else None
-        return WalFiles(directory.wal_path, reserve, directory.durable_sequence_path), journal
+        journal.keep_segments_in(FileSegmentStore(directory.wal_path, directory.kept_path))
+        return WalFiles(directory.wal_path, reserve, directory.durable_sequence_path, journal.kept), journal
 
     def _open_engine(self, files: WalFiles | NoFiles) -> Engine:
         if self.settings.engine == "memory":
@@ -442,7 +444,7 @@ class Node:
                 self._rocksdb = self._tables_at(self._directory.state_path)
                 return self._encrypted(self._rocksdb)
             except EngineError as error:
-                if not error.full or not files.release_ballast(0, error.what):
+                if not error.full or not (files.give_way() or files.release_ballast(0, error.what)):
                     raise DataDirectoryError(str(error)) from error
 
     def _open_damaged_engine(self, files: WalFiles | NoFiles) -> Engine | None:

@@ -22,6 +22,7 @@ REPLACEMENT_FILE = "successor.json"
 DAMAGED_DIR_PREFIX = "damaged-"
 """The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
 FILES_MOVED_ASIDE = (
+    "kept",
     "wal",
     "state",
     "written",

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from comity.node.runtime.turn import WalWrite
+from comity.node.storage.kept_segments import KeptSegments
 from comity.server.ballast import BallastFile
 from comity.server.wal_mark import WalMark
 from comity.system.calls import file_calls
@@ -51,11 +52,18 @@ class WalFiles:
     """The WAL segment files in one directory, of which the last is open for appending.
 
     The open segment ends in preallocated zeros, and is truncated to its real length before the next one
-    starts. Any thread may preallocate. When the disk is full, space is released from the ballast file
-    `reserve`. `mark` is the path of the file that records the last durable frame's sequence number.
+    starts. Any thread may preallocate. When the disk is full, space is released from `kept`, and then from
+    the ballast file `reserve`. The file `mark` records the last durable frame's sequence number.
     """
 
-    def __init__(self, directory: str, reserve: BallastFile | None = None, mark: str = "") -> None:
+    def __init__(
+        self,
+        directory: str,
+        reserve: BallastFile | None = None,
+        mark: str = "",
+        kept: KeptSegments | None = None,
+    ) -> None:
+        self._kept = kept
         self._directory = directory
         self._mark = WalMark(mark) if mark else None
         self._advance_mark: Callable[[int], None] = self._mark.advance if self._mark else lambda _: None
@@ -146,14 +154,20 @@ class WalFiles:
     def _on_write_error(
         self, write: WalWrite, action: str, error: OSError, recoverable: frozenset[int]
     ) -> None:
-        """Roll back a failed write, and repeat it if the disk was full and ballast could be released."""
+        """Roll back a failed write, and repeat it if the disk was full and space could be released."""
         text = self._describe(action, write.segment, error)
         if error.errno not in recoverable:
             raise DiskFailedError(text) from error
         self._roll_back(write.segment)
-        if error.errno not in _DISK_FULL_ERRORS or not self.release_ballast(len(write.data), text):
+        if error.errno not in _DISK_FULL_ERRORS or not (
+            self.give_way() or self.release_ballast(len(write.data), text)
+        ):
             raise DiskFullError(text) from error
         self.append(write)
+
+    def give_way(self) -> bool:
+        """Delete some kept segments. Return False if there are none."""
+        return self._kept is not None and self._kept.give_way()
 
     def release_ballast(self, wanted: int, reason: str) -> bool:
         """Free reserved disk space for a write of `wanted` bytes. Return False if none is available
@@ -168,16 +182,20 @@ class WalFiles:
         """Regrow the ballast file if the disk has space, and update `low_space_reason`."""
         if self._ballast is None or self._ballast.fill():
             self.low_space_reason = ""
+        elif self.give_way():
+            self.refill_ballast()
         elif not self.low_space_reason:
             self.low_space_reason = f"low disk space in {self._directory}"
 
     def remove(self, segments: Sequence[str]) -> None:
-        """Delete obsolete segments, oldest first. Raises `DiskFailedError`.
+        """Keep or delete obsolete segments, oldest first. Raises `DiskFailedError`.
 
         This is slow, but may safely happen late: segments that a crash leaves behind are recognized as
         compacted during recovery, and deleted later.
         """
         for segment in segments:
+            if self._kept is not None and self._kept.offer(segment):
+                continue
             try:
                 os.unlink(os.path.join(self._directory, segment))
             except FileNotFoundError:
@@ -313,6 +331,10 @@ class NoFiles:
     sync_ns = 0
     needs_preallocation = False
     low_space_reason = ""
+
+    def give_way(self) -> bool:
+        """Return False, because no segments are kept."""
+        return False
 
     def release_ballast(self, wanted: int, reason: str) -> bool:
         """Return False, because there is no ballast file."""

@@ -64,6 +64,7 @@ class FakeHost:
             connections={}, output_room=SimpleNamespace(is_full=False, needs_measuring=False, waiting={})
         )
         self.jobs = SimpleNamespace(disk_full=False)
+        self.wal = SimpleNamespace(kept=None)
         self.client_input = self
         self.disk = SimpleNamespace(
             on_write_measured=lambda _: None,
@@ -344,6 +345,20 @@ def test_disk_space_is_checked_and_preallocated_as_the_wal_grows() -> None:
             await async_until(lambda sequence=sequence: ("written", sequence) in host.calls)
         assert ("low", "nearly full") in host.calls
         await async_until(lambda: ("extend", None) in disk.calls)
+
+    run(body)
+
+
+@pytest.mark.parametrize("is_enough", [True, False])
+def test_kept_segments_are_deleted_before_writes_are_refused(is_enough: bool) -> None:
+    async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
+        files = [1, 2]
+        host.wal.kept = SimpleNamespace(files=files, give_way=files.pop)
+        driver.headroom = SimpleNamespace(low_space_reason=lambda: "full" if files or not is_enough else "")
+        host.turns = [write(1, creates=True)]
+        driver.flush()
+        await async_until(lambda: not files and not driver._is_giving_way)
+        assert (("low", "full") in host.calls) != is_enough
 
     run(body)
 

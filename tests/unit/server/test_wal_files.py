@@ -9,8 +9,11 @@ from typing import cast
 
 import pytest
 
+from comity.formats.wal import segment_name
 from comity.node.runtime.turn import WalWrite
+from comity.node.storage.kept_segments import KeepLimits, KeptSegments
 from comity.server.ballast import BallastFile
+from comity.server.segment_store import FileSegmentStore
 from comity.server.wal_files import (
     LARGE_FRAME_BYTES,
     PREALLOCATE_BYTES,
@@ -69,6 +72,40 @@ def test_write_to_full_disk_is_rolled_back_and_retryable(
     disk.room = 100
     files.append(wal_write(b"0123456789"))
     assert (tmp_path / "1.wal").read_bytes() == b"kept0123456789"
+    files.close()
+
+
+def with_kept_segments(home: Path) -> tuple[WalFiles, KeptSegments]:
+    kept = KeptSegments(FileSegmentStore(str(home), str(home / "kept")), 1)
+    kept.limits = KeepLimits(now_ms=5000, max_bytes=99, max_age_ms=99, useful_bytes=99)
+    files = WalFiles(str(home), kept=kept)
+    for sequence in (1, 2, 3):
+        files.append(wal_write(b"data", segment_name(sequence)))
+    files.remove([segment_name(1), segment_name(2)])
+    return files, kept
+
+
+def test_restart_finds_the_age_of_kept_segments_and_deletes_those_of_a_replaced_wal(tmp_path: Path) -> None:
+    files, kept = with_kept_segments(tmp_path)
+    files.close()
+    (tmp_path / "kept" / "stray.wal").touch()
+    assert list(KeptSegments(kept.store, 2).files) == [(1, 4, 5000)]
+    assert [kept.store.read(segment_name(each), 1, 9) for each in (1, 2, 3)] == [b"ata", b"", b"ata"]
+
+
+def test_segment_that_cannot_be_kept_is_deleted(tmp_path: Path) -> None:
+    (tmp_path / "kept").touch()
+    with_kept_segments(tmp_path)[0].close()
+    assert sorted(os.listdir(tmp_path)) == [segment_name(3), "kept"]
+
+
+def test_write_to_full_disk_deletes_kept_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (files, kept), full = with_kept_segments(tmp_path), SmallDisk(0)
+    assert kept.size_bytes == 8
+    monkeypatch.setattr(os, "pwrite", lambda *args: full(*args) if kept.files else full.real(*args))
+    files.append(wal_write(b"more", segment_name(3)))
+    assert not kept.store.list_kept()
+    assert not files.low_space_reason
     files.close()
 
 

@@ -131,6 +131,11 @@ class BackupCommands(Commands):
         for session in self._sessions():
             session.add_changes(group, keys)
 
+    @property
+    def has_exports(self) -> bool:
+        """Whether an export is reading from this node."""
+        return bool(self._export_sessions)
+
     def end_export(self, reader: Hashable) -> None:
         """Close the session of an export, if it has one."""
         self._close_session(self._export_sessions.pop(reader, None))

@@ -94,7 +94,7 @@ class Stemming:
         if any(index.definition.needs_stemmer for index in found.values()):
             return False  # The drop has yet to reach it.
         boundary = self._boundaries.setdefault(replica.number, machine.applied)
-        if min(core.compaction_index(), core.followers.backlog.base) >= boundary:
+        if min(core.compaction_index(), core.followers.backlog.oldest) >= boundary:
             return True
         if machine.durable < boundary:
             self.peers.jobs.sync()

@@ -21,6 +21,7 @@ from comity.formats.versions import WITH_BACKLOG
 from comity.node.groups import backlogs
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.memory_shares import share_expiry_indexes, share_logs
+from comity.node.groups.segment_retention import Readers, SegmentRetention
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Job
@@ -101,6 +102,7 @@ class StorageJobs:
     on_flush_begin: Callable[[], None]
     """Called when a flush has copied the dirty keys and is queued."""
     free_disk_bytes: Callable[[], int] = lambda: NEVER
+    log_readers: Callable[[], Readers] = Readers
     disk_full: bool = False
     """Whether the engine cannot write because the disk is full."""
     needs_tick: bool = False
@@ -153,6 +155,7 @@ class StorageJobs:
     """Whether the final sync of a graceful shutdown is done."""
 
     def __post_init__(self) -> None:
+        self._retention = SegmentRetention(self.context, self.wal, self.log_readers)
         self.context.timers.register_computed(TimerId.STORAGE_JOBS, self.tick, self.deadline_ns)
 
     def _reschedule(self) -> None:
@@ -477,6 +480,9 @@ class StorageJobs:
             if job is not None:
                 flushes.append((group, job))
         backlog_writes = backlogs.begin_flush(self.replicas.values()) if self.limit_backlogs() else []
+        if sync:
+            self.limit_segments()
+            backlog_writes += backlogs.begin_sync(self.replicas.values())
         # The engine's thread has its own heap, so it cannot reuse what the commands have freed.
         self.context.memory.note_freed(size := max(self._flushing_bytes, self._flushing_memory_bytes))
         logged = self.wal.bytes_written
@@ -542,9 +548,28 @@ class StorageJobs:
 
     def backlog_room_bytes(self) -> int:
         """Return how much more may be kept for replicas that catch up. It is negative if less must be."""
+        return backlogs.room_bytes(self.replicas.values(), *self._backlog_space())
+
+    def _backlog_space(self) -> tuple[int, int]:
+        """Return the limit on all backlogs, and the disk space that is free without the kept segments."""
         is_allowed = self.context.format >= WITH_BACKLOG and not self.disk.write_rejection_reason
         max_bytes = self.context.bounds.backlog_bytes if is_allowed else 0
-        return backlogs.room_bytes(self.replicas.values(), max_bytes, self.free_disk_bytes())
+        return max_bytes, self.free_disk_bytes() + (self.wal.kept.size_bytes if self.wal.kept else 0)
+
+    def limit_segments(self) -> None:
+        """Update the limits of the kept segments. `trim_segments` and the WAL's next removal apply them."""
+        if self.wal.kept is not None:
+            room_bytes = backlogs.segment_room_bytes(self.replicas.values(), *self._backlog_space())
+            self._retention.update(self.replicas.values(), max(0, room_bytes))
+
+    def trim_segments(self) -> bool:
+        """Queue the deletion of the kept segments beyond the limits. Return whether any may still be kept."""
+        if (kept := self.wal.kept) is None:
+            return False
+        self.limit_segments()
+        if kept.excess() and not self._write_error:
+            self.add("backlog", kept.trim, self.limit_segments)
+        return bool(kept.files) or kept.deleted_before <= self.wal.last_removed
 
     def limit_backlogs(self) -> bool:
         """Fit the backlogs to the shards' sizes and the free disk space. Return whether any is in use."""

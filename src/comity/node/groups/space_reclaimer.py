@@ -128,6 +128,13 @@ class SpaceReclaimer:
             return
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
 
+    def on_new_segment(self) -> None:
+        """Decide whether the segments that are about to leave the WAL are kept, and schedule their expiry."""
+        wal = self.jobs.wal
+        if wal.kept is not None and wal.segment_count:
+            self.jobs.limit_segments()
+            self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
+
     def on_timer(self) -> None:
         """Run the next step of shortening the WAL and of compacting the tables."""
         jobs = self.jobs
@@ -136,6 +143,7 @@ class SpaceReclaimer:
             return
         full = bool(jobs.disk.problems)
         has_backlogs = jobs.limit_backlogs()  # Other programs can fill the disk of an idle node.
+        has_backlogs |= jobs.trim_segments()
         written, self._last_wal_bytes_written = (
             jobs.wal.bytes_written - self._last_wal_bytes_written,
             jobs.wal.bytes_written,
@@ -214,10 +222,14 @@ class SpaceReclaimer:
         self._measure_backlogs()
 
     def _measure_backlogs(self) -> None:
-        for number, group in self.jobs.replicas.items():
-            if group.has_log and (backlog := group.backlog):
-                self.jobs.write_backlog(group)  # Its deletions must precede a compaction.
-                self._record_usage(layout.backlog_range(number), backlog.size_bytes, absolute=True)
+        for group, backlog in backlogs.in_engine(self.jobs.replicas.values()):
+            self.jobs.write_backlog(group)  # Its deletions must precede a compaction.
+            self._record_usage(layout.backlog_range(group.number), backlog.size_bytes, absolute=True)
+        for group, successor in backlogs.in_segments(self.jobs.replicas.values()):
+            if successor.left_garbage:
+                successor.left_garbage = False
+                self.jobs.write_backlog(group)
+                self._queue_compaction(*layout.backlog_range(group.number))
 
     def _record_usage(self, keys: tuple[bytes, bytes], size: int, absolute: bool) -> None:
         peak = max(size, self._usage[keys].peak) if keys in self._usage else size

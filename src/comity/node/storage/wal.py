@@ -6,7 +6,7 @@ meanwhile wait for the next (group commit).
 
 Each segment starts with a checkpoint of every group: its hard state and compaction point. Older segments are
 then needed only for their entries, and are deleted once those are compacted. If a group's checkpoint includes
-its entries, that group needs no older segment.
+its entries, that group needs no older segment. The I/O driver offers a segment to `kept` before deleting it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from comity.formats import wal
 from comity.formats.errors import TruncatedLog
 from comity.formats.versions import FIRST
 from comity.node.runtime.turn import Envelope, WalWrite
-from comity.replica import Record
+from comity.node.storage.kept_segments import KeptSegments, SegmentStore
+from comity.replica import NEVER, Record
 from comity.store.engines.encrypted import RowCipher
 
 HOST_GROUP = 0xFFFF_FFFF
@@ -106,6 +107,10 @@ class WriteAheadLog:
         """
         self.pinned = False
         """Whether all segments must be kept, because they hold records of groups that are not running."""
+        self.kept: KeptSegments | None = None
+        """The segments that recovery no longer needs, or None if the node has no disk."""
+        self.last_removed = 0
+        """The first sequence number of the newest segment that the I/O driver was asked to remove."""
         self.frames_recovered = 0
         self.bytes_written = 0
         self._recovered: dict[int, list[Record]] = {}
@@ -180,6 +185,10 @@ class WriteAheadLog:
             segment.unnumbered = record == _unnumbered_boot(boot.incarnation)
         else:
             self._recovered.setdefault(group, []).append(Record(index, record))
+
+    def keep_segments_in(self, store: SegmentStore) -> None:
+        """Set `kept`. The I/O driver calls this after recovery, and it blocks."""
+        self.kept = KeptSegments(store, self.first_sequence)
 
     def take_recovered(self, group: int) -> Sequence[Record]:
         """Return the recovered records of a group, oldest first. A second call returns nothing."""
@@ -392,6 +401,8 @@ class WriteAheadLog:
         """
         names = tuple(segment.name for segment in self._unneeded_segments(compacted))
         del self._segments[: len(names)]
+        if names:
+            self.last_removed = wal.first_sequence(names[-1])
         return names
 
     def removable_bytes(self, compacted: Callable[[int], int]) -> int:
@@ -409,6 +420,20 @@ class WriteAheadLog:
             yield segment
 
     # -- introspection
+
+    @property
+    def first_sequence(self) -> int:
+        """The sequence number with which the oldest live segment starts."""
+        return wal.first_sequence(self._segments[0].name) if self._segments else self.last_sequence + 1
+
+    def locate(self, group: int, index: int) -> tuple[int, int]:
+        """Return the first sequence number of the oldest segment that can have an uncompacted entry, and the
+        last index of the group for which the answer is the same.
+        """
+        for segment in self._segments:
+            if (highest := segment.highest_index_by_group.get(group, 0)) >= index:
+                return wal.first_sequence(segment.name), highest
+        return wal.first_sequence(self._segments[-1].name) if self._segments else self.first_sequence, NEVER
 
     def durable_segments(self) -> list[tuple[str, int, int]]:
         """Return the name, the size and the sequence number of the last durable frame of each segment."""

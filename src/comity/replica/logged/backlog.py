@@ -2,6 +2,9 @@
 
 It lets a follower or a backup continue after an absence, and keeps a slow snapshot from being outdated on
 arrival. Losing it costs only a snapshot. This module decides what is kept, and the host does the I/O.
+
+`Backlog` copies the entries into blocks for the storage engine. It serves Byzantine groups, and the transfers
+of nodes without a disk. All others have a `SegmentBacklog`.
 """
 
 from __future__ import annotations
@@ -99,6 +102,11 @@ class Backlog:
         """The index after which all entries are available, here or in the log."""
         spans, base = self._spans, self.log.base
         return spans[0].base if spans and spans[0].base < base <= spans[-1].last else base
+
+    @property
+    def oldest(self) -> int:
+        """Like `base`, for a reader to which a snapshot is no substitute."""
+        return self.base
 
     @property
     def needed_bytes(self) -> int:
@@ -203,6 +211,11 @@ class Backlog:
         """Return the page that is in memory for `peer`, if it has the entry at `index`."""
         page = self._pages.get(peer)
         return page if page is not None and page.base < index <= page.last else None
+
+    def last_at_or_below(self, peer: NodeId, index: int, term: int) -> int:
+        """Like `Log.last_at_or_below`, as far as the terms are known without a read."""
+        page = self.loaded_page(peer, index)
+        return index if page is None else page.last_at_or_below(index, term)
 
     def on_read(self, request: BacklogRead, page: Log | None) -> None:
         """Handle the page that the host has read. If a block is missing, give up the backlog."""

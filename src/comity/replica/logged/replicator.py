@@ -154,6 +154,7 @@ class Replicator:
             peer.become_replicate()
             self.has_pending_sends = True
         elif transfer is not None and 0 < transfer.index <= peer.match:
+            peer.was_outrun |= peer.match < self.backlog.oldest
             self.begin_snapshot(now_ns, peer)  # The log was compacted past it meanwhile.
 
     def on_append_rejected(self, peer: Progress, rejected: int, hint: int, hint_term: int) -> None:
@@ -176,8 +177,8 @@ class Replicator:
         """
         if index > self.log.base:
             index = self.log.last_at_or_below(index, term)
-        elif (page := self.backlog.loaded_page(peer.node, index)) is not None:
-            index = page.last_at_or_below(index, term)
+        else:
+            index = self.backlog.last_at_or_below(peer.node, index, term)
         if retracts:
             peer.lower_match(index)
         peer.become_probe(index + 1)
@@ -312,6 +313,7 @@ class Replicator:
         peer = self.progress.get(request.peer)
         if peer is not None and (transfer := peer.transfer) is not None:
             base = max(self.backlog.base, self.hidden_through if peer.next == 1 else 0)
+            peer.was_outrun |= 0 < transfer.index < self.backlog.oldest
             transfer.on_chunk_read(now_ns, request, chunk, base)
             self.send_chunk(now_ns, peer)
 

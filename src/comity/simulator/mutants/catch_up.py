@@ -8,7 +8,7 @@ from comity.simulator.mutants.mutation import Mutant
 
 
 def _keep_nothing(self: Backlog, after: int, last: int) -> None:
-    self.max_bytes = 0
+    self.clear()
 
 
 def _never_grow(self: ChunkWindow, rtt_ns: int, was_resent: bool) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from comity.node.runtime.turn import WalWrite
+from comity.node.storage.kept_segments import KeptSegments, MemorySegmentStore
 from comity.replica import SeededRng
 
 SECTOR_BYTES = 512
@@ -21,6 +22,9 @@ class Disk:
 
     def __init__(self, stream: SeededRng) -> None:
         self.files: dict[str, bytearray] = {}
+        self.store = MemorySegmentStore(self.files, {})
+        self.kept: KeptSegments | None = None
+        """The running node's kept segments. One that was damaged in the WAL stays damaged there."""
         self.pending_write: WalWrite | None = None
         self.full = False
         self.reserve_bytes = RESERVE_BYTES
@@ -59,7 +63,9 @@ class Disk:
         if write.creates:
             self._unsynced_removals.clear()
         for name in write.removes:
-            removed = self.files.pop(name, None)
+            removed = self.files.get(name)
+            if self.kept is None or not self.kept.offer(name):
+                self.files.pop(name, None)
             if removed is not None and name not in self.damaged:
                 self._unsynced_removals.append((name, removed))
             self.damaged.discard(name)
@@ -133,6 +139,7 @@ class Disk:
         """Erase the disk."""
         self.last_durable_sequence = 0
         self.files.clear()
+        self.store.kept.clear()
         self.pending_write = None
         self.damaged.clear()
         self._durable_bytes.clear()

@@ -2,6 +2,9 @@
 
 They lie beside a group's meta record, so that no snapshot or digest includes them. A block counts only once
 the summary covers it. Releases that write no summary delete the whole key range when they open the group.
+
+A backlog in WAL segments stores only its runs. They take the place of block 0, so that a release that does
+not know them deletes them.
 """
 
 from __future__ import annotations
@@ -38,6 +41,16 @@ def has_records(engine: Engine, group: int) -> bool:
 def read_summary(engine: Engine, group: int) -> bytes | None:
     """Return the summary of the last complete `write_change`."""
     return engine.get(_summary_key(group))
+
+
+def read_runs(engine: Engine, group: int) -> bytes | None:
+    """Return what `write_runs` has stored."""
+    return engine.get(_block_prefix(group, 0))
+
+
+def write_runs(engine: Engine, group: int, summary: bytes) -> None:
+    """Store the summary of a backlog in WAL segments."""
+    engine.write([(_block_prefix(group, 0), summary)])
 
 
 def write_change(

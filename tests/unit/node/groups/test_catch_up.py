@@ -10,11 +10,11 @@ from tests.support.delayed_cluster import DelayedCluster
 from tests.support.settled_cluster import settled_cluster
 from tests.support.verdicts import reports_of
 
-from comity.node import NodeLimits
+from comity.node import NodeLimits, WriteAheadLog
 from comity.node.groups.log.replica import LogReplica
 from comity.node.status.verdict import judge
 from comity.replica.logged import LoggedCore
-from comity.store.engines import layout
+from comity.store.persistence.backlog import has_records
 
 pytestmark = pytest.mark.slow
 
@@ -70,8 +70,9 @@ class CatchUp:
         )
 
     def stored_backlog_bytes(self) -> int:
-        span = layout.backlog_range(self.number)
-        return sum(len(data) for engine in self.cluster.engines.values() for _, data in engine.scan(*span))
+        """Return the size of the entries that have left the logs, and are kept for the follower."""
+        backlogs = [each.backlog for each in self.replicas()]
+        return sum(each.size_bytes for each in backlogs if each.base < each.log.base)
 
     def assert_converges(self) -> None:
         self.cluster.run(2000)
@@ -100,6 +101,21 @@ def test_clients_of_a_joining_replica_are_served_by_another(mode: str) -> None:
     assert not run.has_caught_up()
 
 
+def test_node_without_a_disk_keeps_entries_only_during_a_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WriteAheadLog, "keep_segments_in", lambda *_: None)
+    monkeypatch.setattr("comity.node.groups.backlogs.LARGE_SHARD_BYTES", 1)
+    run = CatchUp()
+
+    def is_stored() -> bool:
+        return any(has_records(engine, run.number) for engine in run.cluster.engines.values())
+
+    assert not is_stored()
+    run.write_until(is_stored, 15)
+    run.write_until(run.has_caught_up, 20)
+    run.assert_converges()
+    assert not is_stored()
+
+
 def test_transfer_resumes_after_a_partition() -> None:
     run = CatchUp()
     run.write_until(lambda: run.stored_backlog_bytes() > 50_000, 10)
@@ -117,12 +133,11 @@ def test_transfer_keeps_to_the_configured_rate() -> None:
     assert run.cluster.now_ns - began_ns > 10e9
 
 
-def test_restart_deletes_the_backlog_of_a_small_shard() -> None:
+def test_transfer_completes_after_its_sender_restarts() -> None:
     run = CatchUp()
     run.write_until(lambda: run.stored_backlog_bytes() > 30_000, 10)
     for node in (1, 2):
         run.cluster.kill(node)
-    assert run.stored_backlog_bytes()
     for node in (1, 2):
         run.cluster.start(node)
     run.cluster.run(12_000)

@@ -6,12 +6,14 @@ from collections.abc import Callable
 
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log.segment_scan import SegmentScan
 from comity.protocols.byzantine import ByzantineCore
 from comity.replica.effects import BacklogRead
-from comity.replica.logged.backlog import page_after
+from comity.replica.logged.backlog import Backlog, page_after
 from comity.replica.logged.core import LoggedCore
 from comity.replica.logged.log import Log
 from comity.replica.logged.progress import Progress
+from comity.replica.logged.segment_backlog import SegmentBacklog
 from comity.replica.logged.snapshots import MAX_BACKOFF_FACTOR
 from comity.store.persistence.backlog import read_blocks
 from comity.units import MIB
@@ -26,6 +28,9 @@ def read_page(
     jobs: StorageJobs, group: LogReplicaBase, after: int, max_bytes: int, done: Callable[[Log | None], None]
 ) -> None:
     """Read a part of the backlog that has the entry after `after`. `done` gets None if that is not stored."""
+    if isinstance(group.backlog, SegmentBacklog):
+        _scan_segments(jobs, group, after, max_bytes, done)
+        return
     page = None
 
     def run() -> None:
@@ -34,6 +39,32 @@ def read_page(
 
     jobs.write_backlog(group)
     jobs.add("backlog", run, lambda: done(page))
+
+
+def _scan_segments(
+    jobs: StorageJobs, group: LogReplicaBase, after: int, max_bytes: int, done: Callable[[Log | None], None]
+) -> None:
+    backlog, kept = group.backlog, jobs.wal.kept
+    assert isinstance(backlog, SegmentBacklog)
+    assert kept is not None
+    if (run := backlog.run_after(after)) is None:
+        jobs.add("backlog", lambda: None, lambda: done(None))
+        return
+    scan = SegmentScan(jobs.wal, group.number, backlog, run, after, max_bytes)
+
+    def then() -> None:
+        if scan.page.entries:
+            scan.leave_bookmarks()
+            done(scan.page)
+        elif scan.error:
+            if run.segment >= kept.deleted_before:
+                jobs.context.log_event("kept log is unreadable", group=group.name, reason=scan.error)
+            backlog.forget_segments(run.segment + 1)
+            done(None)
+        else:
+            jobs.add("backlog", scan.step, then)
+
+    jobs.add("backlog", scan.step, then)
 
 
 def read_for_follower(jobs: StorageJobs, group: LogReplicaBase, request: BacklogRead) -> None:
@@ -49,7 +80,7 @@ def read_for_follower(jobs: StorageJobs, group: LogReplicaBase, request: Backlog
     read_page(jobs, group, request.after, request.max_bytes, done)
 
 
-def sender_status(group: LogReplicaBase) -> dict[str, object]:
+def sender_status(jobs: StorageJobs, group: LogReplicaBase) -> dict[str, object]:
     """Return the status fields about the live followers that are sent a snapshot or the backlog."""
     core, now_ns = group.core, group.context.now_ns
     if not isinstance(core, LoggedCore):
@@ -67,7 +98,7 @@ def sender_status(group: LogReplicaBase) -> dict[str, object]:
         if reason := _stuck_reason(peer, now_ns):
             stuck[str(peer.node)] = reason
     return {
-        "backlog_bytes": followers.backlog.size_bytes,
+        "backlog_bytes": _stored_bytes(jobs, followers.backlog),
         "catching_up": progress,
         "snapshot_bytes_sent": {
             str(peer.node): peer.transfer.acknowledged_bytes for peer in followers.peers if peer.transfer
@@ -75,6 +106,14 @@ def sender_status(group: LogReplicaBase) -> dict[str, object]:
         "stuck": stuck,
         "stuck_replicas": len(stuck),
     }
+
+
+def _stored_bytes(jobs: StorageJobs, backlog: Backlog) -> int:
+    """Return the size of the entries that are on disk only for the sake of the backlog."""
+    if not isinstance(backlog, SegmentBacklog) or jobs.wal.kept is None:
+        return backlog.size_bytes
+    kept = range(jobs.wal.kept.deleted_before, jobs.wal.first_sequence)
+    return sum(run.size_bytes for run in backlog.runs if run.segment in kept)
 
 
 def _stuck_reason(peer: Progress, now_ns: int) -> str:

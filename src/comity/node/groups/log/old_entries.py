@@ -22,7 +22,9 @@ class OldEntries(NamedTuple):
 
 def oldest_index(group: LogReplicaBase) -> int:
     """Return the index after which `read_entries` finds all applied entries."""
-    return group.core.followers.backlog.base if isinstance(group.core, LoggedCore) else group.machine.applied
+    return (
+        group.core.followers.backlog.oldest if isinstance(group.core, LoggedCore) else group.machine.applied
+    )
 
 
 def read_entries(

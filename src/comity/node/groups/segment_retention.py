@@ -1,0 +1,81 @@
+"""Decides for how long a node keeps its finished WAL segments, from what it knows about their readers.
+
+Followers decide like leaders, because any of them may lead by the time that a reader returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from comity.node.groups import backlogs
+from comity.node.groups.local import Replica
+from comity.node.runtime.backup_messages import Progress
+from comity.node.runtime.context import NodeContext
+from comity.node.storage.kept_segments import KeepLimits
+from comity.node.storage.wal import WriteAheadLog
+from comity.replica import NEVER
+from comity.units import SECOND_NS
+
+KEEP_MS = 5 * 60_000
+"""How long a segment is kept while all readers are up to date, unless the segments outgrow the data."""
+HOLD_MS = 60 * 60_000
+"""How long it is kept while a reader is away or behind, whatever the size of the data."""
+GRACE_NS = 120 * SECOND_NS
+"""How long a reader still counts as behind after its return. Only its sender sees it catch up."""
+BACKUP_LAG_MS = 10_000
+"""A backup is behind if its newest recovery point is older than this."""
+BACKUP_MARGIN_MS = 15_000
+"""With a backup, younger segments may outgrow the data, since its absence would not have been noticed yet."""
+
+
+class Readers(NamedTuple):
+    """Who may ask a node for old entries."""
+
+    exist: bool = False
+    """Whether there is another server, a backup or an export. Gateways do not count."""
+    is_server_away: bool = False
+    backup: Progress | None = None
+    are_known: bool = True
+    """False while the node is starting."""
+
+    @property
+    def are_behind(self) -> bool:
+        """Whether one of them may be away or behind."""
+        backup = self.backup
+        is_backup_behind = backup is not None and (not backup.newest_ms or backup.age_ms > BACKUP_LAG_MS)
+        return self.is_server_away or is_backup_behind or not self.are_known
+
+
+@dataclass(eq=False)
+class SegmentRetention:
+    """Sets the limits of the kept segments, and of the backlogs that refer to them."""
+
+    context: NodeContext
+    wal: WriteAheadLog
+    readers: Callable[[], Readers]
+    _hold_until_ns: int = 0
+
+    def update(self, groups: Iterable[Replica], room_bytes: int) -> None:
+        """Fit the limits to the readers, the data and `room_bytes` of disk space. This deletes no file."""
+        kept, now_ns = self.wal.kept, self.context.now_ns
+        assert kept is not None
+        pairs, readers = backlogs.in_segments(groups), self.readers()
+        for group, backlog in pairs:
+            backlog.max_bytes = room_bytes
+            backlog.keep_bytes = min(room_bytes, backlogs.worthwhile_bytes(group))
+            backlog.forget_segments(kept.deleted_before)
+        is_awaited = readers.are_behind or any(backlog.is_needed for _, backlog in pairs)
+        if is_awaited and kept.files:
+            self._hold_until_ns = now_ns + GRACE_NS
+        holds = is_awaited or now_ns < self._hold_until_ns
+        first_used = min((backlog.runs[0].segment for _, backlog in pairs if backlog.runs), default=NEVER)
+        kept.limits = KeepLimits(
+            now_ms=self.context.wall_ms,
+            max_bytes=room_bytes if is_awaited or readers.exist else 0,
+            max_age_ms=HOLD_MS if holds else KEEP_MS,
+            useful_bytes=NEVER if holds else sum(group.machine.context.weight for group, _ in pairs),
+            min_age_ms=BACKUP_MARGIN_MS if readers.backup else 0,
+            first_sequence=0 if self.wal.untaken_groups() else first_used,  # They have yet to start.
+        )
