@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -21,6 +22,7 @@ from tools.guards.conditions import set_switch
 
 FORK = multiprocessing.get_context("fork")
 UNMEASURED_HANG_S = 40
+BLOCKED_S, BLOCKED_CPU_S = 60, 0.3
 # Forks inherit the collected tests, which cannot be pickled.
 ITEMS: dict[str, pytest.Item] = {}
 
@@ -93,6 +95,21 @@ def _child(tests: dict, disabled: str | None, limit_s: float, folder: str, pipe:
         os._exit(0)
 
 
+def _used_s(pid: int) -> float:
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
+def _wait_while_busy(reader: Connection, pid: int) -> bool:
+    """Wait for a result. Unlike a test on a loaded machine, a blocked one uses almost no CPU time."""
+    while True:
+        before_s = _used_s(pid)
+        if reader.poll(BLOCKED_S):
+            return True
+        if _used_s(pid) - before_s < BLOCKED_CPU_S:
+            return False
+
+
 def run(tests: dict[str, float | None], disabled: str | None, limit_s: float = math.inf) -> list[Run]:
     """Run tests, given with their usual CPU time, until one fails. None starts after the limit."""
     runs = []
@@ -104,8 +121,7 @@ def run(tests: dict[str, float | None], disabled: str | None, limit_s: float = m
         writer.close()
         try:
             for test, usual_s in tests.items():
-                # A deadlock uses no CPU time.
-                if not reader.poll(45 + 3 * _hang_s(usual_s)):
+                if not _wait_while_busy(reader, child.pid):
                     return [*runs, Run(test, "hung", 0, [], "blocked")]
                 if (result := reader.recv()) is None:
                     break
