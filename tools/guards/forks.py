@@ -120,7 +120,7 @@ def run(tests: dict[str, float | None], disabled: str | None, limit_s: float = m
         child.start()
         writer.close()
         try:
-            for test, usual_s in tests.items():
+            for test in tests:
                 if not _wait_while_busy(reader, child.pid):
                     return [*runs, Run(test, "hung", 0, [], "blocked")]
                 if (result := reader.recv()) is None:
@@ -129,7 +129,7 @@ def run(tests: dict[str, float | None], disabled: str | None, limit_s: float = m
         except EOFError:
             child.join()
             if child.exitcode == -signal.SIGXCPU:
-                runs.append(Run(test, "hung", _hang_s(usual_s), [], "busy"))
+                runs.append(Run(test, "hung", _hang_s(tests[test]), [], "busy"))
             else:
                 runs.append(Run(test, "failed", 0, [], f"exit code {child.exitcode}"))
         finally:
