@@ -21,7 +21,9 @@ from comity.units import SECOND_NS
 KEEP_MS = 5 * 60_000
 """How long a segment is kept while all readers are up to date, unless the segments outgrow the data."""
 HOLD_MS = 60 * 60_000
-"""How long it is kept while a reader is away or behind, whatever the size of the data."""
+"""How long it is kept while a reader is away or behind, whatever the size of the data. A transfer in progress
+has no such limit, or a slow one would start again forever.
+"""
 GRACE_NS = 120 * SECOND_NS
 """How long a reader still counts as behind after its return. Only its sender sees it catch up."""
 BACKUP_LAG_MS = 10_000
@@ -66,7 +68,8 @@ class SegmentRetention:
             backlog.max_bytes = room_bytes
             backlog.keep_bytes = min(room_bytes, backlogs.worthwhile_bytes(group))
             backlog.forget_segments(kept.deleted_before)
-        is_awaited = readers.are_behind or any(backlog.is_needed for _, backlog in pairs)
+        is_sending = any(backlog.is_needed for _, backlog in pairs)
+        is_awaited = readers.are_behind or is_sending
         if is_awaited and kept.files:
             self._hold_until_ns = now_ns + GRACE_NS
         holds = is_awaited or now_ns < self._hold_until_ns
@@ -74,7 +77,7 @@ class SegmentRetention:
         kept.limits = KeepLimits(
             now_ms=self.context.wall_ms,
             max_bytes=room_bytes if is_awaited or readers.exist else 0,
-            max_age_ms=HOLD_MS if holds else KEEP_MS,
+            max_age_ms=NEVER if is_sending else HOLD_MS if holds else KEEP_MS,
             useful_bytes=NEVER if holds else sum(group.machine.context.weight for group, _ in pairs),
             min_age_ms=BACKUP_MARGIN_MS if readers.backup else 0,
             first_sequence=0 if self.wal.untaken_groups() else first_used,  # They have yet to start.

@@ -140,6 +140,18 @@ def test_segments_outlast_a_flush_and_a_restart_while_a_server_is_away(monkeypat
     assert shard.read(after) is None
 
 
+def test_segments_do_not_expire_during_a_slow_transfer(monkeypatch):
+    monkeypatch.setattr(segment_retention, "HOLD_MS", 1000)
+    shard = Shard(transfer_rate_bytes=DATA_BYTES // 20)
+    shard.kill(3)
+    shard.write(KEYS + 20)
+    shard.cluster.start(3)
+    shard.cluster.run(2000)
+    shard.write(40)
+    shard.cluster.run(11_000)
+    assert max(shard.kept_bytes(1), shard.kept_bytes(2)) > 20 * VALUE_BYTES
+
+
 def test_node_without_peers_or_a_backup_keeps_nothing():
     shard = Shard(count=1)
     assert shard.cluster.hosts[1].wal.last_removed
