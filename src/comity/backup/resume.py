@@ -44,7 +44,10 @@ def find_continuation(spool: Spool) -> Continuation | None:
     archive = spool.archive
     listing = archive.list_packs()
     if spool.queued:
-        spool.discard(superseded([*listing, *spool.queued]))
+        # Uploading a segment from before another process's start could supersede one that it has built on.
+        resumed_ms = {name.run: name.at_ms for name in sorted(listing) if name.kind == DATA}
+        outdated = {name for name in spool.queued if name.at_ms < resumed_ms.get(name.run, 0)}
+        spool.discard(outdated | superseded([*listing, *spool.queued]))
         if not spool.upload_queued():
             raise BackupError(spool.last_error)
         listing = archive.list_packs()

@@ -392,6 +392,18 @@ def with_late_uploads(path):
     return site, old
 
 
+def test_outdated_spool_replaces_no_segment_that_a_later_process_has_built_on(tmp_path):
+    site = Site(tmp_path)
+    for host in "ba":
+        site.write()
+        site.capture()
+        site.start(host)
+    point = site.point()
+    site.start("b")
+    assert image_contents(site.backup.image(point)) == site.data
+    assert site.point().run == point.run
+
+
 def test_retention_does_not_rely_on_a_late_recovery_point(tmp_path):
     site, old = with_late_uploads(tmp_path)
     assert site.spool.upload_queued()
