@@ -60,8 +60,8 @@ class NodeProcess:
         network.connect_peers()
 
     async def _open(self):
-        def take_over(host, files, _log, _address, cluster_key, *_):
-            self.host, self.files, self.cluster_key = host, files, cluster_key
+        def take_over(host, files, _log, _address, cluster_key, _tls, _audit, headroom, *_):
+            self.host, self.files, self.cluster_key, self.headroom = host, files, cluster_key, headroom
             raise _Opened
 
         try:
@@ -88,6 +88,9 @@ class NodeProcess:
             self.network.due.append(self)
         return handler(*arguments)
 
+    def append(self, write):
+        self.files.append(write)
+
     def turn(self):
         host = self.host
         turn = host.turn()
@@ -98,7 +101,7 @@ class NodeProcess:
             if number in self.clients:
                 self.clients[number].feed(data)
         if turn.wal_write is not None:
-            self.files.append(turn.wal_write)
+            self.append(turn.wal_write)
             self.enter(host.fast_path.on_wal_written, turn.wal_write.sequence)
         for number, work in turn.tasks:
             work()

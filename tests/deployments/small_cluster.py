@@ -3,9 +3,11 @@
 import time
 from collections import Counter
 from contextlib import suppress
+from types import SimpleNamespace
 
 import redis
-from tests.deployments.network import Network, NodeProcess
+from tests.deployments.disks import DISK_BYTES, NodeWithDisk, kept_files
+from tests.deployments.network import Network, replace_function
 from tests.support.waiting import until
 
 from comity.node.groups import backlogs
@@ -38,8 +40,13 @@ class SmallCluster:
         """The data after each write, with the time in milliseconds."""
         self.installs = Counter()
         """How many snapshots of the shard each node has installed."""
+        self.master_keys = {}
+        """The source of the key of each node that encrypts its data."""
         self.network.attach(monkeypatch)
+        replace_function(monkeypatch, "shutil.disk_usage", self._disk_usage)
         monkeypatch.setattr(backlogs, "LARGE_SHARD_BYTES", KEPT_BYTES // 2)
+        # As with segments of the real size, the log of an idle group must not hold back the WAL.
+        monkeypatch.setattr("comity.node.host.COPY_FORWARD_DIVISOR", 4)
         install = StateMachine.install_staged
 
         def counted_install(machine, *arguments, **options):
@@ -48,6 +55,17 @@ class SmallCluster:
 
         monkeypatch.setattr(StateMachine, "install_staged", counted_install)
 
+    def _disk_usage(self, path):
+        owners = [each for each in self.nodes.values() if each.settings.data == path]
+        return SimpleNamespace(total=DISK_BYTES, free=owners[0].free_bytes() if owners else DISK_BYTES)
+
+    def directory(self, node):
+        return self.home / f"node-{node}"
+
+    def kept_files(self, *nodes):
+        """Return the kept segments of these nodes, or else of all that run."""
+        return [file for node in nodes or sorted(self.nodes) for file in kept_files(self.directory(node))]
+
     def set_up(self):
         for node in HOSTS:
             self.start(node)
@@ -55,6 +73,9 @@ class SmallCluster:
             options = [word for option in LOG_OPTIONS.items() for word in ("OPTION", *option)]
             self.send(("KEYSPACE", "CREATE", self.keyspace, "REPLICATION", self.mode, *options))
         self.converge()
+        self.fill()
+
+    def fill(self):
         for first in range(0, KEYS, 50):
             self.write(range(first, first + 50))
         self.converge()
@@ -62,7 +83,8 @@ class SmallCluster:
     def start(self, node):
         settings = ServerConfig(
             node=node,
-            data=str(self.home / f"node-{node}"),
+            data=str(self.directory(node)),
+            encryption_key=self.master_keys.get(node, ""),
             redis=f"{HOSTS[node]}:6379",
             peer=f"{HOSTS[node]}:6479",
             members=",".join(f"{each}={host}:6479/{host}:6379" for each, host in HOSTS.items()),
@@ -70,7 +92,7 @@ class SmallCluster:
             bounds=BOUNDS,
             raft=LOG_OPTIONS,
         )
-        self.nodes[node] = NodeProcess(self.network, settings)
+        self.nodes[node] = NodeWithDisk(self.network, settings)
 
     def stop(self, node):
         process = self.nodes.pop(node)
@@ -117,10 +139,19 @@ class SmallCluster:
         values[b"k:write-%d" % len(self.history)] = b""
         time.sleep(0.005)
         self.send(("MSET", *(word for pair in values.items() for word in pair)))
-        self.data = self.data | values
-        self.written_bytes += sum(map(len, values.values()))
+        self.record(self.data | values)
+
+    def record(self, data):
+        """Note what the shard holds from now on."""
+        self.written_bytes += sum(len(value) for key, value in data.items() if self.data.get(key) != value)
+        self.data = data
         self.history.append((time.time_ns() // 1_000_000, self.data))
         time.sleep(0.005)
+
+    def read_all(self):
+        (keys,) = self.send(("KEYS", "*"))
+        (values,) = self.send(("MGET", *keys))
+        return dict(zip(keys, values, strict=True))
 
     def data_at(self, at_ms):
         return next(data for since_ms, data in reversed(self.history) if since_ms <= at_ms)
