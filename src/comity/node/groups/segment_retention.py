@@ -21,9 +21,9 @@ from comity.units import SECOND_NS
 KEEP_MS = 5 * 60_000
 """How long a segment is kept while all readers are up to date, unless the segments outgrow the data."""
 HOLD_MS = 60 * 60_000
-"""How long it is kept while a reader is away or behind, whatever the size of the data. A transfer in progress
-has no such limit, or a slow one would start again forever.
-"""
+"""How long it is kept while a reader is away or behind, whatever the size of the data."""
+TRANSFER_HOLD_MS = 24 * 60 * 60_000
+"""How long it is kept while this node sends to a replica. A transfer that takes longer starts again."""
 GRACE_NS = 120 * SECOND_NS
 """How long a reader still counts as behind after its return. Only its sender sees it catch up."""
 BACKUP_LAG_MS = 10_000
@@ -76,8 +76,8 @@ class SegmentRetention:
         first_used = min((backlog.runs[0].segment for _, backlog in pairs if backlog.runs), default=NEVER)
         kept.limits = KeepLimits(
             now_ms=self.context.wall_ms,
-            max_bytes=room_bytes if is_awaited or readers.exist else 0,
-            max_age_ms=NEVER if is_sending else HOLD_MS if holds else KEEP_MS,
+            max_bytes=room_bytes if is_sending or readers.exist else 0,
+            max_age_ms=TRANSFER_HOLD_MS if is_sending else HOLD_MS if holds else KEEP_MS,
             useful_bytes=NEVER if holds else sum(group.machine.context.weight for group, _ in pairs),
             min_age_ms=BACKUP_MARGIN_MS if readers.backup else 0,
             first_sequence=0 if self.wal.untaken_groups() else first_used,  # They have yet to start.

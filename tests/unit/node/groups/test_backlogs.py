@@ -10,6 +10,7 @@ from tests.support.settled_cluster import settled_cluster
 from comity.node import NodeLimits
 from comity.node.groups import backlogs, segment_retention
 from comity.node.groups.log.old_entries import oldest_index, read_entries
+from comity.node.runtime.backup_messages import SESSION_ID_SETTING
 from comity.store.engines import layout
 from comity.store.persistence.backlog import write_change
 from comity.units import SECOND_NS
@@ -68,6 +69,11 @@ class Shard:
         self.generation_at_kill = self.generation(node)
         self.cluster.kill(node)
         self.cluster.run(4000)
+
+    def restart(self, node):
+        self.cluster.kill(node)
+        self.cluster.start(node)
+        self.cluster.run(1000)
 
     def returns_by_snapshot(self, node):
         self.cluster.start(node)
@@ -140,7 +146,7 @@ def test_segments_outlast_a_flush_and_a_restart_while_a_server_is_away(monkeypat
     assert shard.read(after) is None
 
 
-def test_segments_do_not_expire_during_a_slow_transfer(monkeypatch):
+def test_segments_expire_later_during_a_slow_transfer(monkeypatch):
     monkeypatch.setattr(segment_retention, "HOLD_MS", 1000)
     shard = Shard(transfer_rate_bytes=DATA_BYTES // 20)
     shard.kill(3)
@@ -150,12 +156,27 @@ def test_segments_do_not_expire_during_a_slow_transfer(monkeypatch):
     shard.write(40)
     shard.cluster.run(11_000)
     assert max(shard.kept_bytes(1), shard.kept_bytes(2)) > 20 * VALUE_BYTES
+    monkeypatch.setattr(segment_retention, "TRANSFER_HOLD_MS", 10_000)
+    shard.cluster.run(5100)
+    assert not any(shard.cluster.kept[node] for node in (1, 2))
 
 
 def test_node_without_peers_or_a_backup_keeps_nothing():
     shard = Shard(count=1)
     assert shard.cluster.hosts[1].wal.last_removed
     assert not shard.kept_bytes(1)
+    shard.restart(1)
+    assert not shard.kept_bytes(1)
+
+
+def test_single_node_keeps_the_log_for_its_backup_through_a_restart():
+    shard = Shard(count=1)
+    assert shard.cluster.call(1, ("CONFIG", "SET", SESSION_ID_SETTING, "run")) == b"+OK\r\n"
+    after = shard.replica(1).machine.applied
+    for count in (1, 5, 20):
+        shard.write(count)
+        shard.restart(1)
+        assert shard.read(after).entries
 
 
 def test_shards_share_the_limit_and_give_way_when_the_disk_of_an_idle_node_fills():
