@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,8 +35,9 @@ class FileSegmentStore:
         try:
             self._kept.mkdir(0o750, exist_ok=True)
             size_bytes = path.stat().st_size
-            os.rename(path, self._kept / name)
+            shutil.move(path, self._kept / name)  # This copies only if the WAL has a disk of its own.
         except OSError:
+            self.delete(name)
             return 0
         with suppress(OSError):
             os.utime(self._kept / name, ns=(now_ms * MILLISECOND_NS,) * 2)

@@ -99,6 +99,17 @@ def test_segment_that_cannot_be_kept_is_deleted(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == [segment_name(3), "kept"]
 
 
+def test_segments_of_a_wal_on_another_disk_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def rename(*_: object) -> None:
+        raise OSError(errno.EXDEV, "Invalid cross-device link")
+
+    monkeypatch.setattr(os, "rename", rename)
+    files, kept = with_kept_segments(tmp_path)
+    files.close()
+    assert sorted(kept.store.list_kept()) == [(1, 4, 5000), (2, 4, 5000)]
+    assert sorted(os.listdir(tmp_path)) == [segment_name(3), "kept"]
+
+
 def test_write_to_full_disk_deletes_kept_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (files, kept), full = with_kept_segments(tmp_path), SmallDisk(0)
     assert kept.size_bytes == 8
