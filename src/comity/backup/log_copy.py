@@ -6,13 +6,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from xxhash import xxh3_64_intdigest
-
 from comity.backup.format import Base, Chunk, DigestSample, Entries, GroupManifest, Packer
 from comity.backup.node_client import NO_REPLY, Nodes
 from comity.formats.versions import WITH_CONTINUED_BACKUPS
 from comity.node.runtime.backup_messages import (
     ANY_TERM,
+    CHECKSUM_PREFIX,
     ContinueSnapshot,
     Group,
     LogPosition,
@@ -21,6 +20,7 @@ from comity.node.runtime.backup_messages import (
     Sample,
 )
 from comity.replica import Committed, EntryKind
+from comity.replica.logged.segment_backlog import last_checksum
 from comity.store.persistence.snapshots import SnapshotChunkData
 
 EMPTY_LOG_POSITION = (0, 0)
@@ -31,12 +31,6 @@ STALL_TIMEOUT_S = 5.0
 CHUNK_RETRY_S = 0.01
 SERIAL_BITS = 20
 """A continued copy numbers its snapshots from its first segment's number, shifted by this many bits."""
-
-
-def last_checksum(entries: list[Committed], default: int = 0) -> int:
-    """Return the last command's checksum. Only commands have time stamps, which tell histories apart."""
-    commands = (each for each in reversed(entries) if each.kind == EntryKind.COMMAND)
-    return next((xxh3_64_intdigest(each.payload) for each in commands), default)
 
 
 def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
@@ -200,6 +194,8 @@ class LogCopy:
                 self._end_search(None)
         elif entries:
             (entry,), checksum = entries, last_checksum(entries)
+            if entry.kind == EntryKind.NOOP and entry.payload.startswith(CHECKSUM_PREFIX):
+                checksum = int(entry.payload.removeprefix(CHECKSUM_PREFIX))
             if entry.index == self.position[1] and entry.term != self.position[0]:
                 self._end_search(None)
             elif checksum or entry.index == 1:

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import DATA, Entries, GroupManifest, Pack, PackName, superseded
-from comity.backup.log_copy import last_checksum
 from comity.backup.spool import Spool
 from comity.formats.versions import WITH_CONTINUED_BACKUPS
+from comity.replica.logged.segment_backlog import last_checksum
 
 MAX_REREAD_BYTES = 128 << 20
 """The segments of a recovery point are read before it is continued if they have at most this size."""

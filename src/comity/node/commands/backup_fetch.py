@@ -9,10 +9,21 @@ from comity.node.groups.log.old_entries import OldEntries, oldest_index, read_en
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, BackupBuffer, Tail
-from comity.node.runtime.backup_messages import ANY_TERM, Fetch, Fetched, Position
+from comity.node.runtime.backup_messages import ANY_TERM, CHECKSUM_PREFIX, Fetch, Fetched, Position
+from comity.replica import Committed, EntryKind
+from comity.replica.logged.segment_backlog import SegmentBacklog
 
 MAX_OLD_LOGS = 16
 """The number of kept logs that one request reads. The others get no entries until a later request."""
+
+
+def _stand_in(group: LogReplica, index: int) -> list[Committed] | None:
+    """Return the reply for an expired entry, if its checksum is known. See `CHECKSUM_PREFIX`."""
+    backlog = group.backlog
+    if not isinstance(backlog, SegmentBacklog) or index != backlog.oldest:
+        return None
+    term, checksum = backlog.checksums.get(index, (0, 0))
+    return [Committed(index, term, EntryKind.NOOP, CHECKSUM_PREFIX + b"%d" % checksum)] if checksum else None
 
 
 class LogFetch:
@@ -34,6 +45,8 @@ class LogFetch:
             else:
                 entries = self.found[number] = tail.entries_after(position, last, max_bytes)
                 max_bytes -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
+                if entries is None and position == (ANY_TERM, last - 1):
+                    self.found[number] = _stand_in(group, last)
         self._bytes_left = max_bytes
 
     @property

@@ -39,6 +39,10 @@ Position = tuple[Natural, Natural]
 """(term, index) of an entry."""
 ANY_TERM = (1 << 62) - 1
 """In a `Fetch`, matches every term, since cluster format 13."""
+CHECKSUM_PREFIX = b"checksum:"
+"""If a `Fetch` with `ANY_TERM` wants only the newest entry that has expired, it gets a no-op instead. The
+payload is this, and the checksum of the last command up to there, in decimal. Earlier releases skip it.
+"""
 Text = Annotated[str, msgspec.Meta(max_length=1000)]
 
 

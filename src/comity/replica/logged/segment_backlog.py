@@ -10,16 +10,18 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
-from comity.replica.effects import Effects
+from comity.replica.effects import Committed, Effects, EntryKind
 from comity.replica.logged.backlog import SPAN_DIVISOR, Backlog
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log
+from comity.replica.logged.messages import Entry
 
 MAX_BOOKMARKS = 32
 
@@ -36,7 +38,15 @@ class Run(NamedTuple):
     """The segment that has the entries. Those that were written late or replaced others are in later ones."""
 
 
-_decode_runs = msgspec.msgpack.Decoder(list[tuple[int, int, int, int, int, int]]).decode
+_decode_summary = msgspec.msgpack.Decoder(
+    tuple[list[tuple[int, int, int, int, int, int]], dict[int, tuple[int, int]]]
+).decode
+
+
+def last_checksum(entries: Sequence[Entry | Committed], default: int = 0) -> int:
+    """Return the last command's checksum. Only commands have time stamps, which tell histories apart."""
+    commands = (each for each in reversed(entries) if each.kind == EntryKind.COMMAND)
+    return next((xxh3_64_intdigest(each.payload) for each in commands), default)
 
 
 class SegmentBacklog(Backlog):
@@ -60,7 +70,11 @@ class SegmentBacklog(Backlog):
         self.left_garbage = False
         """Whether the blocks of an earlier release were deleted, and their space has yet to be reclaimed."""
         self._offered_after = 0
-        self._summarized: list[Run] = []
+        self.checksums: dict[int, tuple[int, int]] = {}
+        """For each index that can become `oldest`: its term, and the `last_checksum` up to it or 0. With it,
+        a backup recognizes its history after the entries that it has copied have expired.
+        """
+        self._summary = msgspec.msgpack.encode(([], {}))
 
     @property
     def oldest(self) -> int:
@@ -92,18 +106,25 @@ class SegmentBacklog(Backlog):
             super().recover(None, applied)
             self.left_garbage = True
             return
-        runs = self._summarized = [Run(*each) for each in _decode_runs(summary)]
-        if runs and runs[-1].last <= applied and self.log.term(runs[-1].last) == runs[-1].term:
-            self.runs = list(runs)
+        self._summary = summary
+        runs, checksums = _decode_summary(summary)
+        if checksums and (last := max(checksums)) <= applied and self.log.term(last) == checksums[last][0]:
+            self.runs, self.checksums = [Run(*each) for each in runs], checksums
             self.max_bytes = self.bytes_after(0)
             self.trim()
 
     def take_summary(self) -> bytes | None:
         """Return what `recover` needs, or None if that has not changed since the last call."""
-        if self.runs == self._summarized:
-            return None
-        self._summarized = list(self.runs)
-        return msgspec.msgpack.encode(self.runs)
+        wanted = {self.log.base, max(self.checksums, default=0), *(run.base for run in self.runs)}
+        self.checksums = {index: each for index, each in self.checksums.items() if index in wanted}
+        earlier, self._summary = self._summary, msgspec.msgpack.encode((self.runs, self.checksums))
+        return None if self._summary == earlier else self._summary
+
+    def _note_checksum(self, index: int) -> None:
+        log = self.log
+        if index > log.base and index not in self.checksums:
+            _, earlier = self.checksums.get(log.base, (0, 0))
+            self.checksums[index] = log.term(index), last_checksum(log.entries[: index - log.base], earlier)
 
     def extend(self, last: int) -> None:
         """Record where the entries up to `last` are. They must be applied."""
@@ -116,6 +137,8 @@ class SegmentBacklog(Backlog):
             end = log.last_at_or_below(min(last, segment_last), log.term(base + 1))
             self._add_runs(base, end, segment)
             base = end
+        if self.max_bytes:
+            self._note_checksum(last)
         self.trim()
 
     def _add_runs(self, base: int, last: int, segment: int) -> None:
@@ -134,6 +157,7 @@ class SegmentBacklog(Backlog):
                 runs[-1] = runs[-1]._replace(last=base + end, size_bytes=runs[-1].size_bytes + size)
             else:
                 runs.append(Run(base + start, log.term(base + start), base + end, term, size, segment))
+            self._note_checksum(base + end)
             start = end
 
     def release(self, index: int) -> None:
@@ -164,5 +188,6 @@ class SegmentBacklog(Backlog):
         """Forget all entries."""
         self.retain_pages(())
         self.runs.clear()
+        self.checksums.clear()
         self.bookmarks = deque(maxlen=MAX_BOOKMARKS)  # A read in progress still adds to the old ones.
         self.trim()
