@@ -21,6 +21,7 @@ from tests.releases.stored_data import (
 from tools.fixtures.archive import FIXTURES, unpack
 from tools.fixtures.cluster import CLUSTER_NAME
 from tools.fixtures.connections import EmbeddedStore, wait_for
+from tools.fixtures.contents import recorded_gateways
 
 from comity.formats.versions import FIRST, SUPPORTED
 from comity.simulator.settings import decode_case, encode_case
@@ -89,6 +90,7 @@ def test_data_directories_keep_everything_through_writes_finalize_and_restart(fi
         nodes = cluster.start(login)
         assert_contents(nodes, expected)
         assert_logins(cluster, expected)
+        assert all(recorded_gateways(node) == expected.get("gateways", []) for node in nodes)
         expected = change_every_keyspace(nodes[0], expected)
         assert {format_in_force(node) for node in nodes} == {manifest["format"]}
 
