@@ -50,11 +50,13 @@ class Round(NamedTuple):
     incidents: tuple[str, ...] = ()
     away: tuple[str, ...] = READERS
     wait_s: int = 3
+    quiet: bool = False
+    """Whether the shard's last write has expired from the kept files before the first reader leaves."""
 
 
 def random_rounds(seed):
     random = Random(seed)
-    return [
+    rounds = [
         Round(
             random.choice((0, 0, 0, 0, 1, 2)),
             (
@@ -63,9 +65,13 @@ def random_rounds(seed):
             ),
             random.choice((READERS, READERS, (REPLICA,), (BACKUP,))),
             random.choice((3, LONG_S)),
+            quiet=seed % 5 == 4,
         )
         for _ in range(1 if seed % 3 else 2)
     ]
+    if seed % 3 == 1:  # Most incidents justify a snapshot, so add a round in which nothing does.
+        rounds.append(Round(wait_s=random.choice((3, LONG_S))))
+    return rounds
 
 
 class NeedlessCopy(AssertionError):
@@ -120,6 +126,8 @@ class Absences:
     def _round(self, plan):
         random = self.random
         self._note(plan)
+        if plan.quiet:
+            self._fall_quiet()
         absences = [
             self._replica_absence() if each == REPLICA else self._backup_absence() for each in plan.away
         ]
@@ -150,6 +158,19 @@ class Absences:
             self.cluster.fill()
             self._check_backup("checks after a refill")
         self._may_be_copied.clear()
+
+    def _fall_quiet(self):
+        """Let the idle nodes shorten their WALs, as they do at the real sizes, and let those files expire."""
+        cluster = self.cluster
+        with patch.multiple(
+            "comity.node.groups.space_reclaimer", MIN_WAL_BYTES=4000, MAX_COPIED_LOG_BYTES=4000
+        ):
+            cluster.write(range(5))
+            self._wait(2 * KEEP_S + GRACE_S)
+        self._backed_up_bytes = cluster.written_bytes
+        files = [*cluster.kept_files(), *self.home.glob("node-*/wal/*")]
+        if any(cluster.data[b"k:0"] in file.read_bytes() for file in files):
+            raise KeptTooLong("the logs of idle nodes still have the last write")
 
     def _push_out_of_wal(self):
         """Write until the present segments have left the WAL. Return False if that takes too many writes."""

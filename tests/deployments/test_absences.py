@@ -44,6 +44,11 @@ def test_flush_while_the_backup_is_away_can_be_undone(tmp_path, monkeypatch):
     assert counts["changes of leader during absences"]
 
 
+def test_backup_continues_although_the_last_write_that_it_copied_has_expired(tmp_path, monkeypatch):
+    counts = Absences(tmp_path, 0, monkeypatch).run(Round(away=(BACKUP,), quiet=True))
+    assert counts["restarts of the backup, from the log"] == 1
+
+
 def test_damaged_kept_files_lead_to_snapshots(tmp_path, monkeypatch):
     counts = Absences(tmp_path, 2, monkeypatch).run(Round(incidents=(DAMAGE,)))
     assert counts["snapshots after an incident"] == 2
