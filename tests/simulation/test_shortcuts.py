@@ -22,10 +22,10 @@ from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
 from comity.node.groups.batched_reads import BatchedRead
 from comity.node.groups.idempotency import ProxyRequestIds
-from comity.node.groups.log import catch_up
 from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.gathering import Gathering
 from comity.node.groups.log.linger import BatchLinger
+from comity.node.groups.log.segment_scan import SegmentScan
 from comity.node.groups.log.shard_steps import ShardSteps
 from comity.node.groups.log.waves import Wave
 from comity.node.groups.proxy import GroupProxy
@@ -162,7 +162,7 @@ SHORTCUTS = {
     "pop whose group was removed": Shortcut("crowd", LostPop, "_on_settled", always),
     "evicted tickets": Shortcut("crowd", ProxyRequestIds, "discard_channels", always),
     "tickets without room": Shortcut("crowd", ProxyRequestIds, "release_tickets", always),
-    "catching up from the backlog": Shortcut("crowd", catch_up, "read_blocks"),
+    "catching up from the backlog": Shortcut("crowd", SegmentScan, "leave_bookmarks", always),
     "snapshot with a value in parts": Shortcut("crowd", SnapshotReceiver, "_add_value_part"),
     "crash at a storage job": Shortcut("crowd", Process, "_triggered_crash", always),
 }
