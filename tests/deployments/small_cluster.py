@@ -45,6 +45,9 @@ class SmallCluster:
         self.network.attach(monkeypatch)
         replace_function(monkeypatch, "shutil.disk_usage", self._disk_usage)
         monkeypatch.setattr(backlogs, "LARGE_SHARD_BYTES", KEPT_BYTES // 2)
+        # The engine pauses within a write, where virtual time would enter its node a second time.
+        without_pauses = SimpleNamespace(**vars(time) | {"sleep": lambda _: None})
+        monkeypatch.setattr("comity.store.engines.rocksdb.time", without_pauses)
         # As with segments of the real size, the log of an idle group must not hold back the WAL.
         monkeypatch.setattr("comity.node.host.COPY_FORWARD_DIVISOR", 4)
         install = StateMachine.install_staged

@@ -1,5 +1,7 @@
 """Replicas and backups that were away continue from the log where it reaches, and restores stay right."""
 
+import time
+
 import pytest
 from tests.deployments.absences import (
     BACKUP,
@@ -17,7 +19,7 @@ from tests.deployments.absences import (
     random_rounds,
 )
 from tests.deployments.disks import SHORTAGES, TIGHT, NeedlessRefusal
-from tests.deployments.small_cluster import BOUNDS
+from tests.deployments.small_cluster import BOUNDS, HOSTS
 
 from comity.backup.log_copy import EMPTY_LOG_POSITION, LogCopy
 from comity.node.groups import segment_retention
@@ -60,8 +62,25 @@ def test_kept_files_give_way_before_a_write_is_refused(tmp_path, monkeypatch):
 
 
 def test_backup_looks_beyond_the_first_node_that_answers_after_all_have_restarted(tmp_path, monkeypatch):
-    """In this seed, that node has just installed a snapshot."""
-    Absences(tmp_path, 27, monkeypatch).run(Round(flood=1))
+    class SnapshotBeforeRestart(Absences):
+        def _round(self, plan):
+            cluster = self.cluster
+            cluster.stop(1)
+            self._flood(plan.flood)
+            self._check_backup("checks after the flood")
+            self._flood(0.2)
+            cluster.start(1)
+            cluster.converge()
+            assert cluster.installs[1]
+            self._restart_all()
+            cluster.network.hidden = {HOSTS[2], HOSTS[3]}
+            for _ in range(4):
+                self._step_backup()
+                time.sleep(0.3)
+            cluster.network.hidden = set()
+            self._check_backup("checks after the restart")
+
+    SnapshotBeforeRestart(tmp_path, MODES.index("primary-backup"), monkeypatch).run(Round(flood=2))
 
 
 def test_backup_that_resumes_across_a_gap_is_caught(tmp_path, monkeypatch):
