@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, Entries, GroupManifest, Pack, PackName, superseded
+from comity.backup.format import DATA, Entries, GroupManifest, Pack, PackName
 from comity.backup.spool import Spool
 from comity.formats.versions import WITH_CONTINUED_BACKUPS
 from comity.replica.logged.segment_backlog import last_checksum
@@ -42,15 +42,9 @@ def find_continuation(spool: Spool) -> Continuation | None:
     Return None if that has no recovery point. Raise `BackupError` if it cannot be continued.
     """
     archive = spool.archive
+    if not spool.upload_queued():
+        raise BackupError(spool.last_error)
     listing = archive.list_packs()
-    if spool.queued:
-        # Uploading a segment from before another process's start could supersede one that it has built on.
-        resumed_ms = {name.run: name.at_ms for name in sorted(listing) if name.kind == DATA}
-        outdated = {name for name in spool.queued if name.at_ms < resumed_ms.get(name.run, 0)}
-        spool.discard(outdated | superseded([*listing, *spool.queued]))
-        if not spool.upload_queued():
-            raise BackupError(spool.last_error)
-        listing = archive.list_packs()
     run = max((name.run for name in listing), default="")
     point = max((name for name in listing if name.run == run and name.kind != DATA), default=None)
     if point is None:

@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from comity.backup.archive import Archive, is_intact
-from comity.backup.errors import BackupError
-from comity.backup.format import WHOLE, Pack, PackName, parse_pack_name
+from comity.backup.errors import BackupError, TargetError
+from comity.backup.format import DATA, WHOLE, Pack, PackName, parse_pack_name, superseded
 from comity.backup.housekeeping import BUNDLE_BYTES, BUNDLE_SEGMENTS
 from comity.formats.versions import FIRST, WITH_BACKUP_BUNDLES
 
@@ -26,10 +26,22 @@ MAX_BACKLOG_S = 2.0
 """The waiting segments are joined if uploading them one by one would take longer than this."""
 
 
+def _outdated(left: Collection[PackName], stored: Collection[PackName]) -> set[PackName]:
+    """Return the segments left by earlier processes whose runs have since gone on without them. Uploading one
+    could supersede a stored segment that recovery points need.
+    """
+    resumed_ms = {name.run: name.at_ms for name in sorted(stored) if name.kind == DATA}
+    last_number = {name.run: name.number for name in sorted(stored)}
+    unsent_starts = [name for name in left if name.kind == DATA and name.at_ms > resumed_ms.get(name.run, 0)]
+    overtaken = {name.run for name in unsent_starts if name.number <= last_number.get(name.run, -1)}
+    found = {name for name in left if name.run in overtaken or name.at_ms < resumed_ms.get(name.run, 0)}
+    return found | superseded([*stored, *left]).intersection(left)
+
+
 class Spool:
     """An on-disk upload queue of backup segments (packs), filled by one thread and drained by another.
 
-    Packs that an earlier process left in the directory are uploaded first.
+    Packs that an earlier process left in the directory are uploaded first, unless they are outdated.
     """
 
     def __init__(self, archive: Archive, path: Path, max_bytes: int) -> None:
@@ -46,6 +58,9 @@ class Spool:
             raise BackupError(f"{path} cannot be used: {error.strerror}; choose another --spool") from None
         left = {name: file.stat().st_size for file in path.iterdir() if (name := parse_pack_name(file.name))}
         self._upload_queue = deque(sorted(left.items()))
+        self._unchecked = set(left)
+        """The segments of earlier processes, until they have been compared with the target."""
+        self._outdated: set[PackName] = set()
         self._packs_in_memory: dict[PackName, bytes] = {}
         """Backup segments held in memory because writing them to the local disk failed."""
         self._added_bytes, self._uploaded_bytes = sum(left.values()), 0
@@ -117,15 +132,29 @@ class Spool:
     def upload_queued(self) -> bool:
         """Upload the queued backup segments in order. Return False if the backup target fails."""
         while self._upload_queue and not self._closed.is_set():
-            segments = self._read_next()
             try:
+                self._check_left_segments()
+                segments = self._read_next()
                 self._upload(segments)
             except BackupError as error:
                 self._upload_error = str(error)
                 return False
-            for _ in range(len(segments) or 1):  # A segment of a broken run is dropped.
+            for _ in range(len(segments) or 1):  # A segment that cannot be uploaded is dropped.
                 self._release(*self._upload_queue.popleft())
         return True
+
+    def _check_left_segments(self) -> None:
+        """Find the outdated segments before the first upload. Raises `TargetError`."""
+        if not self._unchecked:
+            return
+        try:
+            stored = self.archive.list_packs()
+        except TargetError:
+            raise
+        except BackupError:  # The target has no readable segment to protect.
+            stored = {}
+        self._outdated, self._unchecked = _outdated(self._unchecked, stored), set()
+        self._upload_error = ""
 
     def _read_next(self) -> dict[PackName, bytes]:
         """Return the segments for the next upload, or none if the first in the queue cannot be uploaded."""
@@ -138,7 +167,8 @@ class Spool:
             name, size = self._upload_queue[position]
             total_bytes += size
             follows = (name.run, name.number) == (first.run, first.number + position)
-            if name.run in self.broken_runs or not follows or (segments and total_bytes > BUNDLE_BYTES):
+            is_dropped = name.run in self.broken_runs or name in self._outdated
+            if is_dropped or not follows or (segments and total_bytes > BUNDLE_BYTES):
                 break
             data = b""
             with suppress(OSError):

@@ -3,6 +3,7 @@
 import random
 import tracemalloc
 from copy import deepcopy
+from unittest.mock import Mock
 
 import pytest
 from tests.support.backed_up_events import KEYS, before, contents, fill
@@ -13,7 +14,7 @@ from tests.support.recording_cluster import RecordingCluster
 
 from comity.backup import before_event, capture, housekeeping, resume
 from comity.backup.archive import Archive, newest_recovery_point
-from comity.backup.errors import DamageError
+from comity.backup.errors import DamageError, OutageError
 from comity.backup.format import DATA, WHOLE, Pack
 from comity.backup.log_copy import LogCopy
 from comity.backup.service import Service
@@ -402,6 +403,39 @@ def test_outdated_spool_replaces_no_segment_that_a_later_process_has_built_on(tm
     site.start("b")
     assert image_contents(site.backup.image(point)) == site.data
     assert site.point().run == point.run
+
+
+@pytest.mark.parametrize("obstacle", ["failed test restore", "outage"])
+def test_outdated_spool_replaces_no_segment_if_the_run_is_not_continued(tmp_path, monkeypatch, obstacle):
+    site = Site(tmp_path)
+    for host in "ba":
+        site.write()
+        site.capture()
+        site.start(host)
+    site.point()
+    if obstacle == "outage":
+        with monkeypatch.context() as patch:
+            patch.setattr(Archive, "list_packs", Mock(side_effect=OutageError("no reply")))
+            site.start("b")
+            site.spool.upload_queued()
+    else:
+        site.start("b", earlier=Progress(refuted="keys differ"))
+    assert site.point().run == "run04"
+    assert {name: image_contents(site.backup.image(name)) for name in site.points} == site.points
+
+
+@pytest.mark.parametrize("hosts", ["baba", "bcab", "bcba", "bacb"])
+def test_processes_that_die_before_their_first_upload_keep_every_listed_point(tmp_path, hosts):
+    site = Site(tmp_path)
+    for host in hosts:
+        site.write()
+        site.capture()
+        site.start(host)
+        names = [name for name in site.backup.archive.list_packs() if name.kind == WHOLE]
+        points = {name: image_contents(site.backup.image(name)) for name in names}
+        assert {name: points.get(name) for name in site.points} == site.points
+        site.points = points
+    assert site.point().run == "run01"
 
 
 def test_retention_does_not_rely_on_a_late_recovery_point(tmp_path):
