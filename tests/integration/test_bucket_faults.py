@@ -105,6 +105,19 @@ def test_uploads_have_a_checksum_once_the_bucket_requires_one(server):
     assert server.injected[""] == 4
 
 
+@pytest.mark.parametrize("has_object_lock", [False, True])
+def test_uploads_work_again_after_one_was_rejected(server, has_object_lock):
+    bucket, server.has_object_lock = Bucket(URL), has_object_lock
+    bucket.put("a", b"1")
+    rejection = error_reply(400, "BadDigest", "x-amz-checksum" if has_object_lock else "It failed.")
+    server.fault = lambda *_: rejection
+    with pytest.raises(TargetError, match="BadDigest"):
+        bucket.put("b", b"2")
+    server.fail_next()
+    bucket.put("b", b"2")
+    assert list(server.objects.values()) == [b"1", b"2"]
+
+
 def test_client_options_of_the_environment_apply(server, monkeypatch):
     with faulty_bucket(monkeypatch) as endpoint:
         monkeypatch.setenv("AWS_PROXY_URL", f"http://127.0.0.1:{server.server_port}")

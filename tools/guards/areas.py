@@ -43,7 +43,7 @@ TESTS = """
     unit/blocks/replicated/*copy unit/blocks/replicated/*changed_code unit/blocks/replicated/*waiters
     unit/blocks/replicated/*threaded unit/blocks/replicated/*stored_form
     releases/*ledger_rules releases/*backend_rows releases/*backup_archives releases/*library_data
-    integration/*replicated_objects integration/*undo_after_changes
+    integration/*replicated_objects integration/*undo_after_changes integration/*bucket_faults
     simulation/test_seeds simulation/*per_mode simulation/*generated* simulation/*attachments
     simulation/*disk_seeds simulation/*raft* simulation/*replicated* simulation/*shortcuts simulation/*queues
     unit/node/control/*drop* unit/node/control/*keyspace_replies

@@ -188,6 +188,19 @@ def test_command_waits_for_the_first_copy_of_a_new_leaderless_keyspace(mode, com
     assert contents(found, ":db1") == dict.fromkeys(KEYS, "old")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["gossip", "quorum", "paxos"])
+def test_leaderless_flush_that_the_backup_missed_leaves_only_its_own_keyspace_incomplete(mode):
+    backup, client = backed_up(*(f"KEYSPACE CREATE :db{number} REPLICATION {mode}" for number in (1, 2)))
+    fill(client, "saved", 1, 2)
+    backup.moment()
+    fill(client, "unsaved", 1)
+    assert client("FLUSHDB") == OK
+    found = before(backup)
+    assert contents(found, ":db1") == contents(found, ":db2") == dict.fromkeys(KEYS, "saved")
+    assert found.incomplete_groups == set(found.image.shard_maps[":db1"].groups)
+
+
 @pytest.mark.parametrize("is_awaited", [True, False])
 def test_recovery_point_that_overlaps_a_leaderless_flush_is_not_trusted(is_awaited, monkeypatch):
     backup, client = backed_up("KEYSPACE CREATE :db1 REPLICATION gossip")

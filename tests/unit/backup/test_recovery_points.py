@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -147,6 +148,43 @@ def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_po
     backup.between = between
     assert image_contents(backup.image(backup.moment())) == {}
     assert len(image_contents(backup.image(backup.moment()))) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", MODES[:3])
+def test_write_that_replaces_a_lost_entry_after_the_barrier_stays_out_of_the_recovery_point(
+    mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backup = start_backup()
+    cluster, fetch = backup.cluster, backup.taker._fetch_log_entries
+    leader, other = sorted({1, 2, 3} - {cluster.elect()})
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", mode, "REPLICAS", 2, "NODES", f"{leader},{other}")
+    backup.do("SET", "k:a", "old")
+    backup.moment()
+    if not cluster.hosts[leader].router.tables[0].route_key(b"k:a").is_leader:
+        leader, other = other, leader
+    cluster.hosts[leader].jobs.sync()
+    cluster.run(110)
+    disk = deepcopy((cluster.segments[leader], cluster.engines[leader]))
+    cluster.cut = {(leader, other), (other, leader)}
+    for _ in range(3):
+        cluster.send(leader, cluster.connect(leader), ("SET", "k:a", "lost"))
+
+    def fetch_after_a_crash() -> bool:
+        monkeypatch.undo()
+        cluster.kill(leader)
+        (cluster.segments[leader], cluster.engines[leader]), cluster.cut = disk, set()
+        cluster.start(leader)
+        for key in ("first", *["k:second"] * 3):
+            backup.do("SET", key, "new")
+        return fetch()
+
+    monkeypatch.setattr(backup.taker, "_fetch_log_entries", fetch_after_a_crash)
+    backup.taker.capture()
+    assert image_contents(backup.image(backup.moment())).keys() == {b"k:a", b"first", b"k:second"}
+    for name in [name for name in backup.archive.list_packs() if name.kind == WHOLE]:
+        found = image_contents(backup.image(name))
+        assert b"first" in found or b"k:second" not in found
 
 
 @pytest.mark.slow

@@ -45,6 +45,32 @@ def test_restore_writes_a_set_with_one_sadd() -> None:
     assert [(args[0], len(args) - 2) for args in commands] == [(b"DEL", 0), (b"SADD", 1000)]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("state", "message"),
+    [
+        ("unreadable", "no survivor is readable"),
+        ("without entries", "no survivor is readable"),
+        ("without identity", "contains no node data"),
+        ("quorum", "nodes 1, 2 are a quorum"),
+    ],
+)
+def test_recover_explains_why_it_rejects_the_survivors(
+    state: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = Cluster() if state == "without entries" else start_backup().cluster
+    paths = [directory_of(cluster, node, tmp_path) for node in (1, 2)]
+    for path in paths:
+        if state == "unreadable":
+            (path / "identity.json").write_text("{")
+        elif state == "without identity":
+            (path / "identity.json").unlink()
+    with pytest.raises(typer.Exit):
+        recover.recover(paths, yes=True)
+    assert message in capsys.readouterr().err
+    assert not list(tmp_path.rglob("*before-recovery*"))
+
+
 def test_recover_aborts_if_a_data_directory_is_locked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
