@@ -1,4 +1,4 @@
-"""KEYSPACE DROP ... DELETE while the replicas of the keyspace are unreachable."""
+"""KEYSPACE DROP ... DELETE while nodes, such as the keyspace's replicas, are unreachable."""
 
 from __future__ import annotations
 
@@ -66,3 +66,15 @@ def test_drop_finishes_while_clients_keep_reading_from_a_partitioned_replica() -
     cluster.cut = set()
     cluster.run(2000)
     assert cluster.call(replica, ("GET", "d:a"), within_ms=500) == NIL
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("down_ms", [0, 3100])
+def test_drop_does_not_wait_for_a_dead_node_without_a_replica(down_ms: int) -> None:
+    cluster, leader, replica = cluster_with_one_replica("raft")
+    cluster.kill(replica % 3 + 1)
+    cluster.run(down_ms)
+    assert cluster.call(leader, ("KEYSPACE", "DROP", "d", "DELETE"), within_ms=1500) == OK
+    assert cluster.call(leader, ("GET", "d:a"), within_ms=500) == NIL
+    decisions = cluster.hosts[leader].metadata_group.catalogue.decisions
+    assert not any("its copy" in each[1] for each in decisions)

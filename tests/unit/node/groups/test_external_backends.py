@@ -12,6 +12,7 @@ from tests.support.backend_cluster import ENGINE, BackendCluster
 from comity.backup.bootstrap import restored_catalogue
 from comity.backup.salvage import salvage
 from comity.formats.versions import Formats
+from comity.node.control.migration.coordinator import FENCE_TIMEOUT_NS
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES
 from comity.protocols.engine.contract import (
     ERASED,
@@ -199,8 +200,10 @@ def test_keyspace_with_an_unreachable_backend_can_be_dropped_during_a_migration(
         cluster, "call_backend", lambda _, engine_call: engine_call.failed(Unavailable("gone"))
     )
     assert cluster.change("ALTER far REPLICATION raft")["state"] == "moving"
+    began_ns = cluster.now_ns
     assert cluster.ask("KEYSPACE DROP far DELETE") == OK
     assert cluster.ask("SET far:a 2") == OK
+    assert cluster.now_ns - began_ns < FENCE_TIMEOUT_NS // 2, "every node knows, so no fence is needed"
 
 
 @pytest.mark.slow

@@ -106,6 +106,21 @@ def test_watch_aborts_a_first_attempt_but_not_a_retry():
         assert transaction(client, 1, "INCR n") == reply
 
 
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("name", ["app", SHARED])
+def test_attempt_past_a_hard_limit_leaves_no_receipt(name, shards):
+    client = Client(cluster := started(1, limits=StoreLimits(replicated=ReplicatedLimits(answer_bytes=4000))))
+    change(cluster, f"KEYSPACE CREATE k SHARDS {shards}")
+    commands = [*SHAPES["a shard for each command"], *["GET k:big"] * 6]
+    assert client("SETRANGE k:big 999 x") == 1000
+    rejection = transaction(client, 1, *commands, name=name)
+    assert client("DEL k:big") == 1
+    for _ in range(2):
+        assert transaction(client, 1, *commands, name=name) == [1] * 6 + [None] * 6
+    assert rejection.startswith("ERR the replies of a transaction")
+
+
 def test_reply_that_is_too_large_to_keep_displaces_no_other():
     client = Client(started(1))
     assert client("SETRANGE big 70000 x") == 70001

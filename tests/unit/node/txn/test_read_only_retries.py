@@ -58,16 +58,26 @@ def test_reader_that_writes_in_its_second_run_is_logged_and_unseen_until_then(cl
     assert cluster.call(3, ("EXISTS", "k")) == b":0\r\n"
 
 
-def test_reader_is_validated_again_while_the_group_has_locks(cluster, validation, monkeypatch):
+DOUBTS = {
+    "locked": lambda group: (type(group), "has_locks", True),
+    "closed": lambda group: (group, "closed_reason", b"-CLUSTERDOWN\r\n"),
+    "installing": lambda group: (group, "installing_snapshot", True),
+    "frozen": lambda group: (group.machine.context, "frozen_version", group.context.catalogue_version + 1),
+}
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("doubt", DOUBTS.values(), ids=DOUBTS)
+def test_reader_is_validated_again_while_the_replica_may_be_stale(cluster, validation, monkeypatch, doubt):
     speculator = cluster.hosts[2].speculator
     answer_readers = speculator._answer_readers
 
-    def with_locks(group, *args):
+    def in_doubt(group, *args):
         with monkeypatch.context() as patch:
-            patch.setattr(type(group), "has_locks", True)
+            patch.setattr(*doubt(group))
             answer_readers(group, *args)
 
-    speculator._answer_readers = with_locks
+    speculator._answer_readers = in_doubt
     assert run_behind_a_write(cluster, 2, READ) == ([NEW], 2)
 
 

@@ -245,7 +245,7 @@ class MigrationCoordinator:
         """Give the keys to their new owners. `skipped` are the nodes that a drop has not waited for."""
         if skipped:
             nodes = ", ".join(map(str, skipped))
-            reason = f"{name}: dropped without node {nodes}, which erases its copy when it returns"
+            reason = f"{name}: dropped without node {nodes}, which erases any copy when it returns"
             catalogue = with_decision(catalogue, self.context.wall_ms, reason)
         keys = sum(each.brought for each in progress.values())
         compared = sum(each.compared for each in progress.values())
