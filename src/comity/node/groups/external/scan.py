@@ -79,8 +79,10 @@ class ExternalScan:
         self.core.ask(lambda engine: scan_headers(engine, space, keys, limit), self._on_page, self._on_error)
 
     def _on_error(self, error: EngineError) -> None:
-        reply = resp.error(f"CLUSTERDOWN the engine of '{self.core.context.group}': {error}")
-        self.on_done(self, MOVED if isinstance(error, Fenced) else reply)
+        self.on_done(self, MOVED if isinstance(error, Fenced) else self._unavailable(error))
+
+    def _unavailable(self, why: object) -> bytes:
+        return resp.error(f"CLUSTERDOWN the engine of '{self.core.context.group}': {why}")
 
     def _on_page(self, rows: list[Row]) -> None:
         try:
@@ -114,7 +116,7 @@ class ExternalScan:
                     self.reply_bytes += len(key) + 64
         late = self.context.now_ns - self.request.arrived_ns > self.context.bounds.request_deadline_ns
         if rows and (late or self.reply_bytes > MAX_REPLY_BYTES):
-            return TOO_MANY_KEYS
+            return TOO_MANY_KEYS if self.name == "keys" else self._unavailable("the request timed out")
         if rows:
             self._request_page(rows[-1].place + b"\0")
         elif self.name == "randomkey" and self.start_hash and not self.matched_keys:
