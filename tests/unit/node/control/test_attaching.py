@@ -1,6 +1,7 @@
 """A backend describes its rows, and another cluster can take them over."""
 
 import json
+from contextlib import suppress
 from copy import deepcopy
 from itertools import combinations
 
@@ -365,3 +366,49 @@ def test_change_of_in_flight_takes_effect_and_keeps_an_earlier_dump_usable(backe
     assert b"comity keyspace attach" in cluster.ask("GET far:0")
     assert cluster.ask(ATTACH) == OK
     assert cluster.has_keys()
+
+
+def race_with_migration(moment):
+    """Choose rows, begin to migrate them, and take them over after that many backend calls."""
+    backend, calls, outcome = SimulatedEngine(), 0, "not reached"
+    backend.answer_rows = len(KEYS)
+    old = filled(backend)
+    choice = choose(survey(backend), Request("far", 0))
+    planned = takeover.plan(choice, Request("far", 0), "other", SUPPORTED.newest, 0)
+
+    def interfere():
+        nonlocal calls, outcome
+        if (calls := calls + 1) == moment:
+            outcome = "refused"
+            with suppress(Unavailable):
+                takeover.take_over(backend, choice, planned)
+                outcome = "taken"
+
+    old.after_call = interfere
+    old.send(1, old.connect(1), ("KEYSPACE", "ALTER", "far", "SHARDS", "2"))
+    old.run(500)
+    old.after_call = lambda: None
+    return old, outcome
+
+
+def test_takeover_at_any_moment_of_a_migration_leaves_one_owner_and_all_writes():
+    seen = []
+    while "not reached" not in seen:
+        old, outcome = race_with_migration(len(seen) + 1)
+        seen.append(outcome)
+        is_written = old.ask("INCR far:count") == b":1\r\n"
+        assert not (is_written and outcome == "taken")
+        new = Owner(old.foreign, 1)
+        assert new.ask(ATTACH) == OK
+        assert new.has_keys()
+        assert new.ask("INCR far:count") == b":%d\r\n" % (1 + is_written)
+    assert {"taken", "refused"} < set(seen)
+
+
+def test_rows_of_two_backends_may_have_one_name(backend):
+    cluster = Owner(backend)
+    assert cluster.pipe("SELECT 1", "SET a 1") == OK * 2
+    cluster.migrate(f"ALTER :db1 {ENGINE}")
+    cluster.elsewhere = deepcopy(backend)
+    assert cluster.ask(f"KEYSPACE ATTACH :db2 URL simulated://restored ID {survey(backend)[0].id}") == OK
+    assert cluster.pipe("SELECT 1", "INCR a", "SELECT 2", "INCR a") == (OK + b":2\r\n") * 2

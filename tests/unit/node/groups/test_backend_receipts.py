@@ -95,6 +95,23 @@ def test_only_a_blocking_pop_awaits_its_outcome_beyond_the_deadline(cluster: Cra
 
 
 @pytest.mark.slow
+def test_pop_whose_commits_are_refused_ends_at_the_deadline(cluster: CrashingCluster, monkeypatch) -> None:
+    def refuse(*_: object) -> None:
+        raise Unavailable("lock timeout")
+
+    monkeypatch.setattr(cluster.foreign, "commit", refuse)
+    connections = [cluster.connect(3) for _ in POPS]
+    for connection, commands in zip(connections, POPS.values(), strict=True):
+        cluster.send(3, connection, *commands)
+    cluster.run(6000)
+    for connection in connections:
+        assert b"-CLUSTERDOWN" in cluster.received(3, connection)
+    monkeypatch.undo()
+    assert not any(map(cluster.recover, connections))
+    assert cluster.ask("LLEN far:q") == b":3\r\n"
+
+
+@pytest.mark.slow
 def test_any_write_awaits_its_outcome_with_outage_wait(cluster: CrashingCluster) -> None:
     assert cluster.ask("CONFIG SET comity-outage wait", 3) == b"+OK\r\n"
     connection = cluster.crash_during(*POPS["transaction"])

@@ -82,6 +82,8 @@ def test_unreachable_backend_raises_an_alert_until_it_is_back():
     cluster.run(6100)
     assert verdict_of(cluster).state == HEALTHY
     assert not json.loads(Client(cluster, GATEWAY)("COMITY.CLUSTER"))["alerts"]
+    events = [event for node, event, _ in cluster.notes if node == MEMBER and event.startswith("engine ")]
+    assert events == ["engine failed", "engine is back"]
 
 
 def test_gateway_avoids_the_replicas_that_cannot_reach_the_backend():

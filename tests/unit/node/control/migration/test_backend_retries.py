@@ -116,3 +116,15 @@ def test_database_in_a_backend_has_the_records_of_database_0_only_after_a_swap(i
     other.write()
     assert other.replies == first.replies
     assert other.send(("EXISTS far:0",)) == (b":0" if is_swapped else b":1")
+
+
+@pytest.mark.parametrize("written_in", [7, SUPPORTED.newest])
+def test_client_of_database_0_has_its_own_records_in_a_backend(written_in: int) -> None:
+    client = Client(cluster := started(formats=Formats(SUPPORTED.oldest, written_in)), database=3)
+    assert cluster.ask("CLIENT ONCE c0 1 INCRBY far:0 50") == b":50\r\n"
+    if written_in < SUPPORTED.newest:
+        cluster.finalize()
+    cluster.migrate(f"CREATE :db3 {ENGINE}")
+    client.write()
+    assert client.retry() == client.replies
+    assert client.send(("INCR far:0",)) == b":3"
