@@ -46,7 +46,7 @@ TESTS = """
     integration/*replicated_objects integration/*undo_after_changes integration/*bucket_faults
     simulation/test_seeds simulation/*per_mode simulation/*generated* simulation/*attachments
     simulation/*disk_seeds simulation/*raft* simulation/*replicated* simulation/*shortcuts simulation/*queues
-    unit/node/control/*drop* unit/node/control/*keyspace_replies
+    unit/node/control/*drop* unit/node/control/*keyspace_replies unit/node/*cold_reads
     deployments/*restores deployments/*backup* deployments/*lives
 """
 MARKERS = "not soak and not processes and not mutants"

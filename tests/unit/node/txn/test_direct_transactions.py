@@ -235,3 +235,28 @@ def test_transaction_begins_a_new_pipeline():
     (connection := cluster.hosts[1].clients.connections[client.connection]).on_waited()
     assert is_direct(client, "INCR k")
     assert not connection.has_waited, "the commands behind it would not wait for a stalled group"
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("last", ["EXEC", "CLIENT ONCE me 1 EXEC"])
+@pytest.mark.parametrize("mode", ["WRITE", "ALL"])
+def test_transaction_waits_for_the_end_of_a_pause(mode, last):
+    client = Client(cluster := started())
+    assert client("SET n 0") == OK
+    assert is_direct(client, "INCR n")
+    assert client.receive(3)[-1] == [1]
+    assert Client(cluster)(f"CLIENT PAUSE 200 {mode}") == OK
+    early = client.pipeline("MULTI", "INCR n", last, within_ms=100)
+    assert Client(cluster, 2)("GET n") == b"1"
+    assert early + client.receive(3 - len(early)) == [OK, QUEUED, [2]]
+
+
+def test_monitor_sees_the_whole_transaction():
+    client = Client(cluster := started())
+    assert client("SET n 0") == OK
+    assert is_direct(client, "INCR n")
+    assert client.receive(3)[-1] == [1]
+    monitor = Client(cluster)
+    assert monitor("MONITOR") == OK
+    assert client.pipeline("MULTI", "INCR n", "EXEC")[-1] == [2]
+    assert [line.split(b'"')[1] for line in monitor.receive(3)] == [b"MULTI", b"INCR", b"EXEC"]

@@ -131,3 +131,26 @@ def test_key_is_read_again_for_a_replica_that_began_to_track_writes_after_the_re
         cluster.turn(1)
         cluster.run(20)
         assert source.next_batch(10) == [(b"k:1", [[b"SET", b"k:1", value]])]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
+def test_leaderless_source_is_drained_only_once_it_has_returned_every_key(mode: str) -> None:
+    cluster = Cluster(3)
+    cluster.elect()
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", mode), within_ms=2000) == OK
+    assert cluster.call(1, ("SET", "k:1", "v"), within_ms=2000) == OK
+    host = cluster.hosts[1]
+    group = host.router.tables[0].route_key(b"k:1")
+    source = KeyedSource(group, b"k:", 7, host.reconciler.migration_workers.feeds, lambda _: None)
+    for node in cluster.hosts:
+        assert not source.is_drained, "a replica has not answered"
+        source.on_page(node, DirtyKeysResponse(7, 1, [b"k:1"] if node == 3 else [], more=False))
+    assert not source.is_drained, "the key is queued"
+    assert source.next_batch(10) == []
+    assert not source.is_drained, "the key is being read"
+    cluster.turn(1)
+    cluster.run(20)
+    assert not source.is_drained, "its copy is ready"
+    assert [key for key, _ in source.next_batch(10)] == [b"k:1"]
+    assert source.is_drained
