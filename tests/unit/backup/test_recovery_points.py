@@ -24,7 +24,14 @@ from comity.backup.image import Image
 from comity.backup.replay import read_restore_point
 from comity.formats.versions import SUPPORTED, WITH_DISTANT_BACKUPS, Formats
 from comity.node import NodeLimits, Turn
-from comity.node.runtime.backup_messages import Fetch, PauseWrites, ReadSnapshot, ResumeWrites, encode
+from comity.node.runtime.backup_messages import (
+    Fetch,
+    JoinBarrier,
+    PauseWrites,
+    ReadSnapshot,
+    ResumeWrites,
+    encode,
+)
 from comity.replica import TransferLeadership
 
 MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
@@ -185,6 +192,46 @@ def test_write_that_replaces_a_lost_entry_after_the_barrier_stays_out_of_the_rec
     for name in [name for name in backup.archive.list_packs() if name.kind == WHOLE]:
         found = image_contents(backup.image(name))
         assert b"first" in found or b"k:second" not in found
+
+
+@pytest.mark.slow
+def test_follower_that_hears_of_the_barrier_late_adds_no_later_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    backup = start_backup()
+    cluster, transmit, held = backup.cluster, backup._transmit, []
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", "chain")
+    leader = cluster.hosts[cluster.elect()]
+    head, middle, tail = leader.metadata_group.catalogue.keyspaces["k"].view.nodes
+    backup.do("KEYSPACE", "CREATE", "one", "REPLICAS", 1, "NODES", head)
+    leader.default.administer(TransferLeadership(head), lambda _: None)
+    backup.moment()
+    assert cluster.elect() == head
+    backup.unreached, joins = {middle}, {}  # The middle node passes on writes, but not the barrier.
+
+    def delay_frames_to_the_tail(node: int, turn: Turn) -> None:
+        if node == head:
+            held.extend(frame for frame in turn.frames if frame[0] == tail)
+            turn.frames = [frame for frame in turn.frames if frame[0] != tail]
+
+    def reach_the_tail_late(address: str, sequence: int, request: Any) -> bool:
+        if not isinstance(request, JoinBarrier):
+            return transmit(address, sequence, request)
+        joins[int(address)] = address, sequence, request
+        if len(joins) == 2:
+            monkeypatch.setattr(cluster, "turned", delay_frames_to_the_tail)
+            transmit(*joins[head])
+            cluster.run(5)
+            for key in ("one:first", "k:second"):
+                assert cluster.call(head, ("SET", key, 1)) == b"+OK\r\n"
+            monkeypatch.undo()
+            for frame in held:
+                cluster.deliver_frame(head, *frame)
+            transmit(*joins[tail])
+        return True
+
+    monkeypatch.setattr(backup, "_transmit", reach_the_tail_late)
+    found = image_contents(backup.image(backup.moment()))
+    assert b"one:first" in found or b"k:second" not in found
+    assert len(image_contents(backup.image(backup.moment()))) == 2
 
 
 @pytest.mark.slow
