@@ -42,6 +42,8 @@ TESTS = """
     unit/store/sessions/* unit/store/*transactions unit/store/*state_machine* unit/store/machine/*batches
     unit/blocks/replicated/*copy unit/blocks/replicated/*changed_code unit/blocks/replicated/*waiters
     unit/blocks/replicated/*threaded unit/blocks/replicated/*stored_form
+    unit/blocks/replicated/*store_faults unit/node/groups/*confirmations unit/node/groups/*shard_steps
+    unit/protocols/test_protocols unit/protocols/primary_backup/*
     releases/*ledger_rules releases/*backend_rows releases/*backup_archives releases/*library_data
     integration/*replicated_objects integration/*undo_after_changes integration/*bucket_faults
     simulation/test_seeds simulation/*per_mode simulation/*generated* simulation/*attachments
