@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -185,6 +188,79 @@ def test_emfile_on_opening_segment_is_retryable(tmp_path: Path, monkeypatch: pyt
     files.append(wal_write(b"two", "2.wal"))
     files.close()
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"1.wal": b"one", "2.wal": b"two"}
+
+
+class FillingDisk:
+    """Fails every system call that needs space after the first `calls_left`, and records what is durable."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, folder: Path, calls_left: int) -> None:
+        self.folder, self.calls_left = folder, calls_left
+        self.names: list[str] = []
+        self.contents: dict[int, bytes] = {}
+        write = os.pwrite
+        for owner, name, call in (
+            (os, "open", os.open),
+            (os, "pwrite", lambda fd, data, offset: write(fd, data[:4], offset)),
+            (file_calls, "fsync", self.sync),
+            (file_calls, "fdatasync", self.sync),
+        ):
+            patch.setattr(owner, name, partial(self.call, call))
+
+    def call(self, function: Callable[..., object], *arguments: object) -> object:
+        self.calls_left -= 1
+        if self.calls_left < 0:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return function(*arguments)
+
+    def sync(self, fd: int) -> None:
+        inode = os.fstat(fd).st_ino
+        if inode == self.folder.stat().st_ino:
+            self.names = sorted(os.listdir(self.folder))
+        for path in self.folder.iterdir():
+            if path.stat().st_ino == inode:
+                self.contents[inode] = path.read_bytes()
+
+    def after_power_cut(self) -> bytes:
+        segments = [self.contents[(self.folder / name).stat().st_ino] for name in self.names]
+        return b"".join(segments).rstrip(b"\0")
+
+
+@pytest.mark.slow
+def test_disk_that_fills_at_any_system_call_loses_no_append(tmp_path: Path) -> None:
+    writes = [
+        WalWrite(1, "1.wal", b"a", creates=True),
+        WalWrite(2, "1.wal", b"b", creates=False),
+        WalWrite(3, "2.wal", b"in pieces", creates=True),
+        WalWrite(4, "2.wal", b"and more", creates=False),
+        WalWrite(5, "3.wal", b"c", creates=True),
+    ]
+    for count in itertools.count():
+        (folder := tmp_path / str(count)).mkdir()
+        files, acknowledged, was_full = WalFiles(str(folder)), b"", False
+        with pytest.MonkeyPatch.context() as patch:
+            disk = FillingDisk(patch, folder, count)
+            for write in writes:
+                try:
+                    files.append(write)
+                except DiskFullError:
+                    disk.calls_left, was_full = 1000, True
+                    files.append(write)
+                acknowledged += write.data
+                assert disk.after_power_cut() == acknowledged
+            files.close()
+        if not was_full:
+            break
+    assert count > 20
+
+
+def test_write_that_makes_no_progress_is_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files, results = WalFiles(str(tmp_path)), iter([2, *[0] * 100])
+    files.append(wal_write(b"kept"))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", lambda *_: next(results))
+        with pytest.raises(DiskFullError):
+            files.append(wal_write(b"more"))
+    files.close()
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])

@@ -376,3 +376,29 @@ def test_silence_of_a_dead_copy_counts_before_the_first_call(cluster, start):
     new = start(Newer, timeout_s=1)
     cluster.run(16)
     assert new.proxy.double() is None
+
+
+def test_copy_that_lacks_a_logged_method_starts_during_a_checkpoint(cluster, start):
+    newer, dead = start(Newer), start(Newer)
+    dead.abort()
+    newer.proxy.deposit(1)
+    newer.proxy.double()
+    cluster.run(3)  # A checkpoint begins, and waits for the dead copy.
+    assert start().proxy.balance == 2
+
+
+def test_doubt_that_one_checkpoint_settles_does_not_wait_for_the_next(cluster, start, monkeypatch):
+    old, *others = start(), start(), start()
+    new, held = start(Newer, timeout_s=1), []
+    old.proxy.tags()
+    cluster.run(0.3)
+    with monkeypatch.context() as patch:
+        patch.setattr(new._driver, "_send", held.append)
+        cluster.run_until(lambda: held, 1)
+        old.snapshot()
+        for each in others:
+            each.abort()
+        old.proxy.add(1)
+        cluster.run(3)  # The next checkpoint begins, and waits for the dead copies.
+    new._driver._send(*held)
+    assert new.proxy.balance == 1

@@ -32,8 +32,35 @@ def test_retry_after_a_swap_gets_the_first_reply(other, definition, monkeypatch)
 
 
 @pytest.mark.slow
+def test_swap_finishes_although_one_database_is_dropped_meanwhile():
+    cluster = started(fast_path=False)
+    leader = cluster.elect()
+    slow = 1 + leader % 3
+    client, operator = Client(cluster, leader, 1), Client(cluster, leader)
+    for database, node in ((1, slow), (2, leader)):
+        assert operator(f"KEYSPACE CREATE :db{database} REPLICAS 1 NODES {node}") == OK
+    assert client("CLIENT ONCE c 1 INCR n") == 1
+    host, metadata, syncs = cluster.hosts[slow], cluster.hosts[leader].reconciler.metadata, []
+    finish_sync = host.on_wal_written
+    host.fast_path.on_wal_written = lambda at: (
+        syncs.append(at) if metadata.catalogue.swap else finish_sync(at)
+    )
+    client.send("SWAPDB 1 2")
+    assert client.receive(within_ms=20) == []
+    operator.send("KEYSPACE DROP :db2 DELETE")
+    cluster.run(200)
+    assert metadata.catalogue.swap
+    assert not metadata.catalogue.has_keyspace(":db2")
+    host.fast_path.on_wal_written = finish_sync
+    finish_sync(*syncs)
+    cluster.turn(slow)
+    assert client.receive() == operator.receive() == [OK]
+    assert (client("DBSIZE"), Client(cluster, leader, 2)("GET n")) == (0, b"1")
+
+
+@pytest.mark.slow
 def test_swap_of_many_slow_shards_is_not_cancelled():
-    cluster = started()
+    cluster = started(fast_path=False)
     leader = cluster.elect()
     slow = 1 + leader % 3
     client = Client(cluster, leader, 1)
@@ -41,7 +68,7 @@ def test_swap_of_many_slow_shards_is_not_cancelled():
     assert client("CLIENT ONCE c 1 INCR n") == 1
     cluster.run(500)
     host, syncs = cluster.hosts[slow], []
-    finish_sync, host.on_wal_written = host.on_wal_written, syncs.append
+    finish_sync, host.fast_path.on_wal_written = host.on_wal_written, syncs.append
     client.send("SWAPDB 1 2")
     for _ in range(15):  # Each sync takes 200 ms.
         cluster.run(200)

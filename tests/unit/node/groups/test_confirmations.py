@@ -58,6 +58,21 @@ def test_reads_of_all_shards_ask_one_majority_once_and_wake_no_shard(count):
         assert all(shard.core.quiescence.quiesced for each in cluster.hosts for shard in cluster.shards(each))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second"), [(2, 1), (1, 2)], ids=["query", "report"])
+def test_confirmation_keeps_the_events_of_two_nodes_in_order(first, second):
+    cluster = ShardedCluster()
+    earlier, later = (cluster.hosts[node].context.events for node in (first, second))
+    client = cluster.connect(2)
+    for number in range(4):
+        earlier.record(f"event {number}")
+        time = earlier.newest_time
+        cluster.send(2, client, READS[0])
+        cluster.run(1)
+        assert cluster.received(2, client) == MISSING
+        assert later.newest_time >= time
+
+
 def test_silent_follower_delays_one_read_briefly_and_no_later_one():
     cluster = ShardedCluster()
     cluster.cut.add((2, 1))

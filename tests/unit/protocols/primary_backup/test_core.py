@@ -426,6 +426,31 @@ def test_deposed_async_primary_replaces_its_divergent_state() -> None:
     assert group.nodes[1].disk.state.commands == group.nodes[2].disk.state.commands
 
 
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("shared_writes", [2, 0])
+def test_rollback_to_a_snapshot_from_before_the_divergence_survives_a_crash(shared_writes: int) -> None:
+    group = idle_group(mode="async")
+    assert write_commits(group, 1)
+    group.run(200 * MS)
+    group.flush(2)
+    for _ in range(shared_writes):
+        assert write_commits(group, 1)
+    group.run(200 * MS)
+    group.isolate(1)
+    assert write_commits(group, 1)
+    group.change((2, 3), (1,))
+    group.run(100 * MS)
+    group.cut.clear()
+    group.run(2000 * MS)
+    assert group.lowered == 1
+    acknowledged = group[1].position
+    group.crash(1)
+    group.restart(1)
+    assert group[1].position == acknowledged
+    group.run(500 * MS)
+    assert group.nodes[1].disk.state.commands == group.nodes[2].disk.state.commands
+
+
 # -- recovery
 
 
