@@ -22,7 +22,7 @@ format what is new in it
        cached rows; requests to pause writes to a key; sentinels probe their peers;
        notices of full shards; a restarted backup continues its run
 14     CLIENT ONCE transactions can share a session, and need no two-phase commit in one shard;
-       the catalogue records gateways
+       the catalogue records gateways; a shared lock on expired data blocks reads
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -152,6 +152,7 @@ WITH_CONTINUED_BACKUPS = 13
 
 WITH_TRANSACTION_SESSIONS = 14
 WITH_GATEWAYS = 14
+WITH_LOCKED_EXPIRY = 14
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -85,3 +85,18 @@ def test_group_named_streams_waits_for_the_lock_on_its_key_only_from_format_9(en
     replica = Replica(Log(format=entry_format))
     replica.run(prepare("XADD x 1 f v"))
     assert (replica.run(words("XREADGROUP GROUP streams c STREAMS x >")) == LOCKED) == (entry_format == NEW)
+
+
+@pytest.mark.parametrize("entry_format", [13, 14])
+@pytest.mark.parametrize("read", ["HGET h f", "KEYS *"])
+@pytest.mark.parametrize("expire", ["PEXPIRE h 5000", "HPEXPIRE h 5000 FIELDS 1 f"])
+def test_shared_lock_on_expired_data_rejects_logged_reads_from_format_14(expire, read, entry_format):
+    replica = Replica(Log(format=entry_format))
+    replica.run(words("HSET h f v"), words(expire))
+    replica.run(prepare("HGET h f"))
+    replica.flush()
+    replica.sync()
+    replica.crash()
+    replica.log.now_ms += 5000
+    (vote,) = replica.run(encode_prepare((2, 1, 1), [7], 0, [], [words(read)]))
+    assert vote.startswith(b"-LOCKED") == (replica.run(words(read)) == LOCKED) == (entry_format == 14)

@@ -33,6 +33,7 @@ from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.scripts.effects import Read, are_current, execute_as_of, format_checks
 from comity.store.state.context import CommandContext
+from comity.store.state.expired_locks import blocks_read
 from comity.store.state.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
 
 PREPARE = b"COMITY.PREPARE"
@@ -232,10 +233,10 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         flushes = not whole.isdisjoint(FLUSH_COMMANDS)
         if whole:
             (tried.writes if flushes else reads).add(WHOLE_GROUP)
-        if (
+        if txns.votes and (
             txns.blocks(tried.writes, writes=True)
-            or (reads and txns.blocks(reads, writes=False))
-            or (whole and txns.blocks(None, writes=flushes))
+            or (reads and blocks_read(ctx, reads, ctx.format))
+            or (whole and (txns.blocks(None, writes=True) if flushes else blocks_read(ctx, None, ctx.format)))
         ):
             no_vote = LOCKED
             txns.blocked_coordinators.add(name[0])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import repeat, starmap
+from itertools import repeat
 
 from comity.formats.versions import SUPPORTED, WITH_PACED_CLEANUP
 from comity.store.command_table import (
@@ -22,7 +22,8 @@ from comity.store.commands.two_phase import DECIDE, PREPARE, VERSIONS
 from comity.store.payloads.batches import Batch
 from comity.store.scripts.effects import decode_effects as effects_of
 from comity.store.scripts.listings import LIST_KEYS
-from comity.store.state.txn_table import TxnTable
+from comity.store.state.context import CommandContext
+from comity.store.state.expired_locks import blocks_read
 
 INTERNAL_READS = frozenset({READ_KEYS, FETCH, VERSIONS})
 """Internal read commands that nodes send on behalf of clients."""
@@ -31,18 +32,21 @@ KeyAccess = tuple[Sequence[bytes] | None, bool]
 """(keys, whether they may be written). None stands for all keys."""
 
 
-def touches_locked(txns: TxnTable, batch: Batch, cluster_format: int) -> bool:
+def touches_locked(ctx: CommandContext, batch: Batch, cluster_format: int) -> bool:
     """Return True if any command of a batch conflicts with a transaction's locks."""
-    if batch.keys and txns.blocks(batch.keys, writes=True):
+    if batch.keys and ctx.txns.blocks(batch.keys, writes=True):
         return True
-    return any(map(is_blocked, repeat(txns), batch.commands, repeat(cluster_format)))
+    return any(map(is_blocked, repeat(ctx), batch.commands, repeat(cluster_format)))
 
 
-def is_blocked(txns: TxnTable, args: list[bytes], cluster_format: int = SUPPORTED.newest) -> bool:
+def is_blocked(ctx: CommandContext, args: list[bytes], cluster_format: int = SUPPORTED.newest) -> bool:
     """Return True if a command conflicts with a transaction's locks."""
     if not args or args[0] in (PREPARE, DECIDE):  # These have no key accesses.
         return False
-    return any(starmap(txns.blocks, key_accesses(args, cluster_format)))
+    for keys, writes in key_accesses(args, cluster_format):
+        if ctx.txns.blocks(keys, writes=True) if writes else blocks_read(ctx, keys, cluster_format):
+            return True
+    return False
 
 
 def key_accesses(args: list[bytes], cluster_format: int = SUPPORTED.newest) -> Iterator[KeyAccess]:

@@ -436,7 +436,7 @@ class StateMachine:
         elif context.is_budget_spent:
             replies = []
             self._carry_over(row, batch, replies)
-        elif context.txns.votes and touches_locked(context.txns, batch, context.format):
+        elif context.txns.votes and touches_locked(context, batch, context.format):
             row.rejected_batches += 1
             replies = LOCKED
         else:

@@ -21,6 +21,7 @@ from comity.store.search.selection import Selector
 from comity.store.search.terms import RANKING_SPAN
 from comity.store.search.visibility import Visible
 from comity.store.state.context import CommandContext
+from comity.store.state.expired_locks import has_expired
 from comity.store.state.shard_index import ShardIndex
 from comity.store.state.txn_table import WHOLE_GROUP, TxnId
 
@@ -100,7 +101,10 @@ def locking(ctx: CommandContext, scope: Scope, index: ShardIndex) -> list[TxnId]
         return []
     prefixes = (*index.definition.prefixes, WHOLE_GROUP)
     return [
-        txn for txn, vote in ctx.txns.votes.items() if any(key.startswith(prefixes) for key in vote.writes)
+        txn
+        for txn, vote in ctx.txns.votes.items()
+        if any(key.startswith(prefixes) for key in vote.writes)
+        or any(key.startswith(prefixes) and has_expired(ctx, key) for key in vote.reads)
     ]
 
 

@@ -27,7 +27,7 @@ class PreparedTxn(msgspec.Struct, array_like=True):
 
     participants: list[int]
     reads: list[bytes]
-    """Keys with a shared lock: others may read them but not write them."""
+    """Keys with a shared lock: others may not write them, and may read them until they expire."""
     writes: list[bytes]
     """Keys with an exclusive lock: others may neither read nor write them."""
     effects: list[list[bytes]]
@@ -135,6 +135,12 @@ class TxnTable:
         if not self._writers.keys().isdisjoint(keys):
             return True
         return writes and not self._readers.keys().isdisjoint(keys)
+
+    def with_shared_lock(self, keys: Collection[bytes] | None) -> Collection[bytes]:
+        """Return those of `keys` that a shared lock covers. For None, return the names of all such locks."""
+        if keys is None:
+            return self._readers
+        return keys if WHOLE_GROUP in self._readers else [key for key in keys if key in self._readers]
 
     def prepare(self, name: TxnId, vote: PreparedTxn) -> None:
         """Record a yes vote and acquire its locks."""

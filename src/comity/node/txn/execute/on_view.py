@@ -32,6 +32,7 @@ from comity.store.machine.lock_checks import key_accesses
 from comity.store.machine.long_read import can_read_view
 from comity.store.machine.long_transaction import LongTransaction
 from comity.store.machine.trial_reads import LARGE_ELEMENTS, SLOW_READS
+from comity.store.state.expired_locks import blocks_read
 
 MIN_COMMANDS = 2000
 """A transaction with this many commands is long, and so is one with a long read."""
@@ -177,7 +178,7 @@ class ViewExecutor(Stage):
                 or (outage.is_active and outage.is_outdated(txn.request))
                 or not self._can_read(attempt)
                 or not self._route_part(attempt, end)
-                or (is_last and group.has_locks and group.machine.context.txns.blocks(attempt.keys, False))
+                or (is_last and group.has_locks and blocks_read(group.machine.context, attempt.keys))
             ):
                 self.retries.after_failed_view(txn)
             elif not is_last:
