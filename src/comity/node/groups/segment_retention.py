@@ -33,7 +33,7 @@ BACKUP_MARGIN_MS = 15_000
 
 
 class Readers(NamedTuple):
-    """Who may ask a node for old entries."""
+    """The replicas, backups and exports that can request old entries from a node."""
 
     exist: bool = False
     """Whether there is another server, a backup or an export. Gateways do not count."""
