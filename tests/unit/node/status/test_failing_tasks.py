@@ -49,6 +49,7 @@ ABOUT_NO_TASK = (
     "messages need transactions",
     # Work that is done
     *("file restored", "siblings dropped", "torn end of the log cut"),
+    "kept log is unreadable",  # The segment is given up, and a snapshot replaces it.
 )
 
 
