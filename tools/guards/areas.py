@@ -9,14 +9,14 @@ SOURCE = ROOT / "src/comity"
 MODULES = {
     "Raft": "protocols/raft/* replica/logged/* replica/term_bound node/fast_path/*",
     "Log and recovery": """formats/wal* formats/snapshots node/storage/* store/persistence/*
-        server/wal* server/*segment* server/sync_policy server/stored_files""",
+        server/wal* server/*segment* server/sync_policy server/stored_files node/groups/segment_*""",
     "Deduplication": """store/sessions/* store/machine/batch_dedup store/machine/ticket_records
         store/commands/once_* store/commands/first_attempts store/commands/settlement
         store/commands/session_export node/groups/idempotency node/groups/log/*ticket*
         node/groups/log/forward_filter node/control/session_copy protocols/engine/receipts""",
     "Transactions": """node/txn/* node/txn/commit/* node/txn/execute/* node/txn/route/* node/txn/validate/*
         store/commands/transactions store/commands/*_phase store/machine/lock_checks
-        store/state/txn_table store/state/key_versions""",
+        store/state/txn_table store/state/key_versions **/expired_locks""",
     "Migration": """node/control/migration/* keyspaces/migrations store/commands/migration
         store/machine/migration_cursor node/groups/lineage""",
     "Backup and restore": """backup/* ops/restore/* node/commands/backup* node/groups/backup_barrier
