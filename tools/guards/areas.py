@@ -9,7 +9,7 @@ SOURCE = ROOT / "src/comity"
 MODULES = {
     "Raft": "protocols/raft/* replica/logged/* replica/term_bound node/fast_path/*",
     "Log and recovery": """formats/wal* formats/snapshots node/storage/* store/persistence/*
-        server/wal* server/*segment* server/sync_policy server/stored_files node/groups/segment_*""",
+        server/wal* server/*segment* server/sync_policy server/stored_files node/groups/**/segment_*""",
     "Deduplication": """store/sessions/* store/machine/batch_dedup store/machine/ticket_records
         store/commands/once_* store/commands/first_attempts store/commands/settlement
         store/commands/session_export node/groups/idempotency node/groups/log/*ticket*
