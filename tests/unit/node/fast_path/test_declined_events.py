@@ -10,6 +10,7 @@ from tests.support.memory_cluster import encode
 
 from comity.node.fast_path.leader import Leader
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
+from comity.node.runtime.confirmation_messages import KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, KIND_REPORT
 from comity.protocols.raft.messages import CODEC, Append, AppendReply, Heartbeat, ReadIndex, ReadIndexReply
 from comity.replica import Committed
@@ -119,6 +120,7 @@ NODE_CONDITIONS = [
         ("follower", "default.is_catching_up", True),
         ("leader", "default.committed_entries", True),
         ("leader", "default.traced_entries", True),
+        ("leader", "default.machine.indexes_lag", True),
         ("leader", "default.writes.proposer.forwarded", True),
         ("leader", "default.writes.proposer.large_entry_pending", True),
     ],
@@ -229,6 +231,30 @@ def test_leader_takes_batches_only_from_forwards_of_accepted_nodes(unchanged, mo
     assert unchanged.accepts(host, [(0, KIND_FORWARD, b"good")])
     assert not unchanged.accepts(host, [(0, kind, b"bad")], sender)
     assert taken == [b"good"]
+
+
+def test_leader_declines_a_malformed_forward(unchanged):
+    assert not unchanged.accepts(unchanged.leader, [(0, KIND_FORWARD, b"\xc1")])
+
+
+def test_step_confirms_no_read_of_a_rejected_node(unchanged, monkeypatch):
+    host, query = unchanged.leader, [(0, KIND_TERM_QUERY, b"")]
+    monkeypatch.setattr(type(host.confirmations), "report", lambda *_: b"")
+    assert unchanged.accepts(host, query)
+    monkeypatch.setitem(host.peers.rejected, unchanged.follower.config.node, "a removed node")
+    assert not unchanged.accepts(host, query)
+
+
+@pytest.mark.parametrize(
+    "path", ["context.background_due", "context.reconcile_due", "speculator.dirty_groups"]
+)
+def test_confirmation_that_causes_other_work_ends_with_a_turn(unchanged, monkeypatch, path):
+    host, report = unchanged.follower, [(0, KIND_TERM_REPORT, b"")]
+    monkeypatch.setattr(host.context, "dirty_groups", {})
+    monkeypatch.setitem(host.peer_input.handlers, KIND_TERM_REPORT, lambda *_: None)
+    assert unchanged.accepts(host, report)
+    replace(monkeypatch, host, path, True)
+    assert not unchanged.accepts(host, report)
 
 
 @pytest.mark.parametrize(("name", "value"), [("on_fast_path", False), ("dirty_groups", {0: None})])

@@ -204,3 +204,23 @@ def test_log_truncated_below_the_durable_frame_is_rejected() -> None:
     assert WriteAheadLog.recover([(name, torn)], durable=last - 1).frames_recovered == last - 1
     with pytest.raises(TruncatedLog):
         WriteAheadLog.recover([], durable=last)
+
+
+def test_repeated_completion_of_an_earlier_write_does_not_complete_the_one_in_flight() -> None:
+    journal, _ = started_wal()
+    journal.add(5, [Record(1, b"a")])
+    sequence = write(journal).sequence
+    assert journal.on_written(sequence - 1) is None
+    assert not journal.idle
+    assert journal.on_written(sequence).counts == {5: 1}
+    assert journal.idle
+
+
+def test_queued_records_of_a_dropped_group_retain_no_segment() -> None:
+    journal, _ = started_wal()
+    journal.add(6, [Record(1, b"a")])
+    journal.forget(6)
+    last = write(journal)
+    journal.on_written(last.sequence)
+    journal.rotate()
+    assert write(journal).removes == (last.segment,)

@@ -2,6 +2,7 @@
 
 import random
 from contextlib import suppress
+from itertools import combinations
 
 import pytest
 
@@ -81,3 +82,41 @@ def test_summary_stays_small_however_many_blocks_there_are():
     backlog.extend(log.last)
     (change,) = backlog.take_changes()
     assert len(change.summary) < len(change.added) == 3000
+
+
+def compacted_backlog():
+    """Return a backlog with five blocks of one entry, which have left the log, and its engine."""
+    log, engine = Log(), MemoryEngine()
+    backlog = reopened(log, engine)
+    for _ in range(5):
+        backlog.extend(log.append(Entry(1, 0, bytes(300))))
+    write(backlog, engine)
+    log.compact(5)
+    return backlog, engine
+
+
+def test_page_is_made_only_of_consecutive_blocks_that_have_the_next_entry():
+    blocks = list(stored.read_blocks(compacted_backlog()[1], 1, 0, 10_000))
+    for count in range(6):
+        for bases in combinations(range(5), count):
+            page = page_after(2, [blocks[base] for base in bases])
+            assert (page is not None) == (2 in bases and bases[-1] - bases[0] == count - 1), bases
+
+
+def test_entries_from_before_an_installed_snapshot_are_deleted():
+    backlog, engine = compacted_backlog()
+    backlog.log.reset(9, 2)
+    backlog.extend(backlog.log.append(Entry(2, 0, b"x")))
+    write(backlog, engine)
+    assert [base for base, _, _ in stored.read_blocks(engine, 1, 0, 10_000)] == [backlog.base] == [9]
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_failed_read_gives_up_the_backlog_unless_it_was_abandoned(is_abandoned):
+    effects, log = Effects(), Log(5, 1)
+    backlog = Backlog(log, lambda: effects)
+    backlog.recover(stored.read_summary(compacted_backlog()[1], 1), 5)
+    assert backlog.page(2, 1) is None
+    backlog.retain_pages([] if is_abandoned else [2])
+    backlog.on_read(effects.snapshot[-1], None)
+    assert backlog.base == (0 if is_abandoned else 5)

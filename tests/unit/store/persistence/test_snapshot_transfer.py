@@ -399,3 +399,34 @@ def test_groups_sharing_an_engine_are_isolated(tmp_path: Path) -> None:
         assert (machine.next_expiry_ms() is None) == (keys == 0)
         assert machine.digest() == digests[group]
     engine.close()
+
+
+def test_chunk_of_another_snapshot_place_or_release_is_rejected(sender: Replica) -> None:
+    chunks = chunks_of(sender, 500)
+    (cursor, third), copy = chunks[2], Replica(Log())
+    key, stored = decode_chunk(chunks[0][1].data)[0][0]
+    newer = msgspec.msgpack.encode([SUPPORTED.newest + 1, *msgspec.msgpack.decode(stored)[1:]])
+    for index, at, data, why in (
+        (third.index + 1, cursor, third.data, "does not follow"),
+        (third.index, cursor, chunks[1][1].data, "out of order"),
+        (third.index, b"", encode_chunk([]), "meta record"),
+        (third.index, b"", encode_chunk([(key, newer)]), "start a newer version"),
+    ):
+        stage(copy, chunks[:2])
+        with pytest.raises(SnapshotError, match=why):
+            copy.machine.stage_chunk(index, 1, b"", at, b"", data)
+        with pytest.raises(SnapshotError, match="not complete"):
+            copy.machine.install_staged()
+
+
+def test_snapshot_that_ends_inside_a_value_is_not_installed() -> None:
+    sender, copy = Replica(Log()), Replica(Log())
+    sender.run(words("SETRANGE large 5000 end"))
+    sender.flush()
+    chunks = chunks_of(sender, 1000)
+    at = next(at for at, (_, chunk) in enumerate(chunks) if decode_chunk(chunk.data)[1])
+    stage(copy, chunks[:at])
+    cursor, chunk = chunks[at]
+    copy.machine.stage_chunk(chunk.index, chunk.term, chunk.members, cursor, b"", chunk.data)
+    with pytest.raises(SnapshotError, match="not complete"):
+        copy.machine.install_staged()
