@@ -68,3 +68,14 @@ def test_pipelined_requests_end_in_order_after_an_error_and_a_disconnect(servers
     end.close()
     nodes.sleep(20, lambda: len(replies) == 5)
     assert replies == [True, NO_REPLY, False, NO_REPLY, NO_REPLY]
+
+
+def test_silent_connection_is_closed_and_its_requests_fail(servers: Servers, monkeypatch) -> None:
+    nodes = servers[0]
+    replies: list[object] = []
+    nodes.send("a", Sample(0), bool, replies.append)
+    monkeypatch.setattr("comity.backup.node_client.DISCONNECT_AFTER_S", -1.0)
+    monkeypatch.setattr(nodes, "_dial", lambda _: None)
+    assert nodes.connect_to("ab") == ["b"]
+    nodes.send("a", Sample(0), bool, replies.append)
+    assert replies == [NO_REPLY, NO_REPLY]

@@ -5,7 +5,9 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import nullcontext
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from tests.support.faulty_bucket import FAULTS, error_reply, faulty_bucket
@@ -93,6 +95,40 @@ def test_deletion_is_repeated_only_if_the_error_of_a_key_may_pass(server):
     fail_with("ServiceUnavailable")
     bucket.delete(["a", "b"])
     assert not server.objects
+
+
+@pytest.mark.parametrize(("status", "may_pass"), [(408, True), (502, True), (403, False), (507, False)])
+def test_status_decides_whether_an_unknown_error_is_repeated(server, status, may_pass):
+    server.fail_next(error_reply(status, "Proxy", "HTTP error"))
+    with nullcontext() if may_pass else pytest.raises(TargetError, match="Proxy"):
+        Bucket(URL).put("a", b"1")
+    assert bool(server.objects) == may_pass
+
+
+def test_deletion_is_completed_if_the_store_stops_at_a_missing_object(server):
+    def delete(names):
+        for name in names:
+            if server.objects.pop(name, None) is None:
+                raise FileNotFoundError(name)
+
+    bucket, server.objects = Bucket(URL), {"a": b"", "c": b""}
+    bucket._store = SimpleNamespace(delete=delete)
+    bucket.delete(["a", "b", "c"])
+    assert not server.objects
+
+
+def test_interrupted_listing_starts_over_if_the_store_lists_in_no_order(server):
+    errors = [OSError("SlowDown")]
+
+    def pages(offset, **_):
+        for names in ("ca", "db"):
+            yield [{"path": name, "size": 0} for name in names if name > (offset or "")]
+            if errors:
+                raise errors.pop()
+
+    bucket = Bucket(URL)
+    bucket._store = SimpleNamespace(list=pages)
+    assert bucket.sizes() == dict.fromkeys("abcd", 0)
 
 
 def test_uploads_have_a_checksum_once_the_bucket_requires_one(server):
