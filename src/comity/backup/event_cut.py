@@ -242,8 +242,10 @@ class EventCut:
             self._apply(machine, queue.popleft())
         elif voter in self.running:
             return False
-        else:
+        elif voter in self.reached:
             self._stop(number)
+        else:  # The gap in the voter's log ends this one too, perhaps long before the event.
+            del self.running[number]
         return True
 
     def _collect_votes(self, entry: _Entry, dependents: tuple[int, ...]) -> int | None:

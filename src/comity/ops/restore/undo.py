@@ -489,8 +489,8 @@ def _dropped_index(found: EventImage, event: DestructiveEvent) -> Definition | N
 
 def _parts(found: EventImage, event: DestructiveEvent, selected: Collection[int | str]) -> list[Part]:
     image = found.image
-    known = {name: databases.database_of(image.catalogue, name) for name in image.shard_maps}
-    known |= dict.fromkeys(image.external_keyspaces, 0)
+    keyspaces = (*image.shard_maps, *image.external_keyspaces)
+    known = {name: databases.database_of(image.catalogue, name) for name in keyspaces}
     for name in image.catalogue.dropped_with_keys:  # They are part of database 0.
         known.pop(name, None)
     # A SWAPDB may have finished while the event was being recorded.
