@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
+import redis
 from msgspec.structs import replace
 from tests.support.backed_up_events import backed_up, before, fill
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
 
 from comity.backup.before_event import replay_before
+from comity.backup.errors import BackupError
 from comity.formats.versions import Formats
+from comity.node.runtime.backup_messages import Progress
 from comity.ops.errors import CommandError
-from comity.ops.restore import events, undo
+from comity.ops.restore import events, live_target, undo
+from comity.ops.restore.undo_settings import memory_limit
 from comity.store.engines.memory import MemoryEngine
 
 
@@ -55,3 +61,33 @@ def test_listing_before_the_upgrade_says_that_finalizing_brings_no_event_back(mo
     monkeypatch.setattr(events, "execute", execute)
     with pytest.raises(CommandError, match=r"recorded only after .* restore --at"):
         events.recorded_events("")
+
+
+@pytest.mark.parametrize(
+    ("newest_ms", "waited_s"), [(None, 0), (undo.UPLOAD_MARGIN_MS + 1, 0), (0, undo.CATCH_UP_TIMEOUT_S)]
+)
+def test_undo_waits_only_for_a_backup_that_is_behind_and_not_for_ever(monkeypatch, newest_ms, waited_s):
+    pauses, progress = [], None if newest_ms is None else Progress(newest_ms=newest_ms)
+    monkeypatch.setattr(undo, "time", Mock(monotonic=lambda: sum(pauses), sleep=pauses.append))
+    monkeypatch.setattr(undo, "backup_progress", Mock(side_effect=[progress] * 1000))
+    undo._await_upload("", Mock(at_ms=0))
+    assert sum(pauses) == pytest.approx(waited_s, abs=0.5)
+
+
+def test_wait_for_a_keyspace_that_stays_half_created_ends(monkeypatch):
+    monkeypatch.setattr(live_target, "KEYSPACE_TIMEOUT_S", -1)
+    monkeypatch.setattr(live_target, "keyspace_states", Mock(side_effect=[{"k": "creating"}]))
+    with pytest.raises(BackupError, match="still creating"):
+        live_target.await_keyspace("", "k")
+
+
+def test_rejected_listing_of_events_keeps_its_reason(monkeypatch):
+    monkeypatch.setattr(events, "execute", Mock(side_effect=CommandError("NOPERM", 2)))
+    for target in (None, Mock(call=lambda *_: redis.ResponseError("NOPERM"))):
+        with pytest.raises((CommandError, redis.ResponseError), match="NOPERM"):
+            events.recorded_events("", target)
+
+
+@pytest.mark.parametrize(("policy", "limit"), [("allkeys-lru", 1000), ("noeviction", 0)])
+def test_leaderless_keys_must_fit_the_memory_limit_only_if_they_would_be_evicted(policy, limit):
+    assert memory_limit({"maxmemory": "1000", "maxmemory-policy": policy}, ":db1", has_log=False) == limit
