@@ -40,7 +40,7 @@ from comity.node.txn.route.cross_shard import CrossShardRouter
 from comity.node.txn.route.request_ids import request_id_of
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import QueuedCommands, ResolvedCommands, Transaction
-from comity.node.txn.validate.read_sets import has_swapped_watches
+from comity.node.txn.validate.read_sets import has_migrated_watches, has_swapped_watches
 from comity.store.command_table import keys_of
 from comity.store.commands.two_phase import CHANGED
 from comity.store.machine.access_tracker import asks_for_usage
@@ -208,8 +208,8 @@ class ExecRouter(Stage):
             rejection := FORMAT_TOO_OLD if needs_votes else self._rejection(group, commands, discarded)
         ):
             return rejection
-        if not all(starmap(router.still_owns, watched)):
-            return CHANGED  # The key has migrated, so its versions are not comparable.
+        if watched and has_migrated_watches(router, txn):
+            return CHANGED
         if not spans_groups and any(starmap(self.adds_data, commands)) and (error := group.oom_rejection()):
             return discarded + error[1:]
         if (resolved := self._resolve(connection, commands)) is None:

@@ -4,6 +4,8 @@ only if none of them has changed.
 
 from __future__ import annotations
 
+from itertools import starmap
+
 from comity.formats.versions import WITH_MISSING_KEY_READS
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
@@ -22,6 +24,11 @@ def has_swapped_watches(router: KeyRouter, txn: Transaction) -> bool:
     """Return whether SWAPDB has replaced the database of a watched key."""
     epoch = txn.request.connection.multi.watch_epoch
     return any(router.swap_epochs.get(database, 0) > epoch for database, _ in txn.watches)
+
+
+def has_migrated_watches(router: KeyRouter, txn: Transaction) -> bool:
+    """Return whether a watched key is now in another group, whose versions are not comparable."""
+    return txn.multi is not None and not all(starmap(router.still_owns, txn.multi[1]))
 
 
 def watches_writes(txn: Transaction, overlay: Overlay) -> bool:
