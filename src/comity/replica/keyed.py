@@ -95,6 +95,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     """With siblings: whether a read shows all values, or a delete looks for them on all replicas."""
     siblings: tuple[bytes | None, ...] = ()
     """With siblings: the values to write in place of the payload's, newest first. None is a tombstone."""
+    skipped_nodes: tuple[NodeId, ...] = ()
+    """With quorums: the replicas that an eventual read does not ask, unless the key has no others."""
 
 
 class SiblingsAnswered(Answered, frozen=True):

@@ -199,6 +199,8 @@ class Coordinator:
             RequiredQuorum(nodes, self.required_reads(q, operation))
             for nodes, q in self.preference_lists(operation.key)
         ]
+        if operation.skipped_nodes and operation.level == EVENTUAL:
+            parts = [part.without(operation.skipped_nodes) for part in parts]
         phase = Phase(self.timestamps.next_id(), parts, None, values)
         if operation.reads_siblings and operation.writes and operation.level == EVENTUAL:
             # The delete of a flush supersedes only what it finds, so it waits for each responsive replica.

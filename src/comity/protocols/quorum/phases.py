@@ -27,6 +27,11 @@ class RequiredQuorum(msgspec.Struct):
     need: int
     """Number of responses required."""
 
+    def without(self, skipped: tuple[NodeId, ...]) -> RequiredQuorum:
+        """Return the quorum among the other replicas, or this one if there are none."""
+        nodes = tuple(node for node in self.nodes if node not in skipped)
+        return RequiredQuorum(nodes, min(self.need, len(nodes))) if nodes else self
+
 
 class Phase(msgspec.Struct):
     """One round trip of an operation: a query or a store, sent to all replicas of the key."""

@@ -60,7 +60,7 @@ class DirtyKeyFeed:
 
         `since` is the catalogue version that froze the source. `rewound` restarts the scan, once.
         """
-        if number == self.last_response.number:
+        if number <= self.last_response.number:  # The worker would discard new keys under an old number.
             return self.last_response
         if rewound and not self._scan_restarted:
             self._scan_restarted, self._scan_position = True, 0
@@ -344,7 +344,11 @@ class KeyedSource(MigrationSource):
             if level == EVENTUAL and group.protocol.semantics != "lattice"
             else 0
         )
-        group.export_key(key, partial(self._on_read, key), self.session_token, quorum, self.wait_for_all)
+        skipped: tuple[int, ...] = ()
+        if not self.wait_for_all:  # If one of these answers later, all its keys are read again.
+            skipped = tuple(node for node, replica in self.replicas.items() if not replica.response_number)
+        on_read = partial(self._on_read, key)
+        group.export_key(key, on_read, self.session_token, quorum, self.wait_for_all, skipped)
 
     def _on_read(self, key: bytes, outcome: Outcome) -> None:
         if self._reads_in_flight.pop(key):

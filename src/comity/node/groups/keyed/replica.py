@@ -556,6 +556,7 @@ class KeyedReplica(KeyedReplicaBase):
         token: bytes = b"",
         quorum: int = 0,
         is_strict: bool = False,
+        skipped_nodes: tuple[int, ...] = (),
     ) -> None:
         """Read a key at the strongest consistency level, and pass `then` the outcome: the commands that
         recreate the key in another group.
@@ -568,6 +569,7 @@ class KeyedReplica(KeyedReplicaBase):
             token=token or self.min_read_token(),
             read_quorum=quorum,
             is_strict=is_strict,
+            skipped_nodes=skipped_nodes,
         )
         if self.siblings:
             then = partial(self.siblings.on_exported, key, then)
