@@ -29,7 +29,7 @@ def assert_rejected(client, commands, error):
         (4, [script(*WRITES)], "CROSSSLOT"),
         (4, ["WATCH k a:k"], "CROSSSLOT"),
         (4, ["MULTI", "INCR k", f"{ONCE} EXEC"], "finalize"),
-        (8, multi(*WRITES, "DBSIZE"), "a command on all keys"),
+        (8, multi(*WRITES, "FLUSHDB"), "a command on all keys"),
         (9, multi("MSET k 1 a:k 1", "DBSIZE"), "a command on all keys"),
         (10, ["MULTI", "MSET k 1 a:k 1", f"{ONCE} EXEC"], "cannot be in a transaction with CLIENT ONCE"),
         (10, [f"{ONCE} MSET k 1 a:k 1"], "CROSSSLOT"),
