@@ -22,7 +22,8 @@ format what is new in it
        cached rows; requests to pause writes to a key; sentinels probe their peers;
        notices of full shards; a restarted backup continues its run
 14     CLIENT ONCE transactions can share a session, and need no two-phase commit in one shard;
-       the catalogue records gateways; a shared lock on expired data blocks reads
+       the catalogue records gateways; a shared lock on expired data blocks reads;
+       validation notices expired hash fields and listed keys before they are reclaimed
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster

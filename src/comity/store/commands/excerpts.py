@@ -20,8 +20,9 @@ from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
-from comity.store.types.elements import check_count
+from comity.store.types.elements import check_count, members_of
 from comity.store.values.balance import MAX_LEAF_BYTES
+from comity.store.values.field_ttl import expired_fields
 from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.paged_string import PagedString, as_string
 from comity.store.values.partial_tree import Placeholder
@@ -32,6 +33,9 @@ FETCH = b"COMITY.FETCH"
 
 ENCODED_ENTRY_BYTES = 4
 """The typical framing of a tree entry in an excerpt."""
+
+LONG_AGO_MS = 1
+"""The expiry time that a whole copy gives to expired fields, so that they are expired by any node's clock."""
 
 _ALL_ROWS = range(LAST_ROW + 1)
 
@@ -169,6 +173,11 @@ def _collect(ctx: CommandContext, args: list[bytes]) -> list[Fetched]:
         if room < 0:
             raise CommandError(TOO_LARGE % (key, integer(args[1])))
         commands = copy_commands(key, cell, keeps_pages=True) if cell is not None and excerpt is None else []
+        if cell is not None and excerpt is None and ctx.version_at(cell, ctx.now_ms) != cell[1]:
+            fields = members_of(expired_fields(cell[0], ctx.now_ms))
+            commands.append(
+                [b"HPEXPIREAT", key, b"%d" % LONG_AGO_MS, b"FIELDS", b"%d" % len(fields), *fields]
+            )
         found.append(Fetched(*ctx.version(key), commands, excerpt))
     return found
 

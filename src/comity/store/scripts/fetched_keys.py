@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
-from comity.store.commands.excerpts import Fetched, roots_of
+from comity.store.commands.excerpts import LONG_AGO_MS, Fetched, roots_of
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender, is_large
 from comity.store.commands.transfers import create_briefly, with_event
@@ -30,6 +30,7 @@ from comity.store.scripts.partial_rows import PartialRows
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.context import CommandContext
+from comity.store.values.field_ttl import next_expiry_ms
 from comity.store.values.rows import LAST_ROW, ROW_BITS, ignore_progress
 from comity.store.values.value import KINDS, Value, new_value
 
@@ -138,7 +139,7 @@ class FetchedKeys(CommandContext):
         them.
 
         The groups decide what has expired. So the time goes back if a key or field that they have returned
-        would have expired at it.
+        would have expired at it. An excerpt does not say which of its fields have expired, so none has.
         """
         now_ms, self.now_ms = self.now_ms, 0
         for key, fetched in zip(keys, _decode(answer), strict=True):
@@ -159,6 +160,8 @@ class FetchedKeys(CommandContext):
             if (cell := self.cell(key)) is not None:
                 value, _, expires_ms = cell
                 field_ms = value.metadata if isinstance(value, Value) and value.kind.has_field_ttls else 0
+                if field_ms == LONG_AGO_MS and fetched.excerpt is None:
+                    field_ms = next_expiry_ms(value, LONG_AGO_MS)
                 now_ms = min([now_ms, *(time_ms - 1 for time_ms in (expires_ms, field_ms) if time_ms)])
         self.now_ms = now_ms
 

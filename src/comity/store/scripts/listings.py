@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 from xxhash import xxh3_64
 
-from comity.formats.versions import FIRST, WITH_KEY_SET_STAMPS
+from comity.formats.versions import FIRST, WITH_KEY_SET_STAMPS, WITH_LOCKED_EXPIRY
 from comity.store.command import command
 from comity.store.commands.keys import scan_options, type_of
 from comity.store.commands.migration import MALFORMED, MOVED
@@ -158,6 +158,15 @@ def _current_stamp(ctx: CommandContext, listing: Listing) -> int:
     return stamp_of(ctx.key_set(), listing) if ctx.format >= WITH_KEY_SET_STAMPS else 0
 
 
+def _up_to_date(ctx: CommandContext, listing: Listing) -> Listing:
+    """Return a listing that also leaves out the keys that have expired since its time, as if they were
+    reclaimed. In an external backend, that would starve scripts under steady expiry.
+    """
+    if listing.now_ms < ctx.now_ms and ctx.format >= WITH_LOCKED_EXPIRY and ctx.reclaims_promptly:
+        return replace(listing, now_ms=ctx.now_ms)
+    return listing
+
+
 def as_read(listing: Listing, digest: int, stamp: int = 0) -> tuple[bytes, int, int]:
     """Return the `Read` that validates a listing."""
     return _encode((*astuple(listing), stamp) if stamp else listing), digest, LISTING
@@ -166,10 +175,11 @@ def as_read(listing: Listing, digest: int, stamp: int = 0) -> tuple[bytes, int, 
 def is_listing_current(ctx: CommandContext, encoded: bytes, digest: int) -> bool:
     """Return whether the listing in a `Read` still has the same result."""
     try:
-        listing = _decode_stamped(encoded)
+        read = _decode_stamped(encoded)
+        listing = _up_to_date(ctx, read)
         if listing.pattern is not None:  # The work counts towards the budget of the log entry.
             ctx.scanned_count += ctx.keys * ((listing.end - listing.start - 1) % POSITIONS + 1) // POSITIONS
-        if listing.stamp and listing.stamp == _current_stamp(ctx, listing):
+        if read.stamp and read.stamp == _current_stamp(ctx, listing):
             return True
         return digest_of(ctx, listing) == digest
     except (msgspec.MsgspecError, OverflowError):
@@ -195,7 +205,7 @@ def list_keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     if integer(args[2]) < ctx.frozen_version:
         return MOVED
     try:
-        listing = _decode_listing(args[3])
+        listing = _up_to_date(ctx, _decode_listing(args[3]))
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
     if listing.pattern is None:

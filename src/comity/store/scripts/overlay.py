@@ -302,8 +302,11 @@ class Overlay(CommandContext):
                 return ABSENT
             raise
         cell = below.dirty.get(key) or below.load(key)
-        if self.revalidates and self.now_ms < cell[2] <= below.now_ms:
-            self.abort_reason = STALE  # The key has expired since the run began.
+        if self.revalidates and (
+            self.now_ms < cell[2] <= below.now_ms
+            or self.reads[key][1] not in (0, below.version_at(cell, self.now_ms))
+        ):
+            self.abort_reason = STALE  # The key or one of its fields has expired since the run began.
         if self.all_keys_deleted or cell[0] is None:
             return ABSENT
         return cell if cell[0].__class__ is bytes else (cell[0].on_rows(self.rows), cell[1], cell[2])
@@ -319,12 +322,13 @@ class Overlay(CommandContext):
             below = self.underlying
             try:
                 cell = below.dirty.get(key) or below.load(key)
+                version = below.version_at(cell, below.now_ms) if below.field_expiry.count else cell[1]
             except Uncached:
                 if self.skips_uncached:
                     return self.drafts.setdefault(key, Draft(None, self.now_ms, [], self.format))
                 raise
             is_missing = cell[0] is None or 0 < cell[2] <= below.now_ms
-            self.reads[key] = (key, 0, ANY_DELETION) if is_missing else (key, cell[1], 0)
+            self.reads[key] = (key, 0, ANY_DELETION) if is_missing else (key, version, 0)
             if self.all_keys_deleted:
                 cell = ABSENT
         now_ms = self.now_ms

@@ -15,6 +15,7 @@ from comity.formats.versions import (
     WITH_HIDDEN_PROBE_KEYS,
     WITH_INDEXING_LIMITS,
     WITH_LARGE_COLLECTIONS,
+    WITH_LOCKED_EXPIRY,
     WITH_PAGED_STRINGS,
     WITH_SHORT_CURSORS,
     WITH_WHOLE_REQUESTS,
@@ -39,13 +40,19 @@ from comity.store.state.deletions import Deletions, encode_words
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 from comity.store.state.index_definition import Definition
 from comity.store.state.index_set import IndexSet
-from comity.store.state.key_versions import INDEX_MASK, WATCHED, unwatched_version, watched_index
+from comity.store.state.key_versions import (
+    INDEX_MASK,
+    WATCHED,
+    expired_fields_version,
+    unwatched_version,
+    watched_index,
+)
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.txn_table import TxnTable
 from comity.store.state.vector_cache import VectorCache
 from comity.store.state.write_back_cache import WriteBackCache
-from comity.store.values.field_ttl import drop_expired, first_expiry_ms
+from comity.store.values.field_ttl import drop_expired, first_expiry_ms, next_expiry_ms
 from comity.store.values.paged_string import MAX_WHOLE_BYTES, PagedString, String, new_paged_string
 from comity.store.values.value import Kind, Value, new_value
 
@@ -168,6 +175,8 @@ class CommandContext(WriteBackCache):
 
     has_all_keys = True
     """Whether this context holds all keys of a group, rather than a fetched subset."""
+    reclaims_promptly = True
+    """Whether expired keys are normally deleted before the next write."""
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int, clients: SessionTable) -> None:
         super().__init__(engine, prefix, cache_bytes)
@@ -702,7 +711,19 @@ class CommandContext(WriteBackCache):
             return 0, deleted
         if 0 < cell[2] <= self.now_ms:
             return 0, max(deleted, cell[1] & INDEX_MASK)
-        return cell[1], deleted
+        return cell[1] if cell[0].__class__ is bytes else self.version_at(cell, self.now_ms), deleted
+
+    def version_at(self, cell: Cell, now_ms: int) -> int:
+        """Return the version of a key's record at a time. Only that of a hash depends on the time."""
+        value = cell[0]
+        if (
+            value.__class__ is Value
+            and value.kind.has_field_ttls
+            and 0 < (value.metadata or 0) <= now_ms
+            and self.format >= WITH_LOCKED_EXPIRY
+        ):
+            return expired_fields_version(cell[1], next_expiry_ms(value, now_ms))
+        return cell[1]
 
     def key_set(self) -> KeySet | None:
         """Return what identifies the present set of keys, or None if that is unknown.
@@ -719,8 +740,9 @@ class CommandContext(WriteBackCache):
         """
         if version:
             cell = self.dirty.get(key) or self.load(key)
-            is_same = cell[1] == version or (
-                deleted == WATCHED and watched_index(cell[1]) == watched_index(version)
+            found = self.version_at(cell, self.now_ms) if self.field_expiry.count else cell[1]
+            is_same = found == version or (
+                deleted == WATCHED and watched_index(found) == watched_index(version)
             )
             return bool(is_same and cell[0] is not None and not 0 < cell[2] <= self.now_ms)
         if (current := self.version(key)) == (0, deleted):

@@ -3,9 +3,14 @@
 As in Redis, WATCH ignores some writes, such as those to a stream's consumer groups, but a script's reads must
 notice them. From format 10 on, the high bits of the version after such a write therefore hold the distance
 back to the last write that WATCH notices. Any ordinary write clears them at no cost.
+
+The expiry of a field changes a hash without a write. From format 14 on, a hash with expired fields that are
+not reclaimed yet therefore reports a negative version, which changes with each further expiry.
 """
 
 from __future__ import annotations
+
+from xxhash import xxh3_64_intdigest
 
 INDEX_BITS = 44
 INDEX_MASK = (1 << INDEX_BITS) - 1
@@ -18,8 +23,13 @@ WATCHED = -4
 
 
 def watched_index(version: int) -> int:
-    """Return the log index of the last write that WATCH notices."""
-    return (version & INDEX_MASK) - (version >> INDEX_BITS)
+    """Return the log index of the last write that WATCH notices. A negative version stands for itself."""
+    return version if version < 0 else (version & INDEX_MASK) - (version >> INDEX_BITS)
+
+
+def expired_fields_version(stored: int, next_expiry_ms: int) -> int:
+    """Return the version of a hash with expired fields, given when its next field expires (0 for never)."""
+    return ~(xxh3_64_intdigest(b"%d %d" % (stored, next_expiry_ms)) >> 1)
 
 
 def has_changed(watch: tuple[bytes, int, int], current: tuple[int, int]) -> bool | None:

@@ -163,6 +163,8 @@ class _DeletedKeys(Deletions):
 class Draft(RegisterContext):
     """The keys of a group as a batch of commands reads and changes them."""
 
+    reclaims_promptly = False
+
     def __init__(self, snapshot: Snapshot, surroundings: Surroundings) -> None:
         super().__init__(surroundings.encodings, surroundings.limits)
         self.snapshot, self.surroundings, self.format = snapshot, surroundings, surroundings.format
