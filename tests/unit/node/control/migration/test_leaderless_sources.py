@@ -156,3 +156,25 @@ def test_only_force_skips_a_dead_replica_and_it_keeps_the_writes_of_all_others(m
     cluster.alter("FORCE")
     cluster.finish()
     assert f"k: migrated without node {dead}" in str(cluster.catalogue.decisions)
+
+
+def test_key_that_is_listed_again_while_it_is_read_is_read_again(monkeypatch):
+    cluster, export, held = started(kind=Leaderless).create(WEAK), KeyedReplica.export_key, []
+
+    def export_late(group, key, then, *rest):
+        export(group, key, lambda outcome: held.append(partial(then, outcome)), *rest)
+
+    host = cluster.hosts[1]
+    group, feeds = host.router.tables[0].route_key(b"k:1:a"), host.reconciler.migration_workers.feeds
+    source, copies = keyed_source.KeyedSource(group, b"", 7, feeds, lambda _: None), []
+    monkeypatch.setattr(KeyedReplica, "export_key", export_late)
+    for value in (b"old", b"new"):
+        cluster.write(1, "a", value)
+        source.requeue([b"k:1:a"])
+        copies += source.next_batch(9)
+        cluster.turn(1)
+    while held:
+        held.pop()()
+        copies += source.next_batch(9)
+        cluster.turn(1)
+    assert copies[-1] == (b"k:1:a", [[b"SET", b"k:1:a", b"new"]])
