@@ -49,7 +49,15 @@ TESTS = """
     simulation/test_seeds simulation/*per_mode simulation/*generated* simulation/*attachments
     simulation/*disk_seeds simulation/*raft* simulation/*replicated* simulation/*shortcuts simulation/*queues
     unit/node/control/*drop* unit/node/control/*keyspace_replies unit/node/*cold_reads
-    deployments/*restores deployments/*backup* deployments/*lives
+    deployments/*restores deployments/*backup* deployments/*lives deployments/*absences
+    integration/*backup_connections integration/*restore_beside* integration/*restore_destinations
+    integration/*undo_scope unit/ops/deploy/*restore* unit/ops/follow/*standby unit/ops/follow/*catalogue
+    unit/blocks/replicated/*interruptions unit/blocks/replicated/*limits unit/blocks/replicated/*stored_values
+    unit/keyspaces/*overlapping* unit/node/control/*keyspace* unit/node/control/*format*
+    unit/node/control/*session_copy unit/node/commands/*swapdb unit/node/clients/*outage
+    unit/node/dispatch/*database* unit/node/dispatch/*destructive unit/node/dispatch/*multi_shard*
+    unit/node/*/*pipeline_order unit/node/groups/*backlogs unit/server/*etcd* unit/store/machine/*dedup
+    unit/store/*expiry_validation unit/store/*partial_copies
 """
 MARKERS = "not soak and not processes and not mutants"
 # Tests that plant bugs, inspect code or compare traces can fail although the behaviour is correct.
