@@ -320,6 +320,8 @@ class KeyedSource(MigrationSource):
         ):
             self._request_pages()  # A key reported by one replica may have a newer value at another.
             return []
+        if self._reads_in_flight and self._reads_all_replicas and not self.wait_for_all:
+            self._fail_if_replica_is_lost()
         incomplete = any(
             replica.has_more or replica.response_number < replica.request_number
             for replica in self._required_replicas()
@@ -332,18 +334,17 @@ class KeyedSource(MigrationSource):
         self.keys_copied += len(found)
         return found
 
+    @property
+    def _reads_all_replicas(self) -> bool:
+        """Whether a key is read from all its replicas, because read and write quorums need not overlap."""
+        return self.group.guarantees.levels[0] == EVENTUAL and self.group.protocol.semantics != "lattice"
+
     def _read_key(self, key: bytes) -> None:
         self._reads_in_flight[key] = key in self._reads_in_flight
         if self._reads_in_flight[key]:
             return
         group = self.group
-        level = group.guarantees.levels[0]
-        # If read and write quorums need not overlap, read from all replicas.
-        quorum = (
-            group.guarantees.replication_factor
-            if level == EVENTUAL and group.protocol.semantics != "lattice"
-            else 0
-        )
+        quorum = group.guarantees.replication_factor if self._reads_all_replicas else 0
         skipped: tuple[int, ...] = ()
         if not self.wait_for_all:  # If one of these answers later, all its keys are read again.
             skipped = tuple(node for node, replica in self.replicas.items() if not replica.response_number)
@@ -360,6 +361,15 @@ class KeyedSource(MigrationSource):
             self._ready_copies.append((key, decode_give_reply(outcome.reply)))
         else:
             self.error = outcome.reply[1:].strip().decode("utf-8", "replace")
+
+    def _fail_if_replica_is_lost(self) -> None:
+        """Restart a forced migration if a replica has gone since it answered. Reads cannot simply skip it,
+        because it might return, and would not list the same keys again.
+        """
+        context = self.context
+        for node, replica in self.replicas.items():
+            if replica.response_number and node != context.node and node not in context.connected_peers:
+                self.error = f"node {node} became unreachable during the migration"
 
     def requeue(self, keys: list[bytes]) -> None:
         """Queue these keys to be read and copied again."""

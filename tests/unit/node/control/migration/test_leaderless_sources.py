@@ -178,3 +178,19 @@ def test_key_that_is_listed_again_while_it_is_read_is_read_again(monkeypatch):
         copies += source.next_batch(9)
         cluster.turn(1)
     assert copies[-1] == (b"k:1:a", [[b"SET", b"k:1:a", b"new"]])
+
+
+def test_force_skips_a_replica_that_dies_during_the_copy(monkeypatch):
+    cluster = started(kind=Leaderless).create(WEAK)
+    with monkeypatch.context() as patch:
+        patch.setattr(worker, "FREEZE_THRESHOLD_KEYS", -1)
+        patch.setattr(worker, "MAX_CATCH_UP_ROUNDS", NEVER)
+        cluster.alter("FORCE")
+        cluster.run(600)
+    ((copier, _),) = cluster.catalogue.migrations["k"].workers.values()
+    dead = min(cluster.hosts.keys() - {copier, cluster.leader})
+    cluster.kill(dead)
+    for node in cluster.hosts:
+        cluster.write(node, "late", b"kept")
+    cluster.finish()
+    assert f"k: migrated without node {dead}" in str(cluster.catalogue.decisions)
