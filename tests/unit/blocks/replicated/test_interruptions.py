@@ -93,6 +93,53 @@ def test_copy_acknowledges_nothing_once_its_stream_is_replaced(cluster, version,
                 copy.proxy.items  # noqa: B018
 
 
+def test_restored_object_opens_whichever_write_was_on_its_way(cluster, start, monkeypatch):
+    monkeypatch.setattr(membership, "SILENCE_S", 0.05)
+    copy, sent = start(), []
+    assert copy.proxy.items == []
+    cluster.run(0.1)
+    backups = [cluster.execute(1, "DUMP", copy.name)]
+    send = copy._driver._send
+    copy._driver._send = lambda command: (sent.append(command), send(command))
+    for item in "ab":
+        copy.proxy.add(item)
+        copy.snapshot()
+    copy.abort()
+
+    def restore(backup, *commands):
+        for command in [("RESTORE", copy.name, 0, backup, "REPLACE"), *commands]:
+            cluster.execute(1, *command)
+
+    def stored_items():
+        reopened = start(create=False)
+        items = reopened.proxy.items
+        reopened.abort()
+        return items
+
+    restore(backups[0])
+    states = [stored_items()]
+    for write in [command for command in sent if command[0] != "COMITY.AT"]:
+        restore(backups[-1], write)
+        backups.append(cluster.execute(1, "DUMP", copy.name))
+        states.append(stored_items())
+        added = states[-1][len(states[-2]) :]  # That call's outcome is unknown, so it may count.
+        for backup, state in zip(backups[:-2], states, strict=False):
+            restore(backup, write)
+            assert stored_items() in (state, state + added)
+    assert states[-1] == ["a", "b"]
+
+
+def test_late_trim_spares_an_older_object_with_the_same_name(cluster, start):
+    copy = start()
+    copy.proxy.add("a")
+    trim = next(copy._driver.copy._log.stream.trim(1, 1))
+    copy.abort()
+    cluster.execute(1, "DEL", copy.name)
+    cluster.execute(1, "XADD", copy.name, "1-9", "f", "v")
+    cluster.execute(1, *trim)
+    assert cluster.execute(1, "XLEN", copy.name) == 1
+
+
 @pytest.mark.parametrize(
     ("position", "reason"), [(0, "another program"), (2, "another program"), (-1, "deleted")]
 )

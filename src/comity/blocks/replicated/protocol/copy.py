@@ -438,7 +438,8 @@ class Copy:
         """Append a few, so that new calls do not wait for long."""
         for _ in range(4):
             if self._owes_trim:
-                yield from self._log.stream.trim(replica.position.previous_snapshot_index + 1)
+                position = replica.position
+                yield from self._log.stream.trim(position.previous_snapshot_index + 1, position.index)
                 self._owes_trim = False
                 replica = yield from self._serve(replica)
             waiting = [call.name for call in self._snapshot_waiters if not call.future.done()]

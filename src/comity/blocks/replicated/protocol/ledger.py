@@ -195,7 +195,8 @@ class Ledger(msgspec.Struct, array_like=True):
             position.unchecked_bytes += ENTRY_OVERHEAD_BYTES
         elif entry.after == self.decided_index and member.join.has_state:
             for outcome in entry.outcomes:
-                self.ballots[outcome.index][entry.caller] = outcome
+                if outcome.index in self.ballots:  # A restore may have removed the batch.
+                    self.ballots[outcome.index][entry.caller] = outcome
 
     def _end_checkpoint(self, state: State) -> None:
         if self.comparison is not None and state.index == self.position.checked_index:

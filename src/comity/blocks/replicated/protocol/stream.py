@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from comity.blocks._durable_keys import UnsuitableKeyspaceError, check_keyspace
 from comity.blocks.replicated.calls import CopyStoppedError
 from comity.blocks.replicated.protocol import entries
-from comity.blocks.replicated.protocol.entries import Entry
+from comity.blocks.replicated.protocol.entries import Entry, Leave, Snapshot, State
 from comity.client.errors import TRANSIENT_ERRORS
 from comity.formats.calls import Command, CommandError, IndeterminateError
 
@@ -21,6 +21,14 @@ T = TypeVar("T")
 PAGE_ENTRIES = 256
 LINEARIZABLE = ("COMITY.AT", "linearizable")
 _CREATE = "if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('XADD', KEYS[1], '*', ARGV[1], ARGV[2]) end"
+_TRIM = """
+local epoch, last = string.match(redis.call('COMITY.LASTID', KEYS[1])[1], '(%d+)%-(%d+)')
+if epoch == ARGV[1] and tonumber(last) >= tonumber(ARGV[3]) then
+    redis.call('XTRIM', KEYS[1], 'MINID', epoch .. '-' .. ARGV[2])
+end
+"""
+_NO_EFFECT = Leave(b"", None)
+"""An entry that changes nothing in either format, because no copy has this name."""
 
 
 class StreamReplacedError(CopyStoppedError):
@@ -53,6 +61,13 @@ Steps = Generator[Command | Pause, Any, T]
 def is_transient(error: CommandError) -> bool:
     """Return whether the same command may succeed later."""
     return isinstance(error, IndeterminateError) or error.prefix in (*TRANSIENT_ERRORS, "BUSY")
+
+
+def _parse_entry(text: bytes, fields: list[bytes]) -> tuple[int, Entry]:
+    index, entry = entries.parse_id(text)[1], entries.decode(fields)
+    if isinstance(entry, Snapshot | State) and 0 < index <= entry.index:
+        return index, _NO_EFFECT  # A restore removed its checkpoint while it was on its way.
+    return index, entry
 
 
 class Stream:
@@ -99,13 +114,16 @@ class Stream:
                 raise
             reply = yield (*command, "COUNT", 1)  # The page may have been too large.
         try:
-            return [(entries.parse_id(text)[1], entries.decode(fields)) for text, fields in reply]
+            return [_parse_entry(text, fields) for text, fields in reply]
         except ValueError as error:
             raise CopyStoppedError(f"an entry of its stream cannot be read: {error}") from error
 
-    def trim(self, first: int) -> Steps[None]:
-        """Remove the entries before the index `first`."""
-        yield ("XTRIM", self.key, "MINID", f"{self._epoch}-{first}")
+    def trim(self, first: int, last: int) -> Steps[None]:
+        """Remove the entries before the index `first`, provided that the stream still reaches `last`.
+
+        The check is atomic with the removal, which could otherwise empty a stream that was just restored.
+        """
+        yield ("EVAL", _TRIM, 1, self.key, self._epoch, first, last)
 
     def rest(self, seconds: float, last: int) -> Rest:
         """Return a rest that ends early once `last` is no longer the last index."""
