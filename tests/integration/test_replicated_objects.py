@@ -108,6 +108,12 @@ def test_clients_of_a_server_share_an_object_until_it_is_flushed(tmp_path):
         restricted = ReplicatedObject(Counter, app, "mine")
         assert stack.enter_context(restricted).add(1) == 1
         restricted.snapshot()
+        clients[0].execute_command("ACL", "SETUSER", "app", "-eval")  # Only its creation needs a script.
+        oldest = clients[0].xrange("mine", count=1)
+        for total in (2, 3, 4):
+            assert restricted.proxy.add(1) == total
+            restricted.snapshot()
+        assert clients[0].xrange("mine", count=1) != oldest
         clients[0].flushall()
         with pytest.raises(CopyStoppedError, match="was deleted"):
             second.add(1)

@@ -122,8 +122,14 @@ class Stream:
         """Remove the entries before the index `first`, provided that the stream still reaches `last`.
 
         The check is atomic with the removal, which could otherwise empty a stream that was just restored.
+        A client that may not run scripts trims without it.
         """
-        yield ("EVAL", _TRIM, 1, self.key, self._epoch, first, last)
+        try:
+            yield ("EVAL", _TRIM, 1, self.key, self._epoch, first, last)
+        except CommandError as error:
+            if is_transient(error):
+                raise
+            yield ("XTRIM", self.key, "MINID", f"{self._epoch}-{first}")
 
     def rest(self, seconds: float, last: int) -> Rest:
         """Return a rest that ends early once `last` is no longer the last index."""
