@@ -25,6 +25,8 @@ full suite may catch a mutant that is missed here.
 NOTE = """
 Results are as first measured. Missed mutants are model-labelled, with reasons in `tools/docs/samples/`.
 Caught mutants have no label, so the share counts all of them as harmful.
+The second sample has more related tests: existing ones that the first left out, and new ones for the
+conditions that its first pass never triggered.
 """
 
 
