@@ -92,7 +92,7 @@ def test_restore_fails_if_the_new_node_rejects_a_key(tmp_path, monkeypatch, func
         bootstrap.bootstrap_cluster(image, settings, audit_records(["test"]))
 
 
-def recover_after(change, is_lagging, setup):
+def recover_after(change, is_lagging, *setup):
     """Make a change while a node gets no entries of the groups that `is_lagging(group, versions since)`.
 
     Return whether recovery from that node has an older key, and its report of losses.
@@ -100,7 +100,7 @@ def recover_after(change, is_lagging, setup):
     cluster = started()
     client = Client(cluster, cluster.elect())
     survivor = cluster.hosts[client.node % 3 + 1]
-    for command in (setup, "SET k:a v"):
+    for command in (*setup, "SET k:a v"):
         assert client(command) == OK
         run_until_settled(cluster)
     version = survivor.metadata_group.version
@@ -138,3 +138,11 @@ def test_recovery_from_any_stage_of_a_migration_has_the_old_keys_or_warns(versio
         "KEYSPACE CREATE k", lambda group, since: group == 0 and since >= versions, setup
     )
     assert has_key or "keys of any age" in report
+
+
+@pytest.mark.slow
+def test_recovery_warns_of_a_shard_that_was_emptied_and_kept_for_its_change_feed():
+    setup = "KEYSPACE CREATE k SHARDS 1", "CONFIG SET k:comity-changes yes"
+    has_key, report = recover_after("KEYSPACE ALTER k SHARDS 2", lambda group, _: group == 0, *setup)
+    assert not has_key
+    assert "keys of any age" in report

@@ -402,3 +402,43 @@ def test_doubt_that_one_checkpoint_settles_does_not_wait_for_the_next(cluster, s
         cluster.run(3)  # The next checkpoint begins, and waits for the dead copies.
     new._driver._send(*held)
     assert new.proxy.balance == 1
+
+
+@pytest.mark.parametrize("idle_s", [0.001, 2])
+def test_copy_that_diverged_while_its_module_was_importing_starts_again(cluster, start, monkeypatch, idle_s):
+    class Importing(Account):
+        def deposit(self, amount):
+            return super().deposit(defined_later(amount))  # noqa: F821
+
+    deposit_and_crash(start())
+    copy = start(Importing)
+    assert "NameError" in copy.status().reason
+    monkeypatch.setitem(globals(), "defined_later", lambda amount: amount)
+    cluster.run(idle_s)
+    assert copy.proxy.balance == 100
+
+
+def test_copy_that_once_refused_calls_starts_again_when_it_gains_a_method(cluster, start, monkeypatch):
+    class Growing(Account):
+        pass
+
+    def miss_a_new_call():
+        held = []
+        with monkeypatch.context() as patch:
+            patch.setattr(copy._driver, "_send", held.append)
+            newer = start(Newer)
+            newer.proxy.double()
+            newer.abort()
+        copy._driver._send(*held)
+        cluster.run(20)
+
+    copy = start(Growing)
+    copy.proxy.deposit(1)
+    miss_a_new_call()
+    assert number_to_accept(copy)
+    with start(Newer) as account:
+        assert account.balance == 2
+    assert copy.proxy.balance == 2
+    miss_a_new_call()
+    Growing.double = Newer.double
+    assert copy.proxy.balance == 4

@@ -13,6 +13,7 @@ from comity.blocks import (
     ClusterDecisionLog,
     CopyStoppedError,
     DivergedError,
+    IndeterminateError,
     ReplicatedObject,
     SimulatedCluster,
     TwoPhaseCoordinator,
@@ -310,3 +311,46 @@ def test_all_copies_stop_after_a_restore_and_the_next_one_does_not_wait_for_them
         with pytest.raises(CopyStoppedError, match="restored"):
             len(each)
     assert start(NewerShelf, timeout_s=2).proxy.reverse() is None
+
+
+def divert_appends(patch, copy, handle, after=0):
+    """Pass a copy's appends to `handle` instead of the store, except for the first `after`."""
+    send, numbers = copy._driver._send, itertools.count()
+
+    def intercept(command):
+        (handle if command[0] == "XADD" and next(numbers) >= after else send)(command)
+
+    patch.setattr(copy._driver, "_send", intercept)
+
+
+def test_late_vote_of_format_1_does_not_count_for_the_next_checkpoint(cluster, start, monkeypatch):
+    fast, slow, votes = start(format=1), start(format=1), []
+    fast.proxy.add(1)
+    with monkeypatch.context() as patch:
+        divert_appends(patch, slow, votes.append)
+        fast.snapshot()
+    fast.proxy.add(2)
+    with monkeypatch.context() as patch:
+        divert_appends(patch, fast, votes.append, after=1)  # The first begins the checkpoint.
+        cluster.run_until(lambda: len(votes) == 2)
+    for copy, vote in zip((slow, fast), votes, strict=True):
+        copy._driver._send(vote)
+    cluster.run(1)
+    assert fast.proxy.items == slow.proxy.items == [1, 2]
+
+
+def test_reads_go_on_while_appends_time_out_behind_the_call_of_a_dead_copy(cluster, start, monkeypatch):
+    dead, copy, reports = start(), start(), []
+    copy.proxy.add(1)
+    dead.snapshot()
+    with monkeypatch.context() as patch:
+        divert_appends(patch, dead, reports.append, after=1)
+        dead.submit(Shelf.add, 2)
+        cluster.run_until(lambda: reports)
+        dead.abort()
+        error = IndeterminateError("INDETERMINATE timed out")
+        divert_appends(patch, copy, lambda _: copy._driver._resume_after(0, error))
+        write = copy.submit(Shelf.add, 3)
+        cluster.run(0.2)
+        assert copy.proxy.items == [1]
+    assert write.result() == [1, 2, 3]

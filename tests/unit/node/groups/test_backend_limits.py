@@ -77,6 +77,19 @@ def test_command_works_up_to_a_limit_and_changes_nothing_beyond_it(limit):
     assert refused == [size for size in sizes if size >= refused[0]]
 
 
+def test_collection_above_a_lowered_limit_can_change_but_not_grow():
+    cluster, client = connected()
+    assert client(["RPUSH", "far:q", *range(1000)]) == 1000
+    cluster.foreign.abilities = cluster.foreign.abilities._replace(collection_bytes=2000)
+    cluster.kill(1)
+    cluster.start(1)
+    cluster.elect()
+    client = Client(cluster)
+    assert "per collection" in client("RPUSH far:q x")
+    assert client("LSET far:q 0 x") == OK
+    assert client("LPOP far:q") == b"x"
+
+
 def test_refusals_that_need_no_backend_call_do_not_stall_a_pipeline():
     _, client = connected(value_bytes=1000)
     replies = client.pipeline(*[["SET", "far:a", "x" * 1001]] * 20, "INCR far:a", within_ms=30)

@@ -224,6 +224,20 @@ def test_partitioned_node_does_not_serve_a_dropped_keyspace(
 
 
 @pytest.mark.slow
+def test_drop_during_a_partition_leaves_other_keyspaces_of_the_backend_usable(
+    cluster: BackendCluster,
+) -> None:
+    cluster.change(f"CREATE other {ENGINE}")
+    leader = cluster.elect()
+    alone = leader % 3 + 1
+    cluster.cut = {pair for node in cluster.hosts for pair in ((node, alone), (alone, node))}
+    assert cluster.ask("KEYSPACE DROP other DELETE", leader) == OK
+    assert cluster.ask("SET other:a new", leader) == OK
+    assert cluster.ask("INCR far:a", leader) == b":2\r\n"
+    assert cluster.ask("INCR far:a", alone) == b":3\r\n"
+
+
+@pytest.mark.slow
 def test_expired_keys_are_deleted_from_the_backend_in_the_background(cluster: BackendCluster) -> None:
     for number in range(10):
         cluster.ask(f"SET far:{number} v PX 100")
