@@ -463,3 +463,16 @@ def test_read_index_is_left_to_a_turn_if_other_work_waits(cluster, monkeypatch, 
     reply = ReadIndexReply(cluster.term, raft.read_index.batch_id, raft.log.commit, False)
     assert not cluster.accepts(host, [core(reply)])
     assert not cluster.step_outputs[host.config.node].take().replies
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_command_that_enters_the_fast_path_beside_other_work_is_answered_at_once(cluster, monkeypatch, role):
+    host = on_fast_path(cluster, role)
+    host.context.on_fast_path = False
+    timers, deadline_ns = host.context.timers, host.context.timers.deadline_ns()
+    with monkeypatch.context() as patch:  # A timer's deadline cannot be cached while its work is in progress.
+        patch.setattr(type(timers), "deadline_ns", lambda _: deadline_ns)
+        timers.cached_deadline_ns = 0
+        cluster.ask(host, "INCR k")
+    cluster.settle(1)
+    assert cluster.received(host.config.node, cluster.clients[host]) == b":3\r\n"

@@ -542,3 +542,53 @@ def test_mget_waits_for_keys_that_are_locked_during_its_read_index_round() -> No
     cluster.turn(min(leaders))
     cluster.run(50)
     assert cluster.received(node, reader) == b"*3\r\n$2\r\n70\r\n$1\r\np\r\n$2\r\n30\r\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commands", [(), (("PING",),), (("GET", "c"),)])
+def test_watches_across_keyspaces_guard_a_transaction_that_writes_nothing(
+    commands: tuple[tuple[str, ...], ...],
+) -> None:
+    cluster = cluster_of(*NAMES)
+    connection = cluster.connect(2)
+    for changed in ("a:x", "b:x", "a:unwatched"):
+        cluster.send(2, connection, ("WATCH", "a:x", "b:x"))
+        cluster.run(30)
+        assert cluster.received(2, connection) == OK
+        assert cluster.call(1, ("SET", changed, 1)) == OK
+        cluster.send(2, connection, *multi(*commands))
+        cluster.run(60)
+        length = len(commands) if changed == "a:unwatched" else -1
+        assert cluster.received(2, connection).startswith(OK + QUEUED * len(commands) + b"*%d\r\n" % length)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resharded", NAMES)
+def test_blocked_move_that_a_reshard_overtakes_runs_once_and_stops_waiting(
+    resharded: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = cluster_of()
+    for name in NAMES:
+        assert cluster.call(1, ("KEYSPACE", "CREATE", name), within_ms=2000) == OK
+    connection, coordinator = cluster.connect(2), cluster.hosts[2].coordinator
+    cluster.send(2, connection, ("BLMOVE", "a:l", "b:l", "LEFT", "RIGHT", 0))
+    cluster.run(500)
+    assert b"\nblocked_clients:1\r" in cluster.call(2, ("INFO", "clients"))
+    held: list[Request] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(coordinator, "_send", held.extend)
+        assert cluster.call(1, ("RPUSH", "a:l", "x", "y")) == b":2\r\n"
+        cluster.run(30)
+        assert held
+        assert cluster.call(1, ("KEYSPACE", "ALTER", resharded, "SHARDS", 2), within_ms=1500) == OK
+        cluster.run(1000)
+    coordinator._send(held)
+    cluster.run(1000)
+    assert cluster.received(2, connection) == b"$1\r\nx\r\n"
+    assert call_each(cluster, ("LLEN", "a:l"), ("LLEN", "b:l")) == b":1\r\n:1\r\n"
+    assert b"\nblocked_clients:0\r" in cluster.call(2, ("INFO", "clients"))
+    cluster.send(2, connection, ("BLPOP", "a:l", 0), ("BLPOP", "a:l", 0))
+    cluster.run(100)
+    assert cluster.call(1, ("RPUSH", "a:l", "z")) == b":1\r\n"
+    cluster.run(100)
+    assert cluster.received(2, connection).endswith(b"$1\r\nz\r\n")

@@ -101,3 +101,12 @@ def test_group_converges_and_quiesces_after_restarts_transfers_and_late_packets(
     }
     assert group.is_silent()
     group.check()
+
+
+@pytest.mark.parametrize("voters", [3, 5])
+@pytest.mark.parametrize("seed", range(3))
+def test_loss_of_a_follower_neither_deposes_the_leader_nor_wakes_the_group(voters, seed):
+    group = IdleGroup(voters, seed)
+    group.stop_or_start(voters)
+    is_silent = group.is_silent()
+    assert (group.leader(), group[1].term, is_silent) == (1, 1, True)

@@ -9,7 +9,7 @@ from tests.support.protocols.log_cluster import CHUNK_COMMANDS
 from tests.support.protocols.raft_cluster import Cluster, with_logs
 
 from comity.protocols.raft import RaftOptions
-from comity.protocols.raft.messages import Heartbeat, InstallSnapshot, SnapshotReply
+from comity.protocols.raft.messages import AppendReply, Heartbeat, InstallSnapshot, SnapshotReply
 from comity.replica import AddMember, Member, TransferLeadership
 from comity.replica.logged.chunk_window import MAX_WINDOW_CHUNKS
 from comity.replica.logged.snapshots import MAX_STAGING_CHUNKS, REJECTED_PAUSE_NS
@@ -108,11 +108,17 @@ def test_reordered_and_repeated_messages_cause_no_resend(seed):
     assert len(cluster.sent_cursors) == 20
 
 
-def test_request_for_another_snapshot_does_not_restart_the_transfer():
+@pytest.mark.parametrize(
+    "reply",
+    [SnapshotReply(1, 7, b""), AppendReply(1, 1), AppendReply(1, 0, 1)],
+    ids=["another snapshot", "acknowledgement", "rejection"],
+)
+def test_late_reply_does_not_restart_the_transfer(reply):
     cluster = Transfer(chunks=10, seed=1)
     for _ in range(200):
         cluster.advance(1)
-        cluster.receive(1, 3, SnapshotReply(1, 7, b""))
+        cluster.receive(1, 3, reply)
+        assert not cluster[1].followers.progress[3].was_outrun
     assert cluster.has_caught_up()
     assert len(cluster.sent_cursors) == 10
 
