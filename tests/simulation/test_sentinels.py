@@ -9,7 +9,9 @@ from comity.simulator.mutants.sentinel import MUTANTS
 from comity.simulator.sentinels.plan import PARTITIONS, sentinel_case
 
 
-@pytest.mark.parametrize("seed", range(10, 10 + len(PARTITIONS)))
+@pytest.mark.parametrize(
+    "seed", [*range(10, 10 + len(PARTITIONS)), pytest.param(102, marks=pytest.mark.slow)]
+)
 def test_seed_passes(seed):
     result = run_case(sentinel_case(seed))
     assert result.violation is None

@@ -8,6 +8,7 @@ from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
 from comity.node.clients.drain import DRAIN_TIMEOUT_NS, MAX_CONVERSATION_NS, QUIET_NS
 from comity.node.host import STOP_GRACE_NS
+from comity.replica import Done, TransferLeadership
 
 QUIET_MS, CONVERSATION_MS = QUIET_NS // MILLISECOND_NS, MAX_CONVERSATION_NS // MILLISECOND_NS
 
@@ -146,3 +147,21 @@ def test_proxied_command_waits_while_its_only_replica_restarts() -> None:
     cluster.start(replica)
     cluster.run(3000)
     assert cluster.received(other, cluster.connections) == b":1\r\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_ms", [0, 50, 150])
+def test_node_that_becomes_leader_while_it_stops_hands_over_again(delay_ms) -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect()
+    follower = leader % 3 + 1
+    host = cluster.hosts[follower]
+    host.client_input.on_data(cluster.connect(follower), b"*1\r\n")  # This keeps the node from exiting.
+    host.stop()
+    cluster.run(delay_ms)
+    outcomes = []
+    cluster.hosts[leader].administer("default", TransferLeadership(follower), outcomes.append)
+    cluster.run(CONVERSATION_MS + DRAIN_TIMEOUT_NS // MILLISECOND_NS + 100)
+    assert outcomes == [Done(follower)]
+    assert host.stopped
+    assert not host.router.default.is_leader
