@@ -1,4 +1,4 @@
-"""Who gets a vote in which situation, and when a leader is given up."""
+"""When a node grants its vote, and when it stops following a leader."""
 
 from itertools import product
 
