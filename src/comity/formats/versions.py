@@ -24,6 +24,7 @@ format what is new in it
 14     CLIENT ONCE transactions can share a session, and need no two-phase commit in one shard;
        the catalogue records gateways; a shared lock on expired data blocks reads;
        validation notices expired hash fields and listed keys before they are reclaimed
+15     nothing yet
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -189,7 +190,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 14)
+SUPPORTED = Formats(FIRST, 15)
 """The formats that this version of comity can read."""
 
 UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)
