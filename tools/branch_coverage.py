@@ -66,6 +66,7 @@ def run_measured(
             lookalikes="also",
             queues="also",
             sentinels="also",
+            rollbacks="also",
         )
     )
     result, _ = run_seed(plan, seed)

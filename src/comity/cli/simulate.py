@@ -62,6 +62,9 @@ _SENTINELS = _workload_option(
 _ATTACHMENTS = _workload_option(
     "attachments", "workload that attaches a backend's rows to new clusters", "each seed of engine runs it"
 )
+_ROLLBACKS = _workload_option(
+    "rollbacks", "workload that rolls disks back to an earlier copy", "each seed of raft runs it"
+)
 _QUEUES = _workload_option(
     "queues", "workload that restarts the nodes of job workers gracefully", "each seed of raft runs it"
 )
@@ -163,6 +166,7 @@ def simulate(
     queues: Annotated[bool | None, _QUEUES] = None,
     sentinels: Annotated[bool | None, _SENTINELS] = None,
     attachments: Annotated[bool | None, _ATTACHMENTS] = None,
+    rollbacks: Annotated[bool | None, _ROLLBACKS] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -184,7 +188,7 @@ def simulate(
         simulations.usage_error("--transactions uses several replication modes; omit --replication")
     workloads = {"generated": change_feed or search or generated, "load": load, "crowd": crowd}
     workloads |= {"bystanders": bystanders, "lookalikes": lookalikes, "queues": queues}
-    workloads |= {"sentinels": sentinels, "attachments": attachments}
+    workloads |= {"sentinels": sentinels, "attachments": attachments, "rollbacks": rollbacks}
     given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
     given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}
     given |= {"--replication": mode, TWO_PHASE: mode in TWO_PHASE_MODES, "byzantine": mode == "byzantine"}

@@ -6,7 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 TWO_PHASE = "two-phase"
 _NO_CAMPAIGN = ("--mutants", "--replay", TWO_PHASE)
-_WORKLOADS = ("--load", "--crowd", "--bystanders", "--lookalikes", "--queues", "--sentinels", "--attachments")
+_WORKLOADS = (
+    *("--load", "--crowd", "--bystanders", "--lookalikes"),
+    *("--queues", "--sentinels", "--attachments", "--rollbacks"),
+)
 """Those besides --generated, which --change-feed and --search imply."""
 
 CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
@@ -19,7 +22,8 @@ CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("--lookalikes",): ("--generated", "--load", "--crowd", "--bystanders", "--mixed", "--history"),
     ("--sentinels",): ("--queues",),
     ("--attachments",): ("--queues", "--sentinels"),
-    ("--queues", "--sentinels", "--attachments"): (
+    ("--rollbacks",): ("--queues", "--sentinels", "--attachments"),
+    ("--queues", "--sentinels", "--attachments", "--rollbacks"): (
         "--generated",
         "--load",
         "--crowd",

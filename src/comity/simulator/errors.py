@@ -34,6 +34,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - derived-state: an index, a count or a feed's size does not fit a replica's data.
     - scrub: a scrub has raised an alarm.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
+    - refusal: a node whose disk is intact was refused as one that has lost data.
     - liveness: the cluster did not recover after the faults ended.
     - election, unavailable, backlog, resends, clean-up, starved, catch-up: see `load.progress`.
     - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.
@@ -75,6 +76,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its Sentinel part found it."""
     is_attachment: bool = False
     """Whether its attachment part found it."""
+    is_rollback: bool = False
+    """Whether its rollback part found it."""
 
 
 class ViolationFound(Exception):

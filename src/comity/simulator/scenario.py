@@ -18,7 +18,7 @@ from comity.simulator.faults.storage_swarm import settings_for_faults
 from comity.simulator.faults.wrong_clocks import KINDS as CLOCK_KINDS
 from comity.simulator.generate import MEMBERSHIP
 from comity.simulator.runtime.topologies import Topology
-from comity.simulator.runtime.volume import EMPTY_DISK
+from comity.simulator.runtime.volume import COPY_DISK, EMPTY_DISK, ROLLBACK
 from comity.simulator.schedule_text import Schedule
 from comity.simulator.settings import Case, Client, Settings
 from comity.simulator.sim_profiles import Trial, trial_of
@@ -41,7 +41,10 @@ FAMILIES = {
         "depose",
     ),
     "network": ("loss", "duplicate", "reorder", "slow-link"),
-    "disk": ("slow-disk", HUNG_DISK, "full-disk", "rot", EMPTY_DISK, "torn", "misdirect"),
+    "disk": (
+        *("slow-disk", HUNG_DISK, "full-disk", "rot", EMPTY_DISK, "torn", "misdirect"),
+        *(COPY_DISK, ROLLBACK),
+    ),
     "damage": DAMAGE_KINDS,
     "clock": ("jump", "drift", *CLOCK_KINDS),
     "membership": ("transfer", "remove", "replace", "scatter-leaders", "gather-leaders"),

@@ -354,6 +354,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     sentinels: tuple[str, ...] = ()
     queues: tuple[QueueWorker, ...] = ()
     attachments: tuple[str, ...] = ()
+    rollback: str = ""
     format: int = FORMAT
 
     @property

@@ -24,6 +24,8 @@ from comity.simulator.modes.simulation import mode_simulation
 from comity.simulator.mutants import Mutant
 from comity.simulator.queues.plan import fewer_workers, queue_case
 from comity.simulator.queues.simulation import QueueSimulation
+from comity.simulator.rollbacks.plan import rollback_case
+from comity.simulator.rollbacks.simulation import RollbackSimulation
 from comity.simulator.rounds import reductions as rounds
 from comity.simulator.rounds.backend_plan import backend_case
 from comity.simulator.rounds.deployments import with_deployment
@@ -214,10 +216,25 @@ _TABLE = (
         reductions=("faults", less_traffic),
         every_seeds=4,  # It shares no factor with the number of themes, so all occur.
     ),
+    Workload(
+        name="rollbacks",
+        option="rollbacks",
+        protocols=(RAFT,),
+        case=lambda seed, _: rollback_case(seed),
+        mutant_case=lambda seed, _: rollback_case(seed),
+        owns=lambda case: case.rollback,
+        simulation=RollbackSimulation,
+        violation_flags=("is_rollback",),
+        reductions=("faults",),
+        follows_if=(),
+    ),
 )
 WORKLOADS = {workload.name: workload for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
-OPTIONS = ("load", "crowd", "bystanders", "lookalikes", "queues", "sentinels", "attachments", "generated")
+OPTIONS = (
+    *("load", "crowd", "bystanders", "lookalikes", "queues"),
+    *("sentinels", "attachments", "rollbacks", "generated"),
+)
 """Their options. If several ask for their workload alone, the first one wins."""
 
 

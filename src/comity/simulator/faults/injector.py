@@ -29,6 +29,7 @@ from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.damaged_state import DAMAGE_KINDS, can_be_repaired, damage_state
 from comity.simulator.faults.hung_disk import hang_disk, resume_disk
 from comity.simulator.faults.lost_disk import empty_disk, remount, wipe_gateway
+from comity.simulator.faults.rolled_back_disk import copy_disk, roll_back
 from comity.simulator.faults.write_bursts import start_write_burst
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.runtime.cluster import Cluster
@@ -263,6 +264,14 @@ class Nemesis:
     def _wipe_gateway(self, fault: Fault) -> Callable[[], None]:
         """Crash a gateway, and restart it on an empty data directory."""
         return wipe_gateway(self.cluster, fault)
+
+    def _copy_disk(self, fault: Fault) -> None:
+        """Take a snapshot of disks, for a later `_rollback`."""
+        copy_disk(self.cluster, fault)
+
+    def _rollback(self, fault: Fault) -> Callable[[], None]:
+        """Crash nodes, and restart them from the snapshots of their disks."""
+        return roll_back(self.cluster, fault)
 
     def _crash_voters(self, fault: Fault) -> Callable[[], None]:
         """Make nodes crash just after they vote for another node, and restart soon, while the fault lasts."""

@@ -92,7 +92,7 @@ def wipe_gateway(cluster: Cluster, fault: Fault) -> Callable[[], None]:
     gateway = cluster.processes[fault.nodes[0]]
     gateway.crash()
     replace_disk(gateway, cluster.case.seed)
-    gateway.volume.unmounted = None
+    gateway.volume.unmounted, gateway.volume.has_lost_writes = None, True
     cluster.record_event(gateway.number, "disk lost")
     return gateway.boot
 

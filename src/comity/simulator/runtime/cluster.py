@@ -88,6 +88,9 @@ class Cluster(Environment):
         few = self.trial.spares and len(lost) <= (holders - 1) // 2
         return few and not self._removes_members() and self._survives(number, lost)
 
+    def has_intact_disk(self, number: int) -> bool:
+        return self.processes[number].volume.is_intact
+
     def _survives(self, number: int, lost: set[int]) -> bool:
         """Return True if every group under test survives losing node `number`, given all nodes in `lost`."""
         hosts = [process.host for process in self.processes.values() if process.host is not None]

@@ -120,6 +120,10 @@ class Environment(ABC):
     def may_lose(self, number: int) -> bool:
         """Return True if node `number` can fail permanently within the keyspace's fault tolerance."""
 
+    @abstractmethod
+    def has_intact_disk(self, number: int) -> bool:
+        """Return True unless a fault has emptied the disk of node `number`, or rolled it back."""
+
     def record_event(self, node: int, what: str) -> None:
         """Record an event on `node` at the current time."""
         self.events.append((self.world.now_ns, node, what))

@@ -155,9 +155,9 @@ class Process:
     @property
     def incarnation(self) -> int:
         """The start count in the node's handshakes."""
-        return (
-            self.host.incarnation if self.host is not None and self.host.config.gateway else self.generation
-        )
+        if self.host is not None and (self.host.config.gateway or self.case.rollback):
+            return self.host.incarnation
+        return self.generation
 
     # -- lifecycle
 
@@ -504,9 +504,16 @@ class Process:
             if not self.paused:
                 self.volume.on_handshake(peer, self.disk)
             self.deliver(generation, self.host.peers.on_handshake, *hello)
+        if self.host is not None and not self.paused and generation == self.generation:
+            self._check_refusal(peer, self.host.peers.data_loss_rejections.get(peer, ""))
+
+    def _check_refusal(self, peer: int, reason: str) -> None:
+        if reason and self.environment.has_intact_disk(peer):
+            raise ViolationFound("refusal", f"the disk of node {peer} is intact, but: {reason}", self.number)
 
     def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         reason = self.host.peers.directory_rejection(peer, incarnation, directory) if self.host else ""
+        self._check_refusal(peer, reason)
         if reason and peer in self.case.settings.gateways:  # The leader acts on such a handshake.
             self.on_handshake(self.generation, peer, incarnation, directory)
         return reason
