@@ -16,6 +16,7 @@ import hiredis
 import redis
 from tests.support.replies import INCOMPLETE, ReplyParser
 
+from comity.formats.handshake import different_key_rejection
 from comity.node.control.join_tokens import key_id
 from comity.replica import Done
 from comity.server import admin
@@ -126,7 +127,7 @@ class NodeProcess:
         keys = self.cluster_key, other.cluster_key
         is_keyed = all(each.text for each in keys) or any(each.is_from_settings for each in keys)
         if is_keyed and keys[0].text != keys[1].text:
-            rejection = f"node {self.id} has a different cluster key than node {peer}"
+            rejection = different_key_rejection(self.id, peer)
         else:
             hello = self.settings.peer, self.host.incarnation, config.directory, config.formats
             rejection = other.enter(other.host.peers.on_handshake, self.id, *hello, config.invitation)

@@ -13,6 +13,7 @@ A node without a key sends an empty proof. The listener may reject the connectio
 from __future__ import annotations
 
 import hmac
+import re
 from collections.abc import Sequence
 from typing import TypeVar
 
@@ -23,6 +24,8 @@ from comity.formats.frames import Message, encode_frame
 from comity.formats.versions import UNANNOUNCED_FORMATS, Formats
 
 PROTOCOL_VERSION = 2
+DIFFERENT_KEY = "has a different cluster key than"
+"""Every release puts these words into its rejection of a wrong proof."""
 MAX_HANDSHAKE_BYTES = 1 << 10
 """The frame size limit until a connection is authenticated."""
 NONCE_BYTES = 16
@@ -116,6 +119,20 @@ def encode_challenge(challenge: Challenge) -> bytes:
 def encode_proof(proof: bytes) -> bytes:
     """Encode either side's HMAC proof as a frame."""
     return encode_frame([(0, PROOF_KIND, _encode(proof))])
+
+
+def different_key_rejection(dialler: int, listener: int) -> str:
+    """Return the reason for rejecting a wrong proof."""
+    return (
+        f"node {dialler} {DIFFERENT_KEY} node {listener}, and may belong to another cluster; keep the data "
+        "of both, and run `comity status`"
+    )
+
+
+def find_key_conflicts(text: str) -> list[tuple[int, int]]:
+    """Return the dialler and the listener of each `different_key_rejection` that a text quotes."""
+    found = re.findall(rf"node ([0-9]{{1,18}}) {DIFFERENT_KEY} node ([0-9]{{1,18}})", text)
+    return [(int(dialler), int(listener)) for dialler, listener in found]
 
 
 def encode_rejection(reason: str) -> bytes:

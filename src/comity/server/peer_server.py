@@ -36,6 +36,7 @@ from comity.formats.handshake import (
     decode_challenge,
     decode_hello,
     decode_proof,
+    different_key_rejection,
     encode_challenge,
     encode_hello,
     encode_proof,
@@ -163,12 +164,7 @@ class Inbound(asyncio.Protocol):
             self._verifying = port.driver.loop.create_task(self._verify_by_address(hello))
             return
         if not hmac.compare_digest(proof, prove(auth.cluster_key.key, DIALLER, hello, challenge)):
-            raise FrameError(
-                f"node {hello.node} has a different cluster key than node {auth.node}; copy "
-                "cluster.key from a member's data directory, or start both with the same "
-                "--cluster-key-file. After a restore or recovery, move the old node's data aside and use "
-                "`comity member add` instead"
-            )
+            raise FrameError(different_key_rejection(hello.node, auth.node))
         auth.authenticated[hello.node] = hello.directory
         self._accept(hello, encode_proof(prove(auth.cluster_key.key, LISTENER, hello, challenge)))
 

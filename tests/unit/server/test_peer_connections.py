@@ -159,7 +159,7 @@ def test_different_cluster_key_is_rejected_with_advice() -> None:
         one.add_peers(two)
         two.add_peers(one)
         await async_until(lambda: 2 in one.peers.rejections)
-        assert "node 1 has a different cluster key than node 2; copy cluster.key" in one.peers.rejections[2]
+        assert "different cluster key than node 2, and may belong to another" in one.peers.rejections[2]
         assert not one.peers.up
 
     run(body)

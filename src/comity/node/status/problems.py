@@ -10,10 +10,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from comity.formats.handshake import find_key_conflicts
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.keyspaces.progress import cancellation_text, dismissal_command
 from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
-from comity.node.status import quorum
+from comity.node.status import key_conflicts, quorum
 from comity.node.status.survey import NO_ADDRESS, Json, Survey, name_nodes
 from comity.observe import integrity
 from comity.observe.absence import UNLINKED
@@ -25,8 +26,9 @@ PROBLEM, WARNING, UNKNOWN = "problem", "warning", "unknown"
 LEVELS = (PROBLEM, WARNING, UNKNOWN)
 AVAILABILITY_TOPICS = ("quorum", "nodes", "ports", "disk", "keyspaces")
 _UNSILENCEABLE_TOPICS = (*AVAILABILITY_TOPICS, "clocks", "scrub")
+_KEYS_DIFFER = "cluster-key-differs"
 _CAUSES = (
-    *("majority-lost", "quorum-lost", "not-a-member"),
+    *(_KEYS_DIFFER, "majority-lost", "quorum-lost", "not-a-member"),
     *("node-lost-data", "node-unlinked", "disk-stalled", "node-away"),
 )
 _CONSEQUENCES = ("keyspace-unserved", KEYSPACE_UNAVAILABLE.name, "node-not-ready")
@@ -67,7 +69,14 @@ def find_problems(survey: Survey) -> list[Problem]:
     ]
     names = {each.name for each in found}
     # Without a majority, no node can be rebuilt or replaced.
-    overruled = {*_CONSEQUENCES, *(("node-away", "node-lost-data") if names & {*_CAUSES[:2]} else ())}
+    has_no_majority = not names.isdisjoint({"majority-lost", "quorum-lost"})
+    overruled = {*_CONSEQUENCES, *(("node-away", "node-lost-data") if has_no_majority else ())}
+    if conflict := key_conflicts.describe_key_conflict(survey):
+        # Earlier releases add advice to their rejection that can lose the data.
+        found = [each for each in found if not find_key_conflicts(each.text)]
+        found.append(_problem(PROBLEM, _KEYS_DIFFER, "quorum", "cluster", conflict, key_conflicts.REMEDY))
+        names.add(_KEYS_DIFFER)
+        overruled |= {*_CAUSES} - {_KEYS_DIFFER}
     if not names.isdisjoint(_CAUSES):
         found = [each._replace(remedy="") if each.name in overruled else each for each in found]
     found += _refusals(survey)  # Their remedies hold beside any other cause.

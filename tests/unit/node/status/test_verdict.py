@@ -14,6 +14,7 @@ from tests.support.memory_client import started
 from tests.support.verdicts import reports_of
 
 from comity.cli import alerts
+from comity.formats.handshake import different_key_rejection
 from comity.node.groups.peers import LOST_STATE
 from comity.node.status.absences import absence_of
 from comity.node.status.problems import clock_skew
@@ -278,3 +279,30 @@ def test_gateway_needs_no_port_for_the_operator_or_the_backup(reports):
         each.status["gateways"] = [3]
         each.status["groups"]["default"]["members"]["voters"] = [1, 2]
     assert not problems(reports)
+
+
+EARLIER_KEY_REJECTION = (
+    "node {} has a different cluster key than node {}; copy cluster.key from a member's data directory, or "
+    "start both with the same --cluster-key-file. After a restore or recovery, move the old node's data "
+    "aside and use `comity member add` instead"
+)
+
+
+@pytest.mark.parametrize("rejection", [different_key_rejection, EARLIER_KEY_REJECTION.format])
+@pytest.mark.parametrize("asked", [(1, 2, 3), (1,), (3,)])
+def test_node_with_another_cluster_key_may_have_the_only_copy(reports, rejection, asked):
+    for each in reports:
+        peers = [1, 2] if each.node == 3 else [3]
+        isolate(each, *peers)
+        each.cluster["absences"] = {
+            str(peer): {"cause": "unlinked", "text": f"its handshake fails: {rejection(each.node, peer)}"}
+            for peer in peers
+        }
+    change(reports[2], ready=False, health=f"no leader; node 1 rejected this node: {rejection(3, 1)}")
+    found = judge([each if each.node in asked else Report(each.node) for each in reports]).problems
+    (advised,) = [each for each in found if each.remedy]
+    assert advised is found[0]
+    assert advised.text.startswith("node 3 and nodes 1, 2" if 3 in asked else "node 1 and node 3")
+    for words in ("only copy", "empty data directories", "restored or recovered", "`comity recover`"):
+        assert words in advised.remedy
+    assert not any("aside" in each.text + each.remedy for each in found)
