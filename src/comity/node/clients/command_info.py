@@ -10,6 +10,7 @@ from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.security.databases import KEYSPACE_WRITES
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
+from comity.store.commands.absolute_times import max_untimed_args
 from comity.store.commands.objects import NODE_MEMORY_SUBCOMMANDS
 from comity.store.search.definitions import UNSUPPORTED_COMMANDS
 from comity.store.types.streams.read_options import option_value
@@ -56,6 +57,7 @@ class CommandInfo:
         "label",
         "looks_up_keys",
         "max_args",
+        "max_untimed_args",
         "may_block",
         "may_name_database",
         "may_skip_log",
@@ -78,6 +80,8 @@ class CommandInfo:
         self.min_args = abs(command.arity)
         """The smallest valid number of arguments. Like `max_args`, it includes the command name."""
         self.max_args = command.arity if command.arity > 0 else 1 << 62
+        self.max_untimed_args = max_untimed_args(command.name, self.max_args)
+        """The largest valid number of arguments with which the command has no absolute time."""
         self.first_key = command.first_key
         self.reads_patterns = "reads_any_key" in command.flags
         """Whether the command may read the keys that match a pattern among its arguments."""

@@ -203,7 +203,13 @@ class DirectDispatch:
         self, group: GroupHandle, info: CommandInfo, length: int, level: str, arrivals: list[_Arrival]
     ) -> bool:
         """Return whether `Dispatcher` would submit each of these commands to `group` now, apart from ACLs."""
-        if not (info.is_direct and info.min_args <= length <= info.max_args):
+        if not (
+            info.is_direct
+            and (
+                info.min_args <= length <= info.max_untimed_args
+                or (info.min_args <= length <= info.max_args and not group.clock_lead_ms())
+            )
+        ):
             return False
         if not (info.single_key or length == 2 or self.router.tables[arrivals[0][0].database].sole_owner):
             return False  # Only the first key has been routed.

@@ -16,9 +16,9 @@ accepts are not queued, and so bypass the dispatcher.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from operator import itemgetter
 
 from comity.formats import resp
@@ -62,6 +62,8 @@ MIN_FAST_PATH_COMMANDS = 4
 """The minimum queue length at which the dispatcher checks whether all queued commands have the same name, in
 which case it dequeues them without checking each.
 """
+MAX_CLOCK_CHECKED_COMMANDS = 64
+"""The most commands in a request while its log's time is ahead. Each request checks that many in advance."""
 
 Outcome = ClientRequest | bytes | None
 """What becomes of the first queued command: a request that has taken it from the queue, an error for
@@ -278,6 +280,8 @@ class Dispatcher:
             return self.executors.multi
         if connection.subscriber.subscriptions and connection.protocol == 2:
             return self.executors.subscribed
+        if info.is_direct:
+            return None
         if info.runs_script:
             return self.executors.scripts
         if info.may_block and connection.proxied_group == NO_GROUP and info.blocks_with(args):
@@ -371,6 +375,10 @@ class Dispatcher:
             return MOVED if connection.session.is_shared else HELD
 
         pacing, limit = self.clients.pacing, self.context.bounds.batch_commands
+        if group.clock_lead_ms():
+            if error := group.clock_rejection([args]):
+                return error
+            limit = _count_before_clock_rejection(group, connection.queue, limit)
         is_paced = (
             not pacing.is_light(connection)
             and group.is_paced(info.kind, level)
@@ -521,6 +529,12 @@ class Dispatcher:
         group = self.router.owner_by_schedule_key(connection.proxied_group)
         is_swapped = self.router.database_of(group.number) != connection.database
         return self.router.unknown_placeholder if is_swapped else group
+
+
+def _count_before_clock_rejection(group: GroupHandle, queue: Iterable[list[bytes]], limit: int) -> int:
+    """Return how many of the first commands, up to `limit`, have no time that only the log has passed."""
+    leading = islice(queue, min(limit, MAX_CLOCK_CHECKED_COMMANDS))
+    return len(list(takewhile(lambda args: not group.clock_rejection([args]), leading)))
 
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:

@@ -13,7 +13,7 @@ mypy still enforces the abstract methods.
 from __future__ import annotations
 
 import abc
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -193,6 +193,18 @@ class GroupHandle:
 
     def oom_rejection(self) -> bytes | None:
         """Return the error reply for commands that add data if the group is at `maxmemory`, else None."""
+        return None
+
+    def clock_lead_ms(self) -> int:
+        """Return how far the time of a log on this node is ahead of the node's clock, or 0 if clock skew can
+        explain the difference.
+        """
+        return 0
+
+    def clock_rejection(self, commands: Iterable[Sequence[bytes]]) -> bytes | None:
+        """Return the error reply if one of the commands has a time that only a log on this node has passed;
+        see `absolute_times`. The replica checks what is proxied to it.
+        """
         return None
 
     @property

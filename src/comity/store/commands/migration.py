@@ -87,6 +87,14 @@ def copy_commands(key: bytes, cell: Cell | None, *, keeps_pages: bool = False) -
     return [[b"SET", key, bytes(string), *((b"PXAT", expires) if expires_ms else ())]]
 
 
+def field_deadlines_ms(encoded_part: bytes) -> list[int]:
+    """Return the expiry times of the hash fields in an encoded `Part`."""
+    part = _decode(encoded_part)
+    if not KINDS[part.kind].has_field_ttls:
+        return []
+    return [at_ms for number, _, values in part.trees if number == 1 for at_ms in values]
+
+
 def copy_events(change: KeyChange) -> list[str]:
     """The `Command.event` of a command that stores a copy. That of a string is "set", paged or not."""
     return change.events("restore" if as_string(change.now[0] or change.before[0]) is None else SET_EVENT)

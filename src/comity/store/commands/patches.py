@@ -61,6 +61,12 @@ def is_large(data: Any) -> TypeGuard[Value]:
     return data.__class__ is Value and data.rows.collection_id != 0 and data.weight > LARGE_BYTES
 
 
+def field_deadlines_ms(encoded_patch: bytes) -> list[int]:
+    """Return the expiry times of the hash fields in an encoded `Patch`."""
+    patch = _decode(encoded_patch)
+    return [edit.number for edit in patch.edits] if KINDS[patch.kind].has_field_ttls else []
+
+
 def _edit_bytes(edit: Edit) -> int:
     return ENTRY_BYTES + len(edit.key) + (len(edit.value) if edit.value.__class__ is bytes else 0)
 

@@ -5,6 +5,8 @@ Nodes log them since cluster format 9.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from comity.formats.resp import OK
 from comity.formats.versions import FIRST, WITH_CHANGE_FEED
 from comity.store.command import command
@@ -51,9 +53,14 @@ def create_briefly(key: bytes, cluster_format: int) -> list[bytes]:
     return [ARRIVE, key, b"0", b"", _STRING, PLACEHOLDER_EVENT]
 
 
+def is_part(args: Sequence[bytes]) -> bool:
+    """Return whether a COMITY.ARRIVE carries a part of a collection, and not a string."""
+    return args[4] == _PART
+
+
 def arrive(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.ARRIVE key expires data string|part event: store a string, or a part of a collection."""
-    if args[4] == _PART:
+    if is_part(args):
         return import_part(ctx, args)
     ctx.put(args[1], args[3], integer(args[2]))
     return OK

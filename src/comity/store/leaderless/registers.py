@@ -19,6 +19,7 @@ from xxhash import xxh3_64_intdigest
 
 from comity.formats.resp import OK, bulk
 from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
+from comity.store.commands.absolute_times import KEY_TIME_AHEAD, has_passed_time
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError
@@ -226,7 +227,12 @@ class Registers:
         context.reset_work_counters()
         context.set_protocol(protocol)
         context.dirty = {key: before}
-        replies = [execute_guarded(context, args) for args in commands]
+        replies = [
+            KEY_TIME_AHEAD
+            if changed_ms > now_ms and has_passed_time(args, now_ms, changed_ms)
+            else execute_guarded(context, args)
+            for args in commands
+        ]
         after = context.dirty[key]
         if len(context.dirty) > 1:
             raise ValueError(f"a payload for {key!r} changes other keys")

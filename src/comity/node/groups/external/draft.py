@@ -27,6 +27,7 @@ from comity.protocols.engine import contract
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Abilities, place_of
 from comity.protocols.engine.execution import Snapshot
 from comity.store.command_table import names_with_flag
+from comity.store.commands.absolute_times import KEY_TIME_AHEAD, has_passed_time
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.once_parts import SESSION_SUFFIX
 from comity.store.commands.two_phase import VERSIONS
@@ -225,6 +226,8 @@ class Draft(RegisterContext):
             for key, cell in zip(keys, cells, strict=True):
                 self._delete_expired_data(key, cell)
             self.has_written = False
+            if has_passed_time(args, self.surroundings.now_ms, self.now_ms):
+                return KEY_TIME_AHEAD
             if self._name == b"XREADGROUP":
                 return self._read_group(protocol, args, keys)
             return execute(self, args)

@@ -16,6 +16,7 @@ from functools import partial
 from comity.formats import resp
 from comity.formats.versions import WITH_OUTCOME_QUERIES
 from comity.node.clients.connection import Connection
+from comity.node.dispatch.clock_votes import reject_prepares_if_time_has_passed
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.log.waves import Wave
@@ -384,6 +385,9 @@ class TxnCoordinator(Stage):
     def _submit(
         self, group: GroupHandle, protocol: int, pending: deque[Request], commands: list[list[bytes]]
     ) -> None:
+        for position, vote in reject_prepares_if_time_has_passed(group, commands).items():
+            batch = self._undecided_batches[pending[position].name]
+            batch.abort_reason, batch.aborted_by = _without_prefix(vote), group.number
         trace = self._begin_span(pending, group)
         connection = new_session(self.context, protocol, trace)
         if self.clients.outage.is_active and (clients := self._held_clients(pending)):

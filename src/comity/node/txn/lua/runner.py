@@ -300,6 +300,8 @@ class ScriptRunner(Commands):
             if isinstance(group, LogReplicaBase):
                 if group.access_tracker is not None:
                     run_command = partial(call_with_usage, run_command, group.access_tracker, overlay)
+                if group.clock_lead_ms():
+                    run_command = partial(_call_unless_time_has_passed, run_command, overlay, group)
                 if long_script is not None:
                     run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
         if self.context.stopping and connection.is_on_trial:
@@ -422,6 +424,16 @@ def _call_on_trial(call: Call, run: ScriptRun, words: list[bytes]) -> Reply:
 def _call_unless_write(call: Call, overlay: Overlay, error: bytes, words: list[bytes]) -> Reply:
     """Run a script's command, unless it is a write. That aborts the script, and any transaction around it."""
     if not is_write(words):
+        return call(words)
+    overlay.abort_reason = overlay.abort_reason or error
+    return error
+
+
+def _call_unless_time_has_passed(
+    call: Call, overlay: Overlay, group: GroupHandle, words: list[bytes]
+) -> Reply:
+    """Run a script's command, unless it has a `clock_rejection`. That aborts the script likewise."""
+    if (error := group.clock_rejection([words])) is None:
         return call(words)
     overlay.abort_reason = overlay.abort_reason or error
     return error

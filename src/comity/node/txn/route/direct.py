@@ -136,7 +136,7 @@ class DirectTransactions(Stage):
         """Return whether `ExecRouter` would submit `count` such transactions to a local log now."""
         return (
             group.takes_direct_commands
-            and not (group.validates_commands or group.has_locks)
+            and not (group.validates_commands or group.has_locks or group.clock_lead_ms())
             and one_group_rejection(self, group, write=True) is None
             and not any(
                 self.admission.command_rejection(group, info, group.level)

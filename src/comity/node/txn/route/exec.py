@@ -212,6 +212,8 @@ class ExecRouter(Stage):
             return CHANGED
         if not spans_groups and any(starmap(self.adds_data, commands)) and (error := group.oom_rejection()):
             return discarded + error[1:]
+        if not spans_groups and (error := group.clock_rejection(map(itemgetter(1), commands))):
+            return discarded + error[1:]
         if (resolved := self._resolve(connection, commands)) is None:
             return too_large_error(self.context)
         if spans_groups:

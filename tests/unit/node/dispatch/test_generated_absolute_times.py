@@ -1,0 +1,263 @@
+"""Every command with an absolute time, on every path, after clocks that were a day ahead have been corrected.
+
+The commands are derived from their syntax in the command table, so a new one is covered too.
+"""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+from tests.support.backend_cluster import ENGINE
+from tests.support.memory_client import OK, Client
+from tests.support.queue_cluster import GATEWAY, Queues
+
+from comity.node import Host
+from comity.node.dispatch import clock_votes
+from comity.node.groups.local import LogReplicaBase
+from comity.node.txn.lua import runner
+from comity.store.command_table import TABLE
+from comity.store.introspection.syntax import parse
+
+pytestmark = pytest.mark.slow
+
+DAY_MS, ASKED_MS = 86_400_000, 600_000
+REMEDY = "comity fix-clock"
+SCRIPT = "redis.call('INCR', KEYS[2]); return redis.pcall(unpack(ARGV))"
+WORDS = {"numkeys": 1, "numfields": 1, "min-idle-time": 0, "id": "1-1", "value": 1}
+
+
+def has_time(argument):
+    return argument.kind == "unix-time" or argument.token == "ABSTTL" or any(map(has_time, argument.parts))
+
+
+def expand(arguments):
+    """Return the shortest lists of tokens and arguments that have a time, one for each alternative."""
+    choices = []
+    for each in arguments:
+        if each.kind == "oneof":
+            parts = [part for part in each.parts if has_time(part)] or each.parts[:1]
+            forms = [form for part in parts for form in expand([part])]
+        else:
+            forms = expand(each.parts) if each.parts else [[each]]
+            forms = [[]] if each.kind == "pure-token" else forms
+            forms = [[each.token, *form] if each.token else form for form in forms]
+        if has_time(each) or "optional" not in each.flags:
+            choices.append(forms)
+    return [[word for form in chosen for word in form] for chosen in product(*choices)]
+
+
+FORMS = [
+    [name.decode(), *form]
+    for name, command in TABLE.items()
+    if "write" in command.flags and "internal" not in command.flags
+    if any(map(has_time, parse(command.syntax)))
+    for form in expand(parse(command.syntax))
+]
+
+
+class Site(Queues):
+    """A keyspace whose keys were written while all clocks were ahead by `error_ms`."""
+
+    def __init__(self, monkeypatch, shards=3, replication="raft", error_ms=DAY_MS):
+        self.error_ms, set_time = 0, Host.set_time
+        monkeypatch.setattr(
+            Host, "set_time", lambda host, ns, ms, *fast: set_time(host, ns, ms + self.error_ms, *fast)
+        )
+        super().__init__(shards, replication)
+        self.clients = {node: Client(self, node) for node in self.hosts}
+        self.requests = 0
+        self.admin("SET string 1")
+        self.dump = self.admin("DUMP string")
+        self.set_clocks(error_ms)
+        self.reset()
+        self.set_clocks(0)
+
+    def set_clocks(self, error_ms):
+        self.error_ms = error_ms
+        for node in self.hosts:
+            self.turn(node)
+        self.run(50)
+
+    def reset(self):
+        self.write("SET q:{{a}}s 1;HSET q:{{a}}h field 1;DEL q:{{a}}r;SET {a} 0;SET {b} 0;SET {c} 0")
+        self.write("XGROUP CREATE q:{{a}}x group 0 MKSTREAM;XADD q:{{a}}x 1-1 a b")
+        self.write("XREADGROUP GROUP group first STREAMS q:{{a}}x >")
+
+    def command(self, form, at_ms):
+        """Return the words of a form, on a key of the right type, and that key."""
+        key = "q:{a}" + {"H": "h", "X": "x", "R": "r"}.get(form[0][0], "s")
+        values = WORDS | {"key": key, "serialized-value": self.dump, "unix-time-seconds": at_ms // 1000}
+        values |= {"ttl": at_ms, "unix-time-milliseconds": at_ms}
+        return [each if isinstance(each, str) else values.get(each.name, each.name) for each in form], key
+
+    def counter(self, is_near):
+        """Return a key in the shard of the commands' keys, or in another."""
+        return next(key for key in self.keys.values() if (self.group(key) is self.group("q:{a}")) == is_near)
+
+    def paths(self, words, key):
+        """Yield the name and the pipeline of each way to send a command. Some also increment a counter."""
+        self.requests += 1
+        yield "plain", [words]
+        yield "once", [["CLIENT", "ONCE", f"plain{self.requests}", 1, *words]]
+        yield "level", [["COMITY.AT", "linearizable", *words]]
+        yield "uniform pipeline", [words] * 5
+        yield "mixed pipeline", [f"PERSIST {key}x", words, f"EXISTS {self.counter(False)}"]
+        yield "pipeline in one shard", [f"PERSIST {key}x", words, f"PERSIST {key}x"]
+        for place, other in ("one shard", self.counter(True)), ("two shards", self.counter(False)):
+            queued, script = ["MULTI", f"INCR {other}", words], ["EVAL", SCRIPT, 2, key, other, *words]
+            yield f"MULTI in {place}", [*queued, "EXEC"]
+            yield (
+                f"MULTI once in {place}",
+                [*queued, ["CLIENT", "ONCE", f"{place}{self.requests}", 1, "EXEC"]],
+            )
+            yield f"script in {place}", [script]
+            yield f"MULTI with a script in {place}", [*queued, ["EVAL", "return 1", 1, key], "EXEC"]
+            yield f"combined pipeline in {place}", [*queued, "EXEC"] * 5
+
+    def nodes(self):
+        """Return the leader of the commands' shard, a follower, and the node without a replica."""
+        leader = self.group("q:{a}").leader
+        return {"leader": leader, "follower": leader % 3 + 1, "gateway": GATEWAY}
+
+    def state(self):
+        reads = "GET q:{{a}}s;PEXPIRETIME q:{{a}}s;HGETALL q:{{a}}h;HPEXPIRETIME q:{{a}}h FIELDS 1 field"
+        return self.write(reads + ";EXISTS q:{{a}}r;XPENDING q:{{a}}x group;MGET {a} {b} {c}")
+
+
+def check_rejections(site, role, forms=FORMS):
+    client, before = site.clients[site.nodes()[role]], site.state()
+    for form in forms:
+        words, key = site.command(form, site.wall_ms + ASKED_MS)
+        for path, pipeline in site.paths(words, key):
+            if form[0] == "XCLAIM" and "script" in path and (role == "gateway" or "two" in path):
+                continue  # It runs on fetched keys at the corrected time, and sets no expiry time.
+            applied = site.applied()
+            replies = client.pipeline(*pipeline)
+            rejected = [each for each in replies if isinstance(each, str) and REMEDY in each]
+            assert len(rejected) == max(1, pipeline.count(words)), (
+                f"{words} is not rejected: {path}, {replies}"
+            )
+            if path in ("plain", "once", "level", "uniform pipeline", "MULTI in one shard"):
+                assert site.applied() == applied, f"{words} is logged: {path}"
+            if "two" in path:
+                site.run(50)  # The other shard learns the outcome.
+        assert site.state() == before, f"{words} has changed the data"
+
+
+def test_table_yields_the_known_commands():
+    known = {"SET", "GETEX", "MSETEX", "INCREX", "HGETEX", "HSETEX", "RESTORE", "COMITY.RESTORE", "XCLAIM"}
+    assert {form[0] for form in FORMS} >= known | {"EXPIREAT", "PEXPIREAT", "HEXPIREAT", "HPEXPIREAT"}
+
+
+@pytest.mark.parametrize("role", ["leader", "follower", "gateway"])
+def test_time_that_the_log_has_passed_is_rejected_and_changes_nothing(monkeypatch, role):
+    check_rejections(Site(monkeypatch), role)
+
+
+@pytest.mark.parametrize("replication", ["chain", "primary-backup"])
+def test_other_modes_with_a_log_reject_it_too(monkeypatch, replication):
+    check_rejections(Site(monkeypatch, replication=replication), "gateway", FORMS[:1])
+
+
+@pytest.mark.parametrize(
+    ("error_ms", "in_ms"), [(DAY_MS, -1000), (DAY_MS, 2 * DAY_MS), (4000, 2000), (0, ASKED_MS)]
+)
+def test_other_times_and_ordinary_skew_are_accepted(monkeypatch, error_ms, in_ms):
+    site = Site(monkeypatch, error_ms=error_ms)
+    for position, form in enumerate(FORMS):
+        paths = list(site.paths(*site.command(form, site.wall_ms + in_ms)))
+        for path, pipeline in paths[position % 4 :: 4]:
+            replies = site.clients[position % 3 + 2].pipeline(*pipeline)
+            assert len(replies) == len(pipeline)
+            assert REMEDY not in str(replies), path
+
+
+def test_same_commands_get_their_lifetime_after_the_reset(monkeypatch):
+    site = Site(monkeypatch)
+    assert sum(client("COMITY.RESETCLOCK") for client in site.clients.values()) >= 3
+    for client in site.clients.values():
+        assert client(f"PEXPIREAT q:{{a}}s {site.wall_ms + ASKED_MS}") == 1
+        assert client("TTL q:{a}s") == ASKED_MS // 1000
+
+
+def test_words_that_only_look_like_a_time_option_are_accepted(monkeypatch):
+    site = Site(monkeypatch)
+    at_ms = site.wall_ms + ASKED_MS
+    for text in (
+        f"SET PXAT {at_ms} EX 100",
+        f"SET q:{{a}}s PXAT PX {at_ms}",
+        f"MSETEX 1 q:{{a}}s PXAT PX {at_ms}",
+        f"HSETEX q:{{a}}h EX 100 FIELDS 1 PXAT {at_ms}",
+        f"HGETEX q:{{a}}h FIELDS 2 PXAT {at_ms}",
+        f"XCLAIM q:{{a}}x group TIME {at_ms} 1-1",
+    ):
+        assert not isinstance(site.admin(text), str), text
+    for text in (
+        "SET q:{a}s 1 PXAT",
+        "EXPIREAT q:{a}s soon",
+        "MSETEX 9 q:{a}s 1",
+        "RESTORE q:{a}r 1 x ABSTTL",
+    ):
+        assert site.admin(text).startswith("ERR"), text
+
+
+def test_transaction_that_was_queued_before_the_correction_is_rejected(monkeypatch):
+    site = Site(monkeypatch)
+    site.set_clocks(DAY_MS)
+    site.admin.pipeline("MULTI", "DEL q:{a}h", f"PEXPIREAT q:{{a}}s {site.wall_ms + ASKED_MS}")
+    site.set_clocks(0)
+    assert REMEDY in site.admin("EXEC")
+    assert site.admin("EXISTS q:{a}h q:{a}s") == 2
+
+
+@pytest.mark.parametrize("node", [1, GATEWAY])
+def test_times_inside_values_are_rejected(monkeypatch, node):
+    site = Site(monkeypatch)
+    client, fields = site.clients[node], [word for at in range(2000) for word in (at, "x" * 30)]
+    client(["HSET", "q:{a}large", *fields])
+    client.pipeline("HSETEX hash PX 600000 FIELDS 1 f v", "SET string 1 PX 600000")
+    dump, before = client("DUMP hash"), site.state()
+    relative = "return redis.call(unpack(ARGV))"
+    for command in (
+        ["RESTORE", "q:{a}r", 0, dump],
+        ["COMITY.RESTORE", "DUMPS", "q:{a}r", 0, dump],
+        "COPY hash q:{a}r",
+        "COPY string q:{a}r",
+        f"MSETEX 2 q:{{a}}s 2 {site.counter(False)} 2 EX 600",
+        ["EVAL", relative, 2, "string", "q:{a}large", "HEXPIRE", "q:{a}large", 600, "FIELDS", 1, 7],
+        ["EVAL", relative, 2, "string", "q:{a}large", "EXPIRE", "q:{a}large", 600],
+    ):
+        assert REMEDY in str(client(command)), command
+    assert (site.state(), client("HLEN q:{a}large")) == (before, 2000)
+
+
+@pytest.mark.parametrize("replication", ["paxos", "quorum", "gossip", ENGINE.removeprefix("REPLICATION ")])
+def test_mode_without_a_log_keeps_a_key_that_was_written_in_the_future(monkeypatch, replication):
+    site = Site(monkeypatch, 1, replication)
+    stored = site.write("EXISTS q:{{a}}s;EXISTS q:{{a}}h")
+    assert stored == [1, replication != "quorum"]
+    for form, node in product(FORMS, (1, GATEWAY)):
+        words, key = site.command(form, site.wall_ms + ASKED_MS)
+        pipelines = [[words], ["MULTI", words, "EXEC"], [["EVAL", SCRIPT, 2, key, "q:a", *words]]]
+        for pipeline in pipelines if "engine" in replication else pipelines[:1]:
+            reply = site.clients[node].pipeline(*pipeline)[-1]
+            assert site.write("EXISTS q:{{a}}s;EXISTS q:{{a}}h") == stored, (pipeline, reply)
+    assert site.admin("DEL q:{a}s") == 1
+    assert site.admin(f"SET q:{{a}}s 2 PXAT {site.wall_ms + ASKED_MS}") == OK
+    assert site.admin("TTL q:{a}s") == ASKED_MS // 1000
+
+
+@pytest.mark.parametrize(
+    "replacement",
+    [
+        (LogReplicaBase, "clock_lead_ms", lambda _: 0),
+        (runner, "_call_unless_time_has_passed", lambda call, overlay, group, words: call(words)),
+        (clock_votes, "_is_unvoted", lambda *_: False),
+    ],
+    ids=["no-guard", "scripts-unchecked", "prepares-unchecked"],
+)
+def test_mutant_of_the_guard_is_caught(monkeypatch, replacement):
+    monkeypatch.setattr(*replacement)
+    with pytest.raises(AssertionError, match="is not rejected"):
+        check_rejections(Site(monkeypatch), "follower", FORMS[:1])
