@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from statistics import median_low
 from typing import NamedTuple
 
 from comity.formats.handshake import find_key_conflicts
@@ -21,6 +22,7 @@ from comity.observe.absence import UNLINKED
 from comity.observe.availability import describe_faults, describe_refusals, list_keyspaces, parse_availability
 from comity.observe.messages import shown_subject
 from comity.observe.refusals import REFUSAL_REMEDIES
+from comity.units import DAY_S
 
 PROBLEM, WARNING, UNKNOWN = "problem", "warning", "unknown"
 LEVELS = (PROBLEM, WARNING, UNKNOWN)
@@ -33,9 +35,13 @@ _CAUSES = (
 )
 _CONSEQUENCES = ("keyspace-unserved", KEYSPACE_UNAVAILABLE.name, "node-not-ready")
 """Beside one of `_CAUSES`, these have no next step of their own."""
-_ORDER = {name: place for place, name in enumerate((*_CAUSES, "backend-failing", *_CONSEQUENCES))}
+_ORDER = {
+    name: place for place, name in enumerate(("clock-wrong", *_CAUSES, "backend-failing", *_CONSEQUENCES))
+}
 MAX_CLOCK_SKEW_MS = 500
 """The measured skew between two clocks above which there is a warning. The alert measures less exactly."""
+WRONG_CLOCK_S = 60
+"""From this error on, a node's clock is the first suspect for its missing connections."""
 
 
 class Problem(NamedTuple):
@@ -57,6 +63,7 @@ def find_problems(survey: Survey) -> list[Problem]:
     """Return the problems, the most serious first, and causes before their consequences."""
     found = [
         *_quorum(survey),
+        *_wrong_clocks(survey),
         *_non_members(survey),
         *_rule_findings(survey),
         *_backend_faults(survey),
@@ -291,6 +298,25 @@ def clock_skew(ahead_ms: Mapping[int, tuple[float, float]]) -> Iterator[Problem]
     if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > MAX_CLOCK_SKEW_MS:
         text = f"the clock of node {first} is {apart_ms:.0f} ms ahead of that of node {last}"
         yield _problem(WARNING, "clock-skew", "clocks", "cluster", text, remedy_for("clocks-differ", "", {}))
+
+
+def _wrong_clocks(survey: Survey) -> Iterator[Problem]:
+    """Name the running nodes that lack connections, and whose clocks are far from most, ours included."""
+    if all(each.cause != UNLINKED for each in survey.absences.values()):
+        return
+    ahead_s = {node: each.clock_ms[0] / 1000 for node, each in survey.reports.items() if each.clock_ms}
+    usual_s = median_low([0, *ahead_s.values()])
+    for node, status in survey.answers.items():
+        error_s = ahead_s.get(node, usual_s) - usual_s
+        if abs(error_s) >= WRONG_CLOCK_S and not all(status.get("links", {}).values()):
+            days = round(abs(error_s) / DAY_S)
+            amount = f"{days:,} days" if days > 1 else f"{abs(error_s):,.0f} s"
+            text = f"its clock is {amount} {'ahead' if error_s > 0 else 'behind'}"
+            remedy = (
+                f"Correct the clock of node {node} first: by a wrong clock, the certificates of its peers "
+                f"seem invalid. {remedy_for('clocks-differ', '', {})}"
+            )
+            yield _problem(PROBLEM, "clock-wrong", "clocks", f"node {node}", text, remedy)
 
 
 def _unknowns(survey: Survey) -> Iterator[Problem]:

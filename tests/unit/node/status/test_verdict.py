@@ -188,6 +188,20 @@ def test_peer_that_is_still_heard_after_its_port_closed_is_running():
     assert absence_of(3, peers, is_overdue=False).cause == "unlinked"
 
 
+@pytest.mark.parametrize(("days", "text"), [(400, "400 days ahead"), (-400, "400 days behind"), (0, "")])
+@pytest.mark.parametrize("own_error_ms", [0, 10**9])
+def test_first_advice_for_an_unlinked_node_names_its_wrong_clock(reports, days, text, own_error_ms):
+    for each in reports[:2]:
+        isolate(each, 3)
+    isolate(reports[2], 1, 2)
+    for at, ahead_ms in enumerate([0, 0, days * 86_400_000]):
+        reports[at] = reports[at]._replace(clock_ms=(ahead_ms - own_error_ms, ahead_ms - own_error_ms + 5))
+    first = judge(reports).problems[0]
+    assert (first.subject, first.level) == ("node 3", "problem")
+    assert first.text.endswith(text)
+    assert first.remedy.startswith("Correct the clock of node 3" if days else "Open the peer ports")
+
+
 def doctor_fails(reports):
     return any(each.level == "problem" for each in (*check_verdict(reports), *check_alerts(reports)))
 
