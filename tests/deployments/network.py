@@ -129,7 +129,7 @@ class NodeProcess:
         if is_keyed and keys[0].text != keys[1].text:
             rejection = different_key_rejection(self.id, peer)
         else:
-            hello = self.settings.peer, self.host.incarnation, config.directory, config.formats
+            hello = self.settings.peer, self.host.start_count, config.directory, config.formats
             rejection = other.enter(other.host.peers.on_handshake, self.id, *hello, config.invitation)
         if rejection:
             self.enter(self.host.peers.on_handshake_rejected, peer, rejection)

@@ -90,6 +90,7 @@ from comity.node.dispatch.worker_grace import WorkerGrace
 from comity.node.feed.readers import FeedReaders
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
+from comity.node.control.incarnations import Incarnations
 from comity.node.groups.local import Replica
 from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.waves import Waves
@@ -109,6 +110,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS, KIND_EVENT_INTEREST, EventInterest
 from comity.node.runtime.export_messages import ExportLauncher
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.incarnation_messages import KIND_INCARNATIONS, IncarnationNotice
 from comity.node.runtime.index_messages import KIND_IDLE_QUERY, KIND_IDLE_REPORT, IdleQuery, IdleReport
 from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.process_info import ProcessInfo
@@ -261,6 +263,7 @@ class Components:
             upcalls,
             self.metadata_group.gateway_incarnations,
         )
+        self.incarnations = Incarnations(context, config, self.wal, self.metadata_group, self.peers, hooks.restart)
         self.clock = ClusterClock(context, self.peers)
         self.sentinel_ports = SentinelPortDirectory(context, self.peers)
         self.slots = SlotMap(context, config, self.metadata_group, self.peers)
@@ -317,6 +320,8 @@ class Components:
             VectorCache(limits.vector_cache_bytes),
             seed,
             hooks.on_replica_created,
+            self.incarnations.observe,
+            self.incarnations.observe_signed,
         )
         logs = [self.factory.create_static(keyspace) for keyspace in config.keyspaces]
         self.default = next(log for log in logs if not log.number)
@@ -426,6 +431,7 @@ class Components:
             hooks.cpu_time_ns,
             self.speculator.requeue_pending,
             lease=self.catalogue_lease,
+            incarnations=self.incarnations,
         )
         self.database_creator = DatabaseCreator(
             control,
@@ -667,6 +673,7 @@ class Components:
                 lambda _, __, notice: self.context.timeout_extension.extend(notice.extension_ns),
             ),
             messages.KIND_NOT_A_MEMBER: decoding_handler(messages.NotAMember, self.peers.on_not_a_member),
+            KIND_INCARNATIONS: decoding_handler(IncarnationNotice, self.incarnations.on_notice),
             messages.KIND_DISK_STALL: decoding_handler(messages.DiskStall, self.stalls.on_notice),
             messages.KIND_RELAY: decoding_handler(messages.RelayWithContexts, proxy_server.on_relay),
             messages.KIND_RELAYS_UNWANTED: decoding_handler(
@@ -798,6 +805,7 @@ class _Upcalls:
 
     def on_link_up(self, peer: NodeId) -> None:
         """Tell the components that exchange state with peers that a peer has connected."""
+        self._node.incarnations.on_link_up(peer)
         self._node.clock.on_peer_connected(peer)
         self._node.pubsub.feed.on_link_up(peer)
         self._node.sentinel_ports.on_link_up(peer)

@@ -75,6 +75,7 @@ MESSAGES = {
     "host started": "Node started",
     "host stopping": "Node is shutting down",
     "idle index": "Dropping a temporary search index that is no longer used",
+    "incarnation outdated": "The data directory may be an earlier copy; restart this node if writes time out",
     "insecure: whoever reaches a port of this node may do everything, unless there are users": (
         "Running in insecure mode; without ACL users, anyone who can reach this node has full access"
     ),
@@ -82,6 +83,7 @@ MESSAGES = {
     "keyspace failed to start": "Could not start a keyspace",
     "keyspace has a leader": "Leader elected",
     "keyspace has no leader": "Leader lost",
+    "restarting for a new incarnation": "The data directory may be an earlier copy; restarting with new IDs",
     "serving from the stored catalogue": "Found no majority; serving leaderless keyspaces",
     "waiting clients interrupted": "Interrupted waiting clients, because the replica is cut off or behind",
     "keyspace of the settings failed": "Could not create a keyspace from the configuration",

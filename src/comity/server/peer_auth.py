@@ -39,7 +39,7 @@ class PeerAuthenticator:
         self._hello = Hello(
             cluster=config.cluster,
             node=config.node,
-            incarnation=driver.host.incarnation,
+            incarnation=driver.host.start_count,
             peer=own.peer if own is not None else advertised,
             redis=own.redis if own is not None else "",
             directory=config.directory,

@@ -40,7 +40,7 @@ class FakeHost:
             formats=SUPPORTED,
             invitation="",
         )
-        self.incarnation = 1
+        self.start_count = 1
         self.metrics = Metrics()
         self.deadline_ns = FAR_NS
         self.context = SimpleNamespace(

@@ -13,9 +13,9 @@ IDS_PER_START = 1 << 27
 """The distance between the first IDs of consecutive starts. A start that needs more simply counts on."""
 
 
-def client_id(node: int, incarnation: int, number: int) -> int:
+def client_id(node: int, start_count: int, number: int) -> int:
     """Return the client ID of a node's connection `number`. The first start of node 1 counts from 1."""
-    counter = ((incarnation - 1) * IDS_PER_START + number - 1) % ((1 << COUNTER_BITS) - 1) + 1
+    counter = ((start_count - 1) * IDS_PER_START + number - 1) % ((1 << COUNTER_BITS) - 1) + 1
     return _node_prefix(node) << COUNTER_BITS | counter
 
 

@@ -96,7 +96,7 @@ class GatewayRoles:
         if self.is_unrecorded:
             return self._is_server()
         first = self.metadata.gateway_incarnations().get(self.context.node)
-        return first is None or (self.context.incarnation >= first and self._has_recorded_directory())
+        return first is None or (self.context.start_count >= first and self._has_recorded_directory())
 
     # -- at the leader
 

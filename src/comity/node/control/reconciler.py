@@ -42,6 +42,7 @@ from comity.node.control.stored_catalogue import StoredCatalogue
 from comity.node.control.write_drain import WriteDrain
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.control.incarnations import Incarnations
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.lineage import mark_possible_writers
@@ -96,6 +97,7 @@ class CatalogueReconciler:
     on_keys_moved: Callable[[int], None]
     """Called with the number of each group whose keys may now belong to another group."""
     lease: CatalogueLease
+    incarnations: Incarnations
 
     def __post_init__(self) -> None:
         context, metadata = self.context, self.metadata
@@ -194,6 +196,9 @@ class CatalogueReconciler:
     def _has_caught_up(self) -> bool:
         return 0 <= self._startup_read_index <= self.router.default.machine.applied
 
+    def _may_serve(self) -> bool:
+        return self.gateway_roles.may_serve() and not self.incarnations.is_restarting
+
     # -- adopting
 
     def tick(self) -> None:
@@ -206,7 +211,7 @@ class CatalogueReconciler:
         machine = self.router.default.machine
         if machine.catalogue[0] != self.metadata.version:
             self.adopt_catalogue()
-        if not self.metadata.ready and self._has_caught_up() and self.gateway_roles.may_serve():
+        if not self.metadata.ready and self._has_caught_up() and self._may_serve():
             self.metadata.ready, self.admission.catalogue_due_ns = True, 0
             self.context.timers.invalidate(TimerId.CATALOGUE)
             first = definition.FIRST_GROUP_ID
@@ -358,7 +363,7 @@ class CatalogueReconciler:
         if _leased_state(before) != _leased_state(catalogue):
             self.context.definitions_changed_ns = self.context.now_ns
             self.metadata.library_changes.record(before.libraries, catalogue.libraries)
-        for part in (self.acl_lease, self.write_drain, self.gateway_roles):
+        for part in (self.acl_lease, self.write_drain, self.gateway_roles, self.incarnations):
             part.on_catalogue_changed()
         self.identities.load_from_catalogue()
         self.peers.set_locations(self.metadata.catalogue.machines)

@@ -16,6 +16,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import RemoteGroup
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
+from comity.node.control.incarnations import Incarnations
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.log.byzantine import ByzantineReplica
@@ -74,6 +75,9 @@ class ReplicaFactory:
     seed: int
     on_replica_created: Callable[[Replica], None]
     """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
+    on_incarnation: Callable[[int, int], None]
+    on_signed_incarnation: Callable[[int, int], None]
+    """These get the incarnations in ordinary and in Byzantine replicas, see `watch_incarnations`."""
 
     def __post_init__(self) -> None:
         self.relay_queues = RelayQueues(self.context)
@@ -120,6 +124,7 @@ class ReplicaFactory:
         machine = ByzantineStateMachine(
             number, self.engine, self.limits, own, context.changes, on_progress, context.disk_speed
         )
+        machine.watch_incarnations(self.on_signed_incarnation)
         recovered = Recovered(records=self.wal.take_recovered(number), applied=machine.applied)
         protocol = self.protocols["byzantine"]
         assert isinstance(protocol, Protocol)
@@ -313,6 +318,7 @@ class ReplicaFactory:
             self.vector_cache,
             context.disk_speed,
         )
+        machine.watch_incarnations(self.on_incarnation)
         machine.format_1_until = self.wal.format_1_until(number)
         recovered = Recovered(
             records=() if dormant else self.wal.take_recovered(number),

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
@@ -95,6 +95,8 @@ class Peers:
     """Receives the events of peer connections."""
     gateway_incarnations: Callable[[], Mapping[int, int]] = dict
     """Returns the lowest valid incarnation of each recorded gateway."""
+    announced_incarnations: dict[int, int] = field(default_factory=dict)
+    """The incarnation in each peer's last `IncarnationNotice`."""
 
     def __post_init__(self) -> None:
         self.formats_by_node: dict[int, Formats] = {self.context.node: self.config.formats}
@@ -376,7 +378,7 @@ class Peers:
     @property
     def is_readmitted(self) -> bool:
         """Whether this node's data directory has replaced that of a gateway."""
-        return bool(self.config.directory) and self.context.incarnation > INCARNATIONS_PER_DIRECTORY
+        return bool(self.config.directory) and self.context.start_count > INCARNATIONS_PER_DIRECTORY
 
     def _restart_after(self, incarnation: int) -> None:
         if self.config.joining and self.jobs.wal.incarnation < incarnation:
@@ -593,8 +595,8 @@ class Peers:
         return [peer for peer in sorted(self.up) if known.get(peer, UNANNOUNCED_FORMATS).newest >= number]
 
     def incarnation_of(self, peer: NodeId) -> int:
-        """Return the incarnation in a peer's last handshake, or 0 if it has sent none."""
-        return self._handshakes.get(peer, (0, ""))[0]
+        """Return the incarnation with which a peer has last connected, or 0 if it has not."""
+        return max(self._handshakes.get(peer, (0, ""))[0], self.announced_incarnations.get(peer, 0))
 
     def drain_links(self) -> dict[int, str]:
         """Return the peers to stay connected to, and clear `links_changed`."""

@@ -13,6 +13,7 @@ from comity.node.runtime.confirmation_messages import CONFIRMATION_KINDS, TermQu
 from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.incarnation_messages import IncarnationNotice
 from comity.node.runtime.index_messages import IdleQuery, IdleReport
 from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
@@ -942,6 +943,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(ScriptStatus, ScriptKill),
         *(KeyClaims, OutcomeQuery, OutcomeReport),
         *(TermQuery, TermReport, BatchedReadRequest, BatchedReadReplies),
+        IncarnationNotice,
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),

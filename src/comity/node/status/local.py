@@ -129,7 +129,7 @@ class LocalStatus:
             "cluster": config.cluster,
             "identity": min(catalogue.directories.values(), default=""),
             "version": config.version,
-            "incarnation": context.incarnation,
+            "incarnation": context.start_count,
             "uptime_s": (context.now_ns - context.started_ns) // 1_000_000_000,
             "format": context.format,
             "newest_format": config.formats.newest,

@@ -48,8 +48,19 @@ class BootWithDirectories(Boot, frozen=True, array_like=True, tag="boot"):
     """The name of each member's data directory, see `WriteAheadLog.directories`."""
 
 
+class Life(msgspec.Struct, frozen=True, array_like=True, tag="life"):
+    """The record that follows a `Boot` record if incarnations are not the count of starts, since format 15.
+    See `control.incarnations`.
+    """
+
+    incarnation: int = 0
+    """The highest incarnation that this node is known to have had."""
+    is_continued: bool = False
+    """Whether the node restarts only to change its incarnation, which does not count as a start."""
+
+
 _boot_encoder = msgspec.msgpack.Encoder()
-_boot_decoder = msgspec.msgpack.Decoder(BootWithDirectories)
+_boot_decoder = msgspec.msgpack.Decoder(BootWithDirectories | Life)
 
 
 def _unnumbered_boot(incarnation: int) -> bytes:
@@ -92,6 +103,8 @@ class WriteAheadLog:
         self.cipher: RowCipher | None = None
         """The cipher for encryption at rest, or None."""
         self.incarnation = incarnation
+        """The count of starts. From format 15 on, the node's identifiers use `life` instead."""
+        self.life = Life()
         self.format = 0
         """The format version that this node writes, see `comity.formats.versions`. 0 before its
         first start.
@@ -177,14 +190,15 @@ class WriteAheadLog:
         return log
 
     def _restore(self, segment: _Segment, group: int, index: int, record: bytes) -> None:
-        if group == HOST_GROUP:
-            boot = _boot_decoder.decode(record)
+        if group != HOST_GROUP:
+            self._recovered.setdefault(group, []).append(Record(index, record))
+        elif isinstance(boot := _boot_decoder.decode(record), Life):
+            self.life = boot
+        else:
             self.incarnation = max(self.incarnation, boot.incarnation)
             self.format = max(self.format, boot.format)
             self.directories.update(boot.directories)
             segment.unnumbered = record == _unnumbered_boot(boot.incarnation)
-        else:
-            self._recovered.setdefault(group, []).append(Record(index, record))
 
     def keep_segments_in(self, store: SegmentStore) -> None:
         """Set `kept`. The I/O driver calls this after recovery, and it blocks."""
@@ -216,12 +230,18 @@ class WriteAheadLog:
             segment.highest_index_by_group.pop(group, None)
 
     def begin_incarnation(self, default_format: int = 0) -> None:
-        """Increment the incarnation, and make the next write start a new segment that records it.
+        """Count a start, and make the next write start a new segment that records it.
 
         A log that has recorded no format yet takes `default_format`.
         """
         self.format = self.format or default_format
-        self.incarnation += 1
+        if not self.life.is_continued:
+            self.incarnation += 1
+        self.rotate()
+
+    def record_life(self, incarnation: int, is_continued: bool = False) -> None:
+        """Make the next write record a new `life`."""
+        self.life = Life(incarnation, is_continued)
         self.rotate()
 
     def skip_incarnations(self, last: int) -> None:
@@ -251,7 +271,10 @@ class WriteAheadLog:
             records.append(_boot_encoder.encode(boot))
         if self.unnumbered:
             records.append(_unnumbered_boot(self.incarnation))
-        return records or [_boot_encoder.encode(Boot(self.incarnation, self.format))]
+        records = records or [_boot_encoder.encode(Boot(self.incarnation, self.format))]
+        if self.life.incarnation:
+            records.append(_boot_encoder.encode(self.life))
+        return records
 
     def rotate(self) -> None:
         """Make the next write, which is now due, start a new segment and delete those that no group needs."""

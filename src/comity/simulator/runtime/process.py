@@ -156,7 +156,7 @@ class Process:
     def incarnation(self) -> int:
         """The start count in the node's handshakes."""
         if self.host is not None and (self.host.config.gateway or self.case.rollback):
-            return self.host.incarnation
+            return self.host.start_count
         return self.generation
 
     # -- lifecycle

@@ -8,7 +8,7 @@ memory, for an origin that receives a snapshot in place of the batch.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -60,7 +60,7 @@ _decode = msgspec.msgpack.Decoder(OriginRecord).decode
 class BatchDedupTable:
     """The last applied batch of each proposing node (origin) in one replication group."""
 
-    __slots__ = ("_limits", "_stored_as_format_1", "changed_origins", "rows")
+    __slots__ = ("_limits", "_stored_as_format_1", "changed_origins", "on_incarnation", "rows")
 
     def __init__(self, limits: ReplicatedLimits) -> None:
         self._limits = limits
@@ -69,6 +69,8 @@ class BatchDedupTable:
         """The origins that were updated or evicted since the last flush, as an ordered set."""
         self._stored_as_format_1: dict[int, None] = {}
         """The origins whose stored rows are in format 1; see `begin_flush`."""
+        self.on_incarnation: Callable[[int, int], None] = lambda *_: None
+        """Receives each origin's new incarnation."""
 
     def admit(self, batch: Batch, index: int) -> OriginRow | None:
         """Return the deduplication state of the node that proposed a batch, creating it for a new node or
@@ -79,6 +81,7 @@ class BatchDedupTable:
             row = self.rows[batch.origin] = OriginRow(batch.incarnation)
             row.last_used_index = index
             self.changed_origins[batch.origin] = None
+            self.on_incarnation(batch.origin, batch.incarnation)
             if len(self.rows) > self._limits.origins:
                 self._evict_oldest_origin(batch.origin)
         elif batch.incarnation < row.incarnation:

@@ -183,6 +183,7 @@ class StateMachine:
         """The step with which the next entry will begin, if the caller has begun to compute it."""
         self._analysis: SharedAnalysis | None = None
         """What the last step has left for the next."""
+        self._on_incarnation: Callable[[int, int], None] = lambda *_: None
         self._load()
         self._storage.delete_unused_generations()
 
@@ -215,6 +216,17 @@ class StateMachine:
         self.malformed = meta.malformed
         self._origins = origins
         self._context = context
+        self.watch_incarnations(self._on_incarnation)
+
+    def watch_incarnations(self, observe: Callable[[int, int], None]) -> None:
+        """Pass `observe` each (node, incarnation) below which batches or transactions are rejected, now and
+        whenever one may have risen.
+        """
+        self._on_incarnation = self._origins.on_incarnation = self._context.txns.on_incarnation = observe
+        for node, row in self._origins.rows.items():
+            observe(node, row.incarnation)
+        for node, (incarnation, _) in self._context.txns.floors.items():
+            observe(node, incarnation)
 
     def _report_progress(self, upcoming_elements: int) -> None:
         if self._abandonable is not None:

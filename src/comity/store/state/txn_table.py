@@ -7,7 +7,7 @@ writes it in full.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
@@ -78,6 +78,7 @@ class TxnTable:
         "blocked_coordinators",
         "floors",
         "locks_released",
+        "on_incarnation",
         "outcomes",
         "replies",
         "votes",
@@ -93,6 +94,8 @@ class TxnTable:
         self._reply_bytes = 0
         self.floors: dict[int, tuple[int, int]] = {}
         """For each coordinator node, the (incarnation, sequence) up to which prepares are rejected."""
+        self.on_incarnation: Callable[[int, int], None] = lambda *_: None
+        """Receives a coordinator and its incarnation when its floor moves to a new one."""
         self._writers: dict[bytes, TxnId] = {}
         self._readers: Counter[bytes] = Counter()
         self.locks_released = False
@@ -195,6 +198,8 @@ class TxnTable:
         node, incarnation, number = name
         before = self.floors.get(node, (0, 0))
         self.floors[node] = max(before, (incarnation, number))
+        if incarnation > before[0]:
+            self.on_incarnation(node, incarnation)
         if exactly:
             if (outcome := self.outcomes.get(name)) is not None:
                 self.abandoned.append((name, outcome.committed, self.replies.get(name, b"")))
