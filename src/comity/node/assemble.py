@@ -64,6 +64,7 @@ from comity.node.control.clock import ClusterClock
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.database_creation import DatabaseCreator
 from comity.node.control.disk_stalls import DiskStalls
+from comity.node.control.incarnations import Incarnations
 from comity.node.control.join_tokens import JoinTokens
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
@@ -90,7 +91,6 @@ from comity.node.dispatch.worker_grace import WorkerGrace
 from comity.node.feed.readers import FeedReaders
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
-from comity.node.control.incarnations import Incarnations
 from comity.node.groups.local import Replica
 from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.waves import Waves
@@ -263,7 +263,9 @@ class Components:
             upcalls,
             self.metadata_group.gateway_incarnations,
         )
-        self.incarnations = Incarnations(context, config, self.wal, self.metadata_group, self.peers, hooks.restart)
+        self.incarnations = Incarnations(
+            context, config, self.wal, self.metadata_group, self.peers, hooks.restart
+        )
         self.clock = ClusterClock(context, self.peers)
         self.sentinel_ports = SentinelPortDirectory(context, self.peers)
         self.slots = SlotMap(context, config, self.metadata_group, self.peers)

@@ -28,6 +28,7 @@ from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.gateway_roles import GatewayRoles
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
+from comity.node.control.incarnations import Incarnations
 from comity.node.control.index_activation import IndexActivation
 from comity.node.control.index_expiry import IndexExpiry
 from comity.node.control.memory_limits import MemoryLimits
@@ -42,7 +43,6 @@ from comity.node.control.stored_catalogue import StoredCatalogue
 from comity.node.control.write_drain import WriteDrain
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.catalogue_lease import CatalogueLease
-from comity.node.control.incarnations import Incarnations
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.lineage import mark_possible_writers

@@ -16,7 +16,6 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import RemoteGroup
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
-from comity.node.control.incarnations import Incarnations
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.log.byzantine import ByzantineReplica
