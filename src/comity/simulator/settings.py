@@ -72,6 +72,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Nodes that run the previous release until an "upgrade" fault."""
     gateways: tuple[int, ...] = ()
     """In the generated workload, the nodes that join as gateways before the first round."""
+    hides_rollbacks: bool = False
+    """Whether handshakes say nothing about disks, so that peers notice no rollback, as in the moments before
+    they record a node's progress.
+    """
     latencies_us: tuple[tuple[int, ...], ...] = ()
     """If not empty, the one-way latency of each link, indexed by source and target."""
     zones: tuple[str, ...] = ()

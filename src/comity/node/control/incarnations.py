@@ -37,8 +37,13 @@ MAX_PLAUSIBLE = 1 << 61
 """Higher incarnations are ignored, so that a faulty peer cannot exhaust the range that messages allow."""
 
 
+def _can_be_a_copy(config: HostConfig, wal: WriteAheadLog) -> bool:
+    """A log that has learned no format is new. A driver without entropy cannot tell lives apart."""
+    return bool(config.entropy) and wal.kept is not None and wal.format > FIRST
+
+
 def _has_random_incarnations(config: HostConfig, wal: WriteAheadLog) -> bool:
-    return bool(config.entropy) and wal.kept is not None and wal.format >= WITH_RANDOM_INCARNATIONS
+    return _can_be_a_copy(config, wal) and wal.format >= WITH_RANDOM_INCARNATIONS
 
 
 def choose_incarnation(config: HostConfig, wal: WriteAheadLog) -> int:
@@ -71,13 +76,24 @@ class Incarnations:
     _is_started: bool = False
 
     def __post_init__(self) -> None:
-        # A log that has learned no format is new, so it is no copy of one that had a life.
         self._predates_upgrade = FIRST < self.wal.format < WITH_RANDOM_INCARNATIONS
 
     def start(self) -> None:
         """Act on what the node's own stored state has shown, which may have been copied after its log."""
         self._is_started = True
+        self._hold_first_writes()
         self._check_own()
+
+    def _hold_first_writes(self) -> None:
+        """Hold the writes to the metadata group, which takes them before the node is ready."""
+        self.metadata.router.default.writes.awaits_incarnation = _can_be_a_copy(self.config, self.wal)
+
+    def on_caught_up(self) -> None:
+        """Release the writes to the metadata group, now that its log and its leader have had their say."""
+        group = self.metadata.router.default
+        if group.writes.awaits_incarnation and not self.is_restarting:
+            group.writes.awaits_incarnation = False
+            self.context.dirty_groups[group.key] = None
 
     def observe(self, node: int, incarnation: int) -> None:
         """Note an incarnation that a replica or a peer has seen, and act if its node now has a lower one."""
@@ -102,9 +118,15 @@ class Incarnations:
                 self.observe(*worker)
         if self._predates_upgrade and _has_random_incarnations(self.config, self.wal):
             self._predates_upgrade = False
-            if not self.metadata.ready and len(self.peers.members) > 1:
+            if self._may_repeat_a_life():
                 self._restart_after(self.context.incarnation)
         self._check_own()
+
+    def _may_repeat_a_life(self) -> bool:
+        """Return whether the upgrade that this node has just adopted may be older than its start. A lone
+        node has nothing from a life that its disk has forgotten.
+        """
+        return not self.metadata.ready and len(self.peers.members) > 1
 
     def on_link_up(self, peer: int) -> None:
         """Send a peer this node's incarnation. The peer receives it before anything that is named so."""
@@ -145,5 +167,7 @@ class Incarnations:
         self.context.background_due = True
         if not self.is_restarting:
             self.is_restarting = True
+            for group in self.metadata.router.log_replicas():
+                group.writes.awaits_incarnation = True
             self.context.log_event("restarting for a new incarnation", after=incarnation)
             self.restart()

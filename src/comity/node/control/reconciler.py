@@ -196,8 +196,16 @@ class CatalogueReconciler:
     def _has_caught_up(self) -> bool:
         return 0 <= self._startup_read_index <= self.router.default.machine.applied
 
-    def _may_serve(self) -> bool:
-        return self.gateway_roles.may_serve() and not self.incarnations.is_restarting
+    def _end_startup(self) -> None:
+        """Begin to serve, now that the metadata replica has caught up, unless this node's identity is old."""
+        self.incarnations.on_caught_up()
+        if self.gateway_roles.may_serve() and not self.incarnations.is_restarting:
+            self.metadata.ready, self.admission.catalogue_due_ns = True, 0
+            self.context.timers.invalidate(TimerId.CATALOGUE)
+            first = definition.FIRST_GROUP_ID
+            self.factory.erase_dropped_groups(range(first, first + self.metadata.catalogue.numbers))
+            self.static_keyspaces.check_catalogue()
+            self._update_routing(self.metadata.catalogue.keyspaces.values())
 
     # -- adopting
 
@@ -211,13 +219,8 @@ class CatalogueReconciler:
         machine = self.router.default.machine
         if machine.catalogue[0] != self.metadata.version:
             self.adopt_catalogue()
-        if not self.metadata.ready and self._has_caught_up() and self._may_serve():
-            self.metadata.ready, self.admission.catalogue_due_ns = True, 0
-            self.context.timers.invalidate(TimerId.CATALOGUE)
-            first = definition.FIRST_GROUP_ID
-            self.factory.erase_dropped_groups(range(first, first + self.metadata.catalogue.numbers))
-            self.static_keyspaces.check_catalogue()
-            self._update_routing(self.metadata.catalogue.keyspaces.values())
+        if not self.metadata.ready and self._has_caught_up():
+            self._end_startup()
         if not self.metadata.ready and (leader := self.router.default.leader) != self._startup_leader:
             self._startup_leader = leader
             self._hold_commands(bool(leader))

@@ -208,6 +208,8 @@ class GossipCore(RegisterCore):
             self.report.drop(sender, message, "writes ahead of time")
         else:
             self.learn_admissions(now_ns, message)
+            if self.has_forgotten_writes(message):
+                self.reset_replica(now_ns)
             peer.on_message(now_ns, message)
             fenced = self.membership.is_fenced(peer)
             peer.ready = message.ready and not fenced
@@ -217,6 +219,12 @@ class GossipCore(RegisterCore):
                 peer.send_status = True
             else:
                 self.on_gossip(now_ns, peer, message)
+
+    def has_forgotten_writes(self, message: Gossip) -> bool:
+        """Return True if a peer has more writes of this replica than it has made, so that its disk has gone
+        back. Its next writes would be dropped as duplicates.
+        """
+        return dict(message.vector).get(self.metadata.origin, 0) > self.metadata.counter
 
     def on_gossip(self, now_ns: int, peer: Peer, message: Gossip) -> None:
         """Apply the batches and state chunk in a peer's message, and record its version vector and
@@ -312,7 +320,9 @@ class GossipCore(RegisterCore):
         self.context.note("gossip.start_over", epoch=epoch)
         seen = max((peer.reported_vector.get(metadata.origin, 0) for peer in peers), default=0)
         metadata.discarded += max(self.vector.get(metadata.origin, 0) - seen, 0)
-        self.requests.fail_unanswered("this node was removed from the keyspace and is resetting its replica")
+        self.requests.fail_unanswered(
+            "this node was removed from the keyspace or rolled back, and is resetting its replica"
+        )
         if self.is_staging:
             self.incoming.end_staging(now_ns, commit=False)
         self.change_origin()

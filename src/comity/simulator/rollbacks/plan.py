@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import NamedTuple
+
 from comity.replica import SeededRng
 from comity.simulator.runtime.volume import COPY_DISK, ROLLBACK
 from comity.simulator.settings import Case, Fault, Settings
 
 VOTER, GATEWAY, CLUSTER, LONE_NODE = "a voter", "a gateway", "the whole cluster", "a lone node"
-VICTIMS = (VOTER, GATEWAY, CLUSTER, VOTER, GATEWAY, CLUSTER, VOTER, LONE_NODE)
-"""What is rolled back. Seeds take these in turn."""
 VOTERS, GATEWAY_NODE = (1, 2, 3), 4
 LIFE_MS = 900
 """Enough time for a node to start and to write."""
@@ -16,38 +17,63 @@ CATCH_UP_MS = 150
 """Enough time for two connected voters to get each other's log entries."""
 
 
+class Story(NamedTuple):
+    victim: str
+    is_hidden: bool = False
+    """See `Settings.hides_rollbacks`."""
+    upgrades: bool = False
+    """Whether the copy is older than an upgrade of the cluster."""
+
+
+STORIES = (
+    *(Story(VOTER, is_hidden=True), Story(GATEWAY, is_hidden=True), Story(CLUSTER)),
+    *(Story(VOTER, is_hidden=True, upgrades=True), Story(VOTER), Story(GATEWAY)),
+    *(Story(VOTER, is_hidden=True), Story(CLUSTER), Story(LONE_NODE)),
+    *(Story(GATEWAY, is_hidden=True), Story(VOTER, upgrades=True)),
+)
+"""Seeds take these in turn."""
+
+
 def rollback_case(seed: int) -> Case:
     """Return the case of a seed. Its faults begin once the cluster is at rest."""
-    stream, victim = SeededRng(seed, "rollbacks"), VICTIMS[seed % len(VICTIMS)]
-    one_node = {VOTER: stream.pick(VOTERS), GATEWAY: GATEWAY_NODE, LONE_NODE: 1}
-    nodes = VOTERS if victim == CLUSTER else (one_node[victim],)
-    faults, at_ms = [], stream.between(20, 200)
-    is_stopped = stream.chance(0.5)
-    for node in stream.shuffled(list(nodes)):
-        if is_stopped:
-            faults.append(Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=2))
-        faults.append(Fault(at_ms=at_ms + 1, kind=COPY_DISK, nodes=(node,)))
-        at_ms += stream.pick((3, 60, LIFE_MS))
-    for _ in range(stream.pick((0, 1, 1, 2))):
-        faults.append(Fault(at_ms=at_ms, kind="crash", nodes=(stream.pick(nodes),), duration_ms=20))
-        at_ms += LIFE_MS
-    down_ms = stream.pick((CATCH_UP_MS, 4 * CATCH_UP_MS))
-    faults.append(Fault(at_ms=at_ms, kind=ROLLBACK, nodes=nodes, duration_ms=down_ms, amount=stream.below(2)))
-    if victim in (VOTER, GATEWAY) and down_ms > CATCH_UP_MS:  # The others forget what was only in memory.
-        faults += [
-            Fault(at_ms=at_ms + down_ms - CATCH_UP_MS, kind="crash", nodes=(node,), duration_ms=20)
-            for node in VOTERS
-            if node not in nodes
-        ]
+    stream, story = SeededRng(seed, "rollbacks"), STORIES[seed % len(STORIES)]
+    faults = tuple(_faults(stream, story))
     return Case(
         seed=seed,
-        nodes={GATEWAY: GATEWAY_NODE, LONE_NODE: 1}.get(victim, len(VOTERS)),
-        duration_ms=at_ms + down_ms + LIFE_MS,
+        nodes={GATEWAY: GATEWAY_NODE, LONE_NODE: 1}.get(story.victim, len(VOTERS)),
+        duration_ms=max(int(each.at_ms) + each.duration_ms for each in faults) + LIFE_MS,
         settings=Settings(
-            gateways=(GATEWAY_NODE,) if victim == GATEWAY else (),
+            gateways=(GATEWAY_NODE,) if story.victim == GATEWAY else (),
+            earlier=VOTERS if story.upgrades else (),
+            hides_rollbacks=story.is_hidden,
             fast_path=stream.pick((0.0, 1.0)),
             listeners=False,
         ),
-        faults=tuple(faults),
-        rollback=victim,
+        faults=faults,
+        rollback=story.victim,
     )
+
+
+def _faults(stream: SeededRng, story: Story) -> Iterator[Fault]:
+    one_node = {VOTER: stream.pick(VOTERS), GATEWAY: GATEWAY_NODE, LONE_NODE: 1}
+    nodes = VOTERS if story.victim == CLUSTER else (one_node[story.victim],)
+    at_ms, is_stopped = stream.between(20, 200), stream.chance(0.5)
+    for node in stream.shuffled(list(nodes)):
+        if is_stopped:
+            yield Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=2)
+        yield Fault(at_ms=at_ms + 1, kind=COPY_DISK, nodes=(node,))
+        at_ms += stream.pick((3, 60, LIFE_MS))
+    if story.upgrades:
+        for node in VOTERS:
+            yield Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=2)
+            yield Fault(at_ms=at_ms, kind="upgrade", nodes=(node,))
+        yield Fault(at_ms=at_ms + LIFE_MS, kind="finalize", nodes=nodes)
+        at_ms += LIFE_MS + CATCH_UP_MS
+    for _ in range(stream.pick((0, 0, 1) if story.upgrades else (0, 1, 1, 2))):
+        yield Fault(at_ms=at_ms, kind="crash", nodes=(stream.pick(nodes),), duration_ms=20)
+        at_ms += LIFE_MS
+    down_ms = stream.pick((CATCH_UP_MS, 4 * CATCH_UP_MS))
+    yield Fault(at_ms=at_ms, kind=ROLLBACK, nodes=nodes, duration_ms=down_ms, amount=stream.below(2))
+    if story.victim in (VOTER, GATEWAY) and down_ms > CATCH_UP_MS:  # The others forget what was in memory.
+        for node in sorted(set(VOTERS).difference(nodes)):
+            yield Fault(at_ms=at_ms + down_ms - CATCH_UP_MS, kind="crash", nodes=(node,), duration_ms=20)

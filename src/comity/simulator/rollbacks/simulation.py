@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 from msgspec.structs import replace
 
+from comity.formats.versions import WITH_RANDOM_INCARNATIONS
 from comity.simulator.errors import Violation
 from comity.simulator.harness.operator import Operator
 from comity.simulator.harness.pushes import CREATE_KEYSPACE, PUSHES, Push, check_pushes, send_push
-from comity.simulator.harness.request_client import RequestClient
+from comity.simulator.harness.request_client import Request, RequestClient
 from comity.simulator.rollbacks.plan import CLUSTER, LONE_NODE, VOTER
 from comity.simulator.runtime.volume import ROLLBACK
 from comity.simulator.settings import Case, Fault
@@ -18,6 +20,7 @@ from comity.units import MILLISECOND_NS
 
 PAUSE_NS, RETRY_NS = 120 * MILLISECOND_NS, 15 * MILLISECOND_NS
 """How long a producer waits after a success, and after a failure."""
+GOSSIP_SET = "loose:set"
 
 
 class RollbackSimulation(Simulation):
@@ -43,22 +46,65 @@ class RollbackSimulation(Simulation):
         operator.join_gateways()
         operator.wait_for_rest()
         operator.administer([CREATE_KEYSPACE])
+        operator.administer([Request(("KEYSPACE", "CREATE", "loose", "REPLICATION", "gossip"))])
         operator.wait_for_rest()
         self.began_ns = self.world.now_ns
         for node in self._victims:
             for text in PUSHES:
                 self._unconfirmed.add((node, text))
                 self._produce(RequestClient(self.cluster, node, lambda *_: None), text)
+            self._add_member(RequestClient(self.cluster, node, lambda *_: None))
+        at_ms = 0.0
         for fault in self.case.faults:
-            self.world.at(self.began_ns + round(fault.at_ms * MILLISECOND_NS), self._inject, fault)
-        self.world.run_until(self.began_ns + self.case.duration_ms * MILLISECOND_NS)
+            self.world.run_until(self.world.now_ns + round((fault.at_ms - at_ms) * MILLISECOND_NS))
+            at_ms = fault.at_ms
+            self._inject(fault)
+        self.world.run_until(self.world.now_ns + round((self.case.duration_ms - at_ms) * MILLISECOND_NS))
 
     def _inject(self, fault: Fault) -> None:
+        hosts = self._operator.observer.hosts
+        if fault.kind == ROLLBACK and any(each.context.format < WITH_RANDOM_INCARNATIONS for each in hosts):
+            return  # The upgrade was left out, so nothing is promised.
         self.nemesis.inject(fault)
+        if fault.kind == "finalize":
+            self._operator.wait_while(partial(self._pending_upgrade, fault), PAUSE_NS)
         if fault.kind == ROLLBACK and self.case.rollback in (CLUSTER, LONE_NODE):
             self._last_lost = self._sent
             self.cluster.oracle.committed.clear()
             self.cluster.oracle.leaders.clear()
+
+    def _pending_upgrade(self, finalize: Fault) -> str | None:
+        newest = min(each.formats.newest for each in self.cluster.processes.values())
+        if all(each.context.format == newest for each in self._operator.observer.hosts):
+            return None
+        self.nemesis.inject(finalize)
+        return "the upgrade is not finalized"
+
+    def _add_member(self, client: RequestClient) -> None:
+        """Keep adding to a set in the gossip keyspace, which names its writes in its own way."""
+
+        def on_reply(*_: object) -> None:
+            self.world.after(2 * PAUSE_NS, self._add_member, client)
+
+        if self.cluster.healed:
+            client.close()
+        elif client.node_is_listening:
+            client.send([Request(("SADD", GOSSIP_SET, self.world.now_ns), on_reply)])
+        else:
+            on_reply()
+
+    def _check_gossip(self, nodes: list[int]) -> None:
+        """Require that a new write of each node reaches all others."""
+        operator = self._operator
+        replies: list[object] = []
+        for node in nodes:
+            operator.administer([Request(("SADD", GOSSIP_SET, f"from-{node}"))], node)
+        question = ("SMISMEMBER", GOSSIP_SET, *(f"from-{node}" for node in nodes))
+        for node in nodes:
+            replies.clear()
+            while [1] * len(nodes) not in replies:
+                operator.wait(f"node {node} lacks a gossip write: {replies[-1:]}", PAUSE_NS)
+                operator.administer([Request(question, lambda _, reply: replies.append(reply))], node)
 
     def _produce(self, client: RequestClient, text: str) -> None:
         if not client.node_is_listening:
@@ -95,6 +141,7 @@ class RollbackSimulation(Simulation):
         kept = [push for number, push in self._pushes.items() if number > self._last_lost]
         reader = min(set(self.cluster.processes).difference(self._victims), default=1)
         check_pushes(self._operator, kept, self._victims[0], reader)
+        self._check_gossip([node for node in self.cluster.processes if not self._is_refused(node)])
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes = Counter(push.outcome for push in self._pushes.values())

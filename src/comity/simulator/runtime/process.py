@@ -155,7 +155,7 @@ class Process:
     @property
     def incarnation(self) -> int:
         """The start count in the node's handshakes."""
-        if self.host is not None and (self.host.config.gateway or self.case.rollback):
+        if self.host is not None and (self.host.config.gateway or (self.case.rollback and self.directory)):
             return self.host.start_count
         return self.generation
 

@@ -29,7 +29,7 @@ class Volume:
 
     def __init__(self, case: Case, node: int) -> None:
         is_named = any(fault.kind in (EMPTY_DISK, WIPE_GATEWAY, ROLLBACK) for fault in case.faults)
-        self.name = f"disk of {node}" if is_named else ""
+        self.name = f"disk of {node}" if is_named and not case.settings.hides_rollbacks else ""
         self.unmounted: tuple[str, Disk, MemoryEngine] | None = None
         """The original name, log and state, while the node runs on an empty directory."""
         self.copy: DiskCopy | None = None

@@ -93,6 +93,8 @@ class WritePipeline:
         """Whether batches from before a possible change of key ownership are still in flight. New commands
         must not be pipelined behind them.
         """
+        self.awaits_incarnation = False
+        """Whether batches stay in the queue, because their names may be those of an earlier life."""
         self.linger = BatchLinger()
         self.wave: Wave | None = None
         """The wave in which the batches travel, if the group is a shard."""
@@ -210,7 +212,7 @@ class WritePipeline:
                         if self.complete_batch and leader and not (inflight or closed):
                             self.complete_batch(builder)
                         self.queue.close_batch(self.queue.builders[builder.protocol])
-            if not leader or not closed:
+            if not leader or not closed or self.awaits_incarnation:
                 return
             self._put_in_flight(closed.popleft())
 
@@ -239,6 +241,7 @@ class WritePipeline:
                 return pending.sent
         if (
             self.replica.has_locks
+            or self.awaits_incarnation
             or len(self.inflight_batches) >= MAX_DISTANCE_FACTOR * self.bounds.batches_in_flight
         ):
             return False
