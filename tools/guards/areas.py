@@ -48,6 +48,7 @@ TESTS = """
     integration/*replicated_objects integration/*undo_after_changes integration/*bucket_faults
     simulation/test_seeds simulation/*per_mode simulation/*generated* simulation/*attachments
     simulation/*disk_seeds simulation/*raft* simulation/*replicated* simulation/*shortcuts simulation/*queues
+    simulation/*rollbacks
     unit/node/control/*drop* unit/node/control/*keyspace_replies unit/node/*cold_reads
     deployments/*restores deployments/*backup* deployments/*lives deployments/*absences
     integration/*backup_connections integration/*restore_beside* integration/*restore_destinations

@@ -224,7 +224,8 @@ class GossipCore(RegisterCore):
         """Return True if a peer has more writes of this replica than it has made, so that its disk has gone
         back. Its next writes would be dropped as duplicates.
         """
-        return dict(message.vector).get(self.metadata.origin, 0) > self.metadata.counter
+        metadata = self.metadata
+        return metadata.joined > 0 and dict(message.vector).get(metadata.origin, 0) > metadata.counter
 
     def on_gossip(self, now_ns: int, peer: Peer, message: Gossip) -> None:
         """Apply the batches and state chunk in a peer's message, and record its version vector and

@@ -11,9 +11,10 @@ from comity.simulator.harness.operator import Operator
 from comity.simulator.harness.request_client import Request, RequestClient
 
 CREATE_KEYSPACE = Request(("KEYSPACE", "CREATE", "far"))
+PROXIED_PUSH = "RPUSH far:proxied #"
 PUSHES = {
     "RPUSH logged #": ("logged",),
-    "RPUSH far:proxied #": ("far:proxied",),
+    PROXIED_PUSH: ("far:proxied",),
     "EVAL return(redis.call('rpush',KEYS[1],ARGV[1])) 1 scripted #": ("scripted",),
     "MULTI; RPUSH both #; RPUSH far:both #; EXEC": ("both", "far:both"),
 }

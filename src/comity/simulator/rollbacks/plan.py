@@ -10,6 +10,8 @@ from comity.simulator.runtime.volume import COPY_DISK, ROLLBACK
 from comity.simulator.settings import Case, Fault, Settings
 
 VOTER, GATEWAY, CLUSTER, LONE_NODE = "a voter", "a gateway", "the whole cluster", "a lone node"
+PROXY = "a gateway that only proxies"
+"""No replica of this node has any trace of its writes."""
 VOTERS, GATEWAY_NODE = (1, 2, 3), 4
 LIFE_MS = 900
 """Enough time for a node to start and to write."""
@@ -29,7 +31,7 @@ STORIES = (
     *(Story(VOTER, is_hidden=True), Story(GATEWAY, is_hidden=True), Story(CLUSTER)),
     *(Story(VOTER, is_hidden=True, upgrades=True), Story(VOTER), Story(GATEWAY)),
     *(Story(VOTER, is_hidden=True), Story(CLUSTER), Story(LONE_NODE)),
-    *(Story(GATEWAY, is_hidden=True), Story(VOTER, upgrades=True)),
+    *(Story(PROXY, is_hidden=True), Story(VOTER, upgrades=True)),
 )
 """Seeds take these in turn."""
 
@@ -40,10 +42,10 @@ def rollback_case(seed: int) -> Case:
     faults = tuple(_faults(stream, story))
     return Case(
         seed=seed,
-        nodes={GATEWAY: GATEWAY_NODE, LONE_NODE: 1}.get(story.victim, len(VOTERS)),
+        nodes={GATEWAY: GATEWAY_NODE, PROXY: GATEWAY_NODE, LONE_NODE: 1}.get(story.victim, len(VOTERS)),
         duration_ms=max(int(each.at_ms) + each.duration_ms for each in faults) + LIFE_MS,
         settings=Settings(
-            gateways=(GATEWAY_NODE,) if story.victim == GATEWAY else (),
+            gateways=(GATEWAY_NODE,) if story.victim in (GATEWAY, PROXY) else (),
             earlier=VOTERS if story.upgrades else (),
             hides_rollbacks=story.is_hidden,
             fast_path=stream.pick((0.0, 1.0)),
@@ -55,7 +57,7 @@ def rollback_case(seed: int) -> Case:
 
 
 def _faults(stream: SeededRng, story: Story) -> Iterator[Fault]:
-    one_node = {VOTER: stream.pick(VOTERS), GATEWAY: GATEWAY_NODE, LONE_NODE: 1}
+    one_node = {VOTER: stream.pick(VOTERS), GATEWAY: GATEWAY_NODE, PROXY: GATEWAY_NODE, LONE_NODE: 1}
     nodes = VOTERS if story.victim == CLUSTER else (one_node[story.victim],)
     at_ms, is_stopped = stream.between(20, 200), stream.chance(0.5)
     for node in stream.shuffled(list(nodes)):

@@ -10,9 +10,16 @@ from msgspec.structs import replace
 from comity.formats.versions import WITH_RANDOM_INCARNATIONS
 from comity.simulator.errors import Violation
 from comity.simulator.harness.operator import Operator
-from comity.simulator.harness.pushes import CREATE_KEYSPACE, PUSHES, Push, check_pushes, send_push
+from comity.simulator.harness.pushes import (
+    CREATE_KEYSPACE,
+    PROXIED_PUSH,
+    PUSHES,
+    Push,
+    check_pushes,
+    send_push,
+)
 from comity.simulator.harness.request_client import Request, RequestClient
-from comity.simulator.rollbacks.plan import CLUSTER, LONE_NODE, VOTER
+from comity.simulator.rollbacks.plan import CLUSTER, LONE_NODE, PROXY, VOTER
 from comity.simulator.runtime.volume import ROLLBACK
 from comity.simulator.settings import Case, Fault
 from comity.simulator.simulation import Result, Simulation
@@ -50,7 +57,7 @@ class RollbackSimulation(Simulation):
         operator.wait_for_rest()
         self.began_ns = self.world.now_ns
         for node in self._victims:
-            for text in PUSHES:
+            for text in (PROXIED_PUSH,) if self.case.rollback == PROXY else PUSHES:
                 self._unconfirmed.add((node, text))
                 self._produce(RequestClient(self.cluster, node, lambda *_: None), text)
             self._add_member(RequestClient(self.cluster, node, lambda *_: None))
