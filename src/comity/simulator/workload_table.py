@@ -226,6 +226,7 @@ _TABLE = (
         simulation=RollbackSimulation,
         violation_flags=("is_rollback",),
         reductions=("faults",),
+        follows_if=(),
     ),
 )
 WORKLOADS = {workload.name: workload for workload in _TABLE}
