@@ -9,6 +9,9 @@ repeat after a rollback, and the clock may go back with the disk. So there are t
 2. A node that learns of a higher incarnation of itself stores it and restarts, which takes it past that.
    Each node collects the highest ones from its replicas and connections, and tells their owners.
 
+A starting node names no batch until it has caught up with the metadata group, so rule 2 usually applies
+before any write could be dropped. Otherwise such a write has an unknown outcome.
+
 The count of starts stays apart, in the handshake. The restart of rule 2 does not raise it, so it cannot hide
 an old copy from a peer that knows a higher count.
 
@@ -24,6 +27,8 @@ from hashlib import blake2b
 
 from comity.formats.versions import FIRST, WITH_RANDOM_INCARNATIONS
 from comity.node.control.metadata_group import MetadataGroup
+from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
@@ -86,13 +91,15 @@ class Incarnations:
 
     def _hold_first_writes(self) -> None:
         """Hold the writes to the metadata group, which takes them before the node is ready."""
-        self.metadata.router.default.writes.awaits_incarnation = _can_be_a_copy(self.config, self.wal)
+        self._hold_writes(self.metadata.router.default, _can_be_a_copy(self.config, self.wal))
 
     def on_caught_up(self) -> None:
         """Release the writes to the metadata group, now that its log and its leader have had their say."""
-        group = self.metadata.router.default
-        if group.writes.awaits_incarnation and not self.is_restarting:
-            group.writes.awaits_incarnation = False
+        self._hold_writes(self.metadata.router.default, self.is_restarting)
+
+    def _hold_writes(self, group: LogReplicaBase, holds: bool) -> None:
+        if isinstance(group, LogReplica) and group.writes.awaits_incarnation != holds:
+            group.writes.awaits_incarnation = holds
             self.context.dirty_groups[group.key] = None
 
     def observe(self, node: int, incarnation: int) -> None:
@@ -168,6 +175,6 @@ class Incarnations:
         if not self.is_restarting:
             self.is_restarting = True
             for group in self.metadata.router.log_replicas():
-                group.writes.awaits_incarnation = True
+                self._hold_writes(group, True)
             self.context.log_event("restarting for a new incarnation", after=incarnation)
             self.restart()
