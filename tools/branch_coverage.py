@@ -67,6 +67,7 @@ def run_measured(
             queues="also",
             sentinels="also",
             rollbacks="also",
+            sweeps="also",
         )
     )
     result, _ = run_seed(plan, seed)

@@ -65,6 +65,9 @@ _ATTACHMENTS = _workload_option(
 _ROLLBACKS = _workload_option(
     "rollbacks", "workload that rolls disks back to an earlier copy", "each seed of raft runs it"
 )
+_SWEEPS = _workload_option(
+    "sweeps", "workload of scripts that list keys while those expire", "each seed of raft runs it"
+)
 _QUEUES = _workload_option(
     "queues", "workload that restarts the nodes of job workers gracefully", "each seed of raft runs it"
 )
@@ -167,6 +170,7 @@ def simulate(
     sentinels: Annotated[bool | None, _SENTINELS] = None,
     attachments: Annotated[bool | None, _ATTACHMENTS] = None,
     rollbacks: Annotated[bool | None, _ROLLBACKS] = None,
+    sweeps: Annotated[bool | None, _SWEEPS] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -189,6 +193,7 @@ def simulate(
     workloads = {"generated": change_feed or search or generated, "load": load, "crowd": crowd}
     workloads |= {"bystanders": bystanders, "lookalikes": lookalikes, "queues": queues}
     workloads |= {"sentinels": sentinels, "attachments": attachments, "rollbacks": rollbacks}
+    workloads |= {"sweeps": sweeps}
     given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
     given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}
     given |= {"--replication": mode, TWO_PHASE: mode in TWO_PHASE_MODES, "byzantine": mode == "byzantine"}

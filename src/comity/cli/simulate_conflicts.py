@@ -8,7 +8,7 @@ TWO_PHASE = "two-phase"
 _NO_CAMPAIGN = ("--mutants", "--replay", TWO_PHASE)
 _WORKLOADS = (
     *("--load", "--crowd", "--bystanders", "--lookalikes"),
-    *("--queues", "--sentinels", "--attachments", "--rollbacks"),
+    *("--queues", "--sentinels", "--attachments", "--rollbacks", "--sweeps"),
 )
 """Those besides --generated, which --change-feed and --search imply."""
 
@@ -23,7 +23,8 @@ CONFLICTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("--sentinels",): ("--queues",),
     ("--attachments",): ("--queues", "--sentinels"),
     ("--rollbacks",): ("--queues", "--sentinels", "--attachments"),
-    ("--queues", "--sentinels", "--attachments", "--rollbacks"): (
+    ("--sweeps",): ("--queues", "--sentinels", "--attachments", "--rollbacks"),
+    ("--queues", "--sentinels", "--attachments", "--rollbacks", "--sweeps"): (
         "--generated",
         "--load",
         "--crowd",

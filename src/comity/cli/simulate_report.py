@@ -611,6 +611,8 @@ def _format_workload(case: Case) -> str:
         return f"clients of a backend during: {', '.join(case.attachments)}"
     if case.rollback:
         return f"producers during the rollback of {case.rollback}"
+    if case.sweeps:
+        return f"the script {case.sweeps.listing!r} while keys expire"
     if case.queues:
         return f"the jobs of {pluralize(len(case.queues), 'worker')}"
     if case.lookalikes:

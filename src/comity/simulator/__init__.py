@@ -13,7 +13,8 @@ random generator or a real disk. From the top layer down (`pyproject.toml` has t
   a busy node under faults. `bystanders` checks that trouble stays in its shard. `lookalikes` checks that a
   node groups only requests that are alike. `queues` checks that graceful restarts lose no job.
   `sentinels` checks Sentinel's answers and events. `attachments` passes the rows of an external backend
-  from cluster to cluster. `rollbacks` puts disks back to earlier copies. All use the operator of `harness`.
+  from cluster to cluster. `rollbacks` puts disks back to earlier copies.
+  `sweeps` runs scripts while keys expire. All use the operator of `harness`.
 - `mutants` are deliberate bugs that the checks must find. `plugins` registers external protocols.
 - `simulation` runs the basic clients of `workloads` under `faults`, with optional `scrubs`, and checks their
   histories. `byzantine_simulation` extends it to keyspaces with a charter.

@@ -88,6 +88,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The same for the attachment workload, which only `engine` has; see `attachments`."""
     rollbacks: Literal["no", "also", "only"] = "no"
     """The same for the rollback workload, which only Raft has; see `rollbacks`."""
+    sweeps: Literal["no", "also", "only"] = "no"
+    """The same for the sweep workload, which only Raft has; see `sweeps`."""
 
     @property
     def can_generate(self) -> bool:

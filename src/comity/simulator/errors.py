@@ -41,6 +41,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
       Or a key that no client wrote has changed.
     - bystander: a client of a healthy shard got an error, or waited too long.
     - grouping: a request has another reply or effect beside a similar one than alone.
+    - expiry: a client has read an expired key, or a TTL has ended too early.
     - fence: a cluster has served rows of a backend that another cluster had attached.
     - verdict: the report of the cluster's health is wrong, see `health_drill`.
     - step-limit: the run would not end.
@@ -78,6 +79,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its attachment part found it."""
     is_rollback: bool = False
     """Whether its rollback part found it."""
+    is_sweep: bool = False
+    """Whether its sweep part found it."""
 
 
 class ViolationFound(Exception):

@@ -325,6 +325,17 @@ class QueueWorker(msgspec.Struct, frozen=True, kw_only=True):
     """Whether each record opens a new connection."""
 
 
+class Sweep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A script of the sweep workload; see `sweeps.plan`."""
+
+    listing: str
+    node: int
+    run_ms: int = 0
+    """How long one run takes, or 0 for a short script."""
+    is_sharded: bool = False
+    trouble: str = ""
+
+
 class Case(msgspec.Struct, frozen=True, kw_only=True):
     """All inputs of a simulation. The same case always produces the same run."""
 
@@ -359,6 +370,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     queues: tuple[QueueWorker, ...] = ()
     attachments: tuple[str, ...] = ()
     rollback: str = ""
+    sweeps: Sweep | None = None
     format: int = FORMAT
 
     @property

@@ -42,6 +42,8 @@ from comity.simulator.sentinels.simulation import SentinelSimulation
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import RAFT
 from comity.simulator.simulation import Result, Simulation
+from comity.simulator.sweeps.plan import sweep_case
+from comity.simulator.sweeps.simulation import SweepSimulation
 
 Reduction = Callable[[Case, Result], Iterator[Case]]
 """A function that yields smaller candidates, given a failing case and its result."""
@@ -205,6 +207,17 @@ _TABLE = (
         reductions=(fewer_owners, "faults"),
     ),
     Workload(
+        name="sweeps",
+        option="sweeps",
+        protocols=(RAFT,),
+        case=lambda seed, _: sweep_case(seed),
+        mutant_case=lambda seed, _: sweep_case(seed),
+        owns=lambda case: case.sweeps,
+        simulation=SweepSimulation,
+        violation_flags=("is_sweep",),
+        reductions=("faults",),
+    ),
+    Workload(
         name="load",
         option="load",
         protocols=PROTOCOLS,
@@ -233,7 +246,7 @@ WORKLOADS = {workload.name: workload for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
 OPTIONS = (
     *("load", "crowd", "bystanders", "lookalikes", "queues"),
-    *("sentinels", "attachments", "rollbacks", "generated"),
+    *("sentinels", "attachments", "rollbacks", "sweeps", "generated"),
 )
 """Their options. If several ask for their workload alone, the first one wins."""
 

@@ -369,7 +369,9 @@ class Dispatcher:
             return MOVED
         if error is not None:
             return error
-        if group.has_locks and (level != EVENTUAL or info.kind != READ) and group.is_blocked(args):
+        if group.has_locks and (
+            group.is_blocked(args) if level != EVENTUAL or info.kind != READ else group.hides_expiry(args)
+        ):
             self.context.lock_contended = True
             self.context.timers.invalidate(TimerId.TRANSACTIONS)
             return MOVED if connection.session.is_shared else HELD

@@ -41,6 +41,7 @@ class Leader(StableReplica):
         return (
             not (replica.committed_entries or replica.traced_entries or replica.machine.indexes_lag)
             and not (writes.proposer.forwarded or writes.proposer.large_entry_pending)
+            and not replica.clock_stop.is_stopped
             and core.options.heartbeat_ns <= min(replica.bounds.request_deadline_ns, ROUND_TIMEOUT_NS)
             and self.context.events.is_announced_to(core.followers.progress)
         )

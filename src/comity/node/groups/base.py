@@ -213,7 +213,11 @@ class GroupHandle:
         return self.oom_rejection() is not None
 
     def is_blocked(self, args: list[bytes]) -> bool:
-        """Return whether a command must wait because a transaction has locked one of its keys."""
+        """Return whether a command must wait because a transaction or a script has locked one of its keys."""
+        return False
+
+    def hides_expiry(self, args: list[bytes]) -> bool:
+        """Return whether a read of any level must wait, because a script keeps its data from expiring."""
         return False
 
     def count_before_long_read(self, commands: Sequence[list[bytes]]) -> int:

@@ -522,6 +522,10 @@ class ScriptStatus(msgspec.Struct, frozen=True, array_like=True):
     is_function: bool = False
     is_busy: bool = False
     """Whether that script has passed `busy-reply-threshold`."""
+    clock_stop: int = 0
+    """If not 0, the number of a run for which the group's leader should stop the time. Since format 15."""
+    has_stopped_clock: bool = False
+    """Whether the sender leads the group, and has stopped its time for any node. Since format 15."""
 
 
 class KeyClaims(msgspec.Struct, frozen=True, array_like=True):

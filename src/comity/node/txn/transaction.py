@@ -55,6 +55,8 @@ class Transaction(msgspec.Struct, eq=False):
     """Its place in the cluster's queue of cross-shard transactions; see `commit.claims`."""
     changed_groups: tuple[int, ...] = ()
     """For each attempt that another write has invalidated, the group in which that happened."""
+    last_groups: Sequence[int] = ()
+    """All groups of the last such attempt."""
     once: tuple[RequestId, DatabaseKey] | None = None
     """For CLIENT ONCE: the request, and the key whose group keeps the reply; see `once_receipts`."""
     reply: bytes = b""

@@ -6,6 +6,7 @@ are in the module named after it; those of the node are in `node`, of migrations
 cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`,
 `change_feed`, `expiry`, `promises` and `search`. The crowd workload finds those in `shortcuts`,
 the lookalike workload those in `grouping`, and the bystander workload those in `isolation` and `health`.
+The sweep workload finds those in `stopped_time`.
 """
 
 from comity.simulator.mutants import (
@@ -41,6 +42,7 @@ from comity.simulator.mutants import (
     shared_reads,
     shared_rules,
     shortcuts,
+    stopped_time,
     stopping,
     transactions,
     values,
@@ -75,6 +77,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *atomicity.MUTANTS,
     *change_feed.MUTANTS,
     *expiry.MUTANTS,
+    *stopped_time.MUTANTS,
     *search.MUTANTS,
     *overload.MUTANTS,
     *paxos.MUTANTS,

@@ -71,6 +71,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The same for their attachment part."""
     rollbacks: bool = False
     """The same for their rollback part."""
+    sweeps: bool = False
+    """The same for their sweep part."""
 
 
 def always(value: Any) -> Callable[..., Any]:

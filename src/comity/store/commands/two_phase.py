@@ -38,6 +38,7 @@ from comity.store.state.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
 
 PREPARE = b"COMITY.PREPARE"
 DECIDE = b"COMITY.DECIDE"
+FORGET = b"COMITY.FORGET"
 VERSIONS = b"COMITY.VERSIONS"
 ONCE = b"COMITY.ONCE"
 """A pseudo-command that precedes a participant's commands and carries the client's request ID, by which a
@@ -148,7 +149,7 @@ def encode_forget(name: TxnId, *, exactly: bool) -> list[bytes]:
     """Return the COMITY.FORGET command, which garbage-collects the outcome of `name`, or, without `exactly`,
     those of a range of its coordinator's transactions.
     """
-    return [b"COMITY.FORGET", _encode((name, [])), b"%d" % exactly]
+    return [FORGET, _encode((name, [])), b"%d" % exactly]
 
 
 def _decode_txn_and_participants(args: list[bytes]) -> tuple[TxnId, list[int]]:

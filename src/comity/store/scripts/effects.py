@@ -27,6 +27,8 @@ from comity.store.errors import CommandError
 from comity.store.scripts.listings import LISTING, is_listing_current
 from comity.store.state.context import CommandContext
 
+EFFECTS = b"COMITY.EFFECTS"
+
 Read = tuple[bytes, int, int]
 """A key that was read, for validation at commit: (key, version, last deletion). See `state.deletions`."""
 
@@ -45,6 +47,8 @@ IGNORES_MAXMEMORY = 1
 """In place of the version of a read of these kinds, which validation ignores: the writes are accepted at
 `maxmemory` too.
 """
+STOPPED_TIME = 2
+"""Likewise: the run took place while the log's time was stopped, so its entry need not advance that time."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(list[Read]).decode
@@ -53,7 +57,7 @@ _decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 
 def encode_effects(reads: Sequence[Read], commands: Sequence[Sequence[bytes]], now_ms: int) -> list[bytes]:
     """Return the COMITY.EFFECTS command. `now_ms` is the time of the speculative run."""
-    return [b"COMITY.EFFECTS", _encode(reads), _encode(commands), b"%d" % now_ms]
+    return [EFFECTS, _encode(reads), _encode(commands), b"%d" % now_ms]
 
 
 def encode_marker(token: bytes) -> list[bytes]:
@@ -89,6 +93,16 @@ def with_format_check(reads: list[Read], cluster_format: int, ignores_maxmemory:
     return [*reads, (key, IGNORES_MAXMEMORY if ignores_maxmemory else 0, format_checks(cluster_format)[-1])]
 
 
+def with_stopped_time(reads: list[Read], cluster_format: int) -> list[Read]:
+    """Return the reads of a run, marked with `STOPPED_TIME`."""
+    return [*reads, (reads[0][0] if reads else b"", STOPPED_TIME, format_checks(cluster_format)[-1])]
+
+
+def has_stopped_time(encoded_reads: bytes) -> bool:
+    """Return whether the reads of a COMITY.EFFECTS or COMITY.PREPARE are marked with `STOPPED_TIME`."""
+    return _has_mark(encoded_reads, STOPPED_TIME)
+
+
 def format_checks(cluster_format: int) -> tuple[int, ...]:
     """Return the checks that hold in a log entry of format 9 or later, the strictest one last."""
     return _FORMAT_CHECKS[: max(cluster_format - WITH_RUN_FORMATS, 0) + 1]
@@ -96,11 +110,15 @@ def format_checks(cluster_format: int) -> tuple[int, ...]:
 
 def ignores_maxmemory(encoded_reads: bytes) -> bool:
     """Return whether the reads of a COMITY.PREPARE say that its writes are accepted at `maxmemory`."""
+    return _has_mark(encoded_reads, IGNORES_MAXMEMORY)
+
+
+def _has_mark(encoded_reads: bytes, mark: int) -> bool:
     try:
         reads = _decode_reads(encoded_reads)
     except msgspec.MsgspecError:
         return False
-    return any(read[1] == IGNORES_MAXMEMORY and read[2] in _FORMAT_CHECKS for read in reads)
+    return any(read[1] == mark and read[2] in _FORMAT_CHECKS for read in reads)
 
 
 def are_current(ctx: CommandContext, reads: Iterable[Read], tried_ms: int) -> bool:

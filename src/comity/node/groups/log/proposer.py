@@ -9,6 +9,7 @@ import msgspec
 
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, InflightBatch
+from comity.node.groups.log.clock_stop import ClockStop
 from comity.node.groups.log.forward_filter import ForwardFilter
 from comity.node.groups.log.gathering import MAX_GATHERED_BYTES, Gathering
 from comity.node.groups.log.tracing import EntryTracer
@@ -47,12 +48,14 @@ class Proposer:
         self,
         log: LogReplicaBase,
         entries: EntryTracer,
+        clock_stop: ClockStop,
         inflight_batches: dict[int, InflightBatch],
         on_refused: Callable[[list[InflightBatch]], None],
         combines_batches: bool,
     ) -> None:
         self.replica, self.context, self.bounds = log, log.context, log.context.bounds
         self.entry_tracer, self.inflight_batches, self._on_refused = entries, inflight_batches, on_refused
+        self._clock_stop = clock_stop
         self.max_entry_bytes = self.bounds.frame_bytes if combines_batches else 1
         """The size limit for combining several batches into one log entry."""
         self.forwarded: list[Forwarded] = []
@@ -135,10 +138,12 @@ class Proposer:
 
     def expiry_due(self) -> bool:
         """Return whether this node is the leader, and a key has expired by the wall clock but not yet by the
-        time recorded in the log.
+        time recorded in the log. While that is stopped, only what has expired by it is due.
         """
         due = self.replica.machine.next_expiry_ms()
-        return due is not None and due <= self.context.wall_ms and self.replica.leader == self.context.node
+        if due is None or due > self.context.wall_ms or self.replica.leader != self.context.node:
+            return False
+        return not self._clock_stop.is_stopped or due <= self.replica.machine.stamp_ms
 
     def propose(self, now_ns: int) -> None:
         """Propose the forwarded batches and this node's unsent ones. If there are none and keys are due to
@@ -197,7 +202,7 @@ class Proposer:
         log, machine = self.replica, self.replica.machine
         if not self.expiry_due() or log.committed_entries or self.last_proposal_index > machine.applied:
             return
-        is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms and not self.replica.has_locks
+        is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms and not machine.context.txns.votes
         is_behind = is_behind and not machine.is_indexing  # Clients would wait behind all its long steps.
         self._expiry_entries = min(2 * self._expiry_entries, MAX_EXPIRY_ENTRIES) if is_behind else 1
         for _ in range(self._expiry_entries):
@@ -211,7 +216,8 @@ class Proposer:
             forwarded = batches[: len(origins)]
             if not any(map(may_commit_scripts, forwarded)):  # Their writes could make the scripts run again.
                 batches = batches[len(origins) :] + forwarded
-        stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
+        # The state machine ignores a stamp that is behind the log's time.
+        stamp = self._clock_stop.stamp_ms(batches) if self._clock_stop.is_stopped else self.context.wall_ms
         payload = encode_proposal(stamp, batches, self.context.format, *self.context.request_limits.logged)
         on_outcome = self._on_proposal_outcome
         if len(payload) > LARGE_ENTRY_BYTES:

@@ -21,6 +21,7 @@ from comity.node.clients.session import APPLIED
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.internal_requests import CATALOGUE_READ
 from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log.clock_stop import ClockStop
 from comity.node.groups.log.cold_reads import ColdReads
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.long_reads import deliver_first, start_long_read
@@ -88,11 +89,14 @@ class Confirmer(Protocol):
 class ReadPipeline:
     """The read path of one log replica, with its unanswered reads."""
 
-    def __init__(self, log: LogReplicaBase, clients: ClientManager, disk: DiskHealth) -> None:
+    def __init__(
+        self, log: LogReplicaBase, clients: ClientManager, disk: DiskHealth, clock_stop: ClockStop
+    ) -> None:
         self.replica = log
         self.context = log.context
         self.clients = clients
         self.disk = disk
+        self._clock_stop = clock_stop
         self.awaiting_round: list[ClientRequest] = []
         """The linearizable reads that wait for the next ReadIndex round."""
         self.round: ReadIndexRound | None = None
@@ -135,6 +139,10 @@ class ReadPipeline:
         elif log.machine.indexes_lag and _reads_index(request):
             request.begin(READ, log.number)
             self.awaiting_apply.append((ONCE_INDEXED, 0, [request]))
+        elif log.guards_expiry and any(map(log.hides_expiry, request.commands)):
+            request.begin(READ, log.number)
+            self.awaiting_apply.append((0, 0, [request]))  # From there it is requeued, like a locked one.
+            self.context.dirty_groups[log.key] = None
         else:
             replies, stop = read_slice(
                 log.machine, self.clients, request.commands, request.protocol, READ_BYTES_PER_TURN
@@ -278,7 +286,8 @@ class ReadPipeline:
         run now.
 
         The index must be applied. The leader also waits until the time recorded in the log has expired the
-        keys that were due at `requested_ms`; the entry that advances that time is already on its way.
+        keys that were due at `requested_ms`; the entry that advances that time is already on its way. If a
+        script has stopped the time, only the reads of such keys wait, in `_execute`.
         """
         log = self.replica
         machine = log.machine
@@ -289,7 +298,7 @@ class ReadPipeline:
         if machine.stamp_ms >= requested_ms or not log.is_leader or self.disk.wal_blocked_reason:
             return True
         due = machine.next_expiry_ms(counts_indexing=False)
-        return due is None or due > requested_ms
+        return due is None or due > requested_ms or self._clock_stop.is_stopped
 
     def _has_reply_budget(self) -> bool:
         """Return whether this turn's read replies are still below `READ_BYTES_PER_TURN`. If not, schedule

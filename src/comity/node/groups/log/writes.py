@@ -14,6 +14,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, BatchBuilder, BatchQueue, InflightBatch
+from comity.node.groups.log.clock_stop import ClockStop
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.ticket_records import TicketRecordBuilder
@@ -63,7 +64,12 @@ class WritePipeline:
     """Tracks this node's writes to one log, from their arrival until they are applied locally."""
 
     def __init__(
-        self, log: LogReplicaBase, clients: ClientManager, entries: EntryTracer, combines_batches: bool
+        self,
+        log: LogReplicaBase,
+        clients: ClientManager,
+        entries: EntryTracer,
+        clock_stop: ClockStop,
+        combines_batches: bool,
     ) -> None:
         self.replica = log
         self.context = log.context
@@ -102,7 +108,9 @@ class WritePipeline:
         """May submit more commands just before an open batch leaves, unless another is ahead of it. It
         returns False if it has done more than add to that batch.
         """
-        self.proposer = Proposer(log, entries, self.inflight_batches, self._on_refused, combines_batches)
+        self.proposer = Proposer(
+            log, entries, clock_stop, self.inflight_batches, self._on_refused, combines_batches
+        )
 
     # -- the event loop
 

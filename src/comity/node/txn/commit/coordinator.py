@@ -19,6 +19,7 @@ from comity.node.clients.connection import Connection
 from comity.node.dispatch.clock_votes import reject_prepares_if_time_has_passed
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime.errors import BACKEND_UNKNOWN_PREFIX, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.messages import KeyClaims
@@ -522,6 +523,7 @@ class TxnCoordinator(Stage):
             else:
                 if vote == two_phase.CHANGED:
                     txn.changed_groups += (voter,)
+                    txn.last_groups = tuple(plan.parts)
                 plan.reexecute(txn, retry_ns)
 
     # -- recovery of abandoned transactions
@@ -536,7 +538,9 @@ class TxnCoordinator(Stage):
         lock_table, now_ms = group.machine.context.txns, self.context.wall_ms
         delay_ms = RECOVERY_DELAY_MS + self.context.timeout_extension.ns // MILLISECOND_NS
         for name, vote in list(lock_table.votes.items()):
-            if now_ms - vote.tried_ms >= delay_ms and name not in self.core.transactions:
+            # A vote at a stopped time looks old at once.
+            is_stopping = isinstance(group, LogReplica) and name[0] in group.clock_stop.nodes
+            if now_ms - vote.tried_ms >= delay_ms and name not in self.core.transactions and not is_stopping:
                 self.context.log_event("transaction left undecided", transaction=list(name), group=group.name)
                 self.core.resolve(name, vote.participants)
         abandoned_ms = now_ms - OUTCOME_RESEND_MS - self.context.request_timeout_ns // MILLISECOND_NS

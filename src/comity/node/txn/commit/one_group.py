@@ -28,7 +28,7 @@ from comity.node.txn.transaction import ResolvedCommands, Transaction
 from comity.store.commands.once_receipts import RequestId
 from comity.store.commands.transactions import encode_exec
 from comity.store.payloads.batches import TicketRecord
-from comity.store.scripts.effects import Read, encode_effects, with_format_check
+from comity.store.scripts.effects import Read, encode_effects, with_format_check, with_stopped_time
 from comity.store.scripts.net_writes import MIN_MERGED_COMMANDS, net_writes
 from comity.store.scripts.overlay import Overlay
 from comity.store.sessions.tickets import FENCED
@@ -64,6 +64,8 @@ class ConflictSet(msgspec.Struct, eq=False):
     """This node's catalogue version when the requests were proposed."""
     is_logged: bool = False
     """Whether a log entry validates the requests, as opposed to a read."""
+    has_stopped_time: bool = False
+    """Whether they have run at the log's time while that was stopped; see `lua.stopped_runs`."""
     queued_behind: Callable[[], Iterable[Transaction]] = tuple
     """Returns the requests that may be waiting for these. They have no deadline of their own."""
 
@@ -142,6 +144,8 @@ class GroupCommitter(Stage):
             and not group.machine.feed.settings.epoch
         ):
             data = net_writes(data, overlay.drafts)
+        if conflict_set.has_stopped_time:
+            reads = with_stopped_time(reads, overlay.format)
         command = encode_effects(
             with_format_check(reads, overlay.format) if data else reads, data, overlay.now_ms
         )
@@ -174,7 +178,7 @@ class GroupCommitter(Stage):
             for txn in conflict_set.items.values():
                 if (ticket := txn.request.session.ticket) is not None:
                     ticket.is_refused = True
-        if result[:1] != b"-":
+        if result[:1] != b"-" and not conflict_set.has_stopped_time:
             self.clock.on_applied(group, proposed_ms)
         if result == resp.OK:
             group.record_write([txn.request for txn in conflict_set.items.values()])

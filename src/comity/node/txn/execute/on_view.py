@@ -178,6 +178,7 @@ class ViewExecutor(Stage):
                 or (outage.is_active and outage.is_outdated(txn.request))
                 or not self._can_read(attempt)
                 or not self._route_part(attempt, end)
+                or (is_last and group.guards_expiry)
                 or (is_last and group.has_locks and blocks_read(group.machine.context, attempt.keys))
             ):
                 self.retries.after_failed_view(txn)

@@ -36,6 +36,7 @@ from comity.node.txn.lua.cold_keys import UNCACHED, declared_keys, fetch_records
 from comity.node.txn.lua.databases import NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA, NEEDS_OTHER_DATABASE
 from comity.node.txn.lua.long_scripts import LongScript
 from comity.node.txn.lua.runner import ScriptCall, ScriptRunner
+from comity.node.txn.lua.stopped_runs import begin_stop, needs_stop
 from comity.node.txn.participants import script_rejection
 from comity.node.txn.retries import is_starving, must_record_flushes
 from comity.node.txn.stage import Stage
@@ -52,6 +53,8 @@ MAX_PIPELINING_NS = 150 * MILLISECOND_NS
 """The time after which no further pipelined script joins a batch, unless a round trip takes longer."""
 HOLD_DELAY_NS = 20 * MILLISECOND_NS
 """How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
+MAX_RECLAIM_NS = 500 * MILLISECOND_NS
+"""How long it waits at a stopped time for expired data to be reclaimed, which would change what it reads."""
 DIVERSIONS = (NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA, TAKES_WORK)
 """The reasons for which a run is discarded, and `_divert` decides what follows."""
 
@@ -255,9 +258,7 @@ class ReplicaExecutor(Stage):
         the versions of the keys that they read.
         """
         queue.has_yielded &= bool(queue.deferred)
-        if txns[0].is_long:
-            queue.incoming.extendleft(reversed(txns[1:]))
-            self._start_long_script(group, queue, txns[0])
+        if (txns[0].is_long or txns[0].conflicts) and self._start_alone(group, queue, txns):
             return
         if any(map(_conflicts, txns)) and any(is_starving(txn) for txn in txns):
             self._statuses.update(group.number, holds_writes=True)
@@ -334,6 +335,15 @@ class ReplicaExecutor(Stage):
             may_merge = len(conflict_set.items) == position > 1 and not overlay.abort_reason
             self._propose(group, queue, overlay, conflict_set, may_merge)
 
+    def _start_alone(self, group: LogReplicaBase, queue: SpeculationQueue, txns: list[Transaction]) -> bool:
+        """If the first request is long or must stop the time, start it, queue the rest, and return True."""
+        first = txns[0]
+        stops = queue.long_request is None and needs_stop(self.router, first, [group], first.conflicts)
+        if first.is_long or stops:
+            queue.incoming.extendleft(reversed(txns[1:]))
+            self._start_long_script(group, queue, first, stops)
+        return first.is_long or stops
+
     def _awaits_declared_keys(self, group: LogReplicaBase, txn: Transaction) -> bool:
         """Return whether a transaction's keys must come from a slow disk. If so, queue it again later."""
         if missed := group.machine.context.missing_records(declared_keys([txn])):
@@ -408,8 +418,10 @@ class ReplicaExecutor(Stage):
         self._accept(txn, group)
         return txn
 
-    def _start_long_script(self, group: LogReplicaBase, queue: SpeculationQueue, txn: Transaction) -> None:
-        """Run a request in slices, while the replica keeps applying its log."""
+    def _start_long_script(
+        self, group: LogReplicaBase, queue: SpeculationQueue, txn: Transaction, stops: bool
+    ) -> None:
+        """Run a request in slices, while the replica keeps applying its log. `stops` stops its time."""
         number, start_ns, swap_epoch = group.number, self.context.now_ns, group.swap_epoch
         if is_starving(txn):
             self._statuses.update(number, holds_writes=True)
@@ -427,6 +439,8 @@ class ReplicaExecutor(Stage):
             if overlay is None:
                 overlay = queue.long_overlay = self._new_overlay(group)
                 overlay.end_slice = script.end_slice
+                if stops:
+                    overlay.now_ms = below.now_ms
             if overlay.underlying is not below or group.installing_snapshot:
                 return STALE
             self.committer.expect_commit(overlay, len(overlay.effects), overlay.written_bytes)
@@ -450,14 +464,33 @@ class ReplicaExecutor(Stage):
             elif overlay.abort_reason in DIVERSIONS:
                 self._divert(group, txn, overlay.abort_reason)
             else:
-                conflict_set = ConflictSet()
+                conflict_set = ConflictSet(has_stopped_time=stops)
                 footprint = {*overlay.touched_keys, txn.request.connection.number}
                 conflict_set.add(0, txn, overlay.effects, footprint)
                 self._propose(group, queue, overlay, conflict_set)
+                return
+            self._statuses.resume_clocks(txn)
 
         queue.long_request = txn
         script = LongScript(number, execute, on_finished, check, start_ns, txn.command)
+        if stops:
+            self._stop_time(group, txn, script)
         self.runner.long_scripts.start(script)
+
+    def _stop_time(self, group: LogReplicaBase, txn: Transaction, script: LongScript) -> None:
+        """Stop a group's time, and keep a script from starting until that has taken effect."""
+        machine, until_ns = group.machine, self.context.now_ns + MAX_RECLAIM_NS
+
+        def is_reclaimed() -> bool:
+            return not machine.context.has_expired_data() or self.context.now_ns >= until_ns
+
+        def on_stopped(is_current: bool) -> None:
+            script.is_ready = is_reclaimed
+            if not is_current:
+                script.interruption = script.interruption or STALE
+
+        script.is_ready = lambda: False
+        begin_stop(self._statuses, txn, [group], on_stopped)
 
     def _propose(
         self,
@@ -492,6 +525,8 @@ class ReplicaExecutor(Stage):
         """Let the transactions that waited for a set run, behind those of the set that have to run again."""
         queue = self._queues[group.number]
         queue.on_completed(conflict_set)
+        if conflict_set.has_stopped_time:
+            self._statuses.resume_clocks(conflict_set.items[0])
         if any(conflict_set.effects.values()):
             self._rotations.on_own_commit(group, self.context.now_ns - began_ns)
         if conflicts := max(map(_conflicts, conflict_set.items.values())):

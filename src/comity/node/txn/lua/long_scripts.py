@@ -57,6 +57,8 @@ class LongScript:
     """The earliest time for the first slice, and later the time of that slice."""
     command: Sequence[bytes] = ()
     """The client's command, for FUNCTION STATS."""
+    is_ready: Callable[[], bool] = lambda: True
+    """Returns False while the first slice has to wait even after `start_ns`."""
     interruption: bytes = b""
     """The error reply with which the script is to be aborted, or empty to let it continue."""
     lua: Lua | None = None
@@ -69,6 +71,10 @@ class LongScript:
     def is_function(self) -> bool:
         """Whether FCALL has started the code that is running."""
         return self.lua is not None and self.lua.program is not None and self.lua.program.is_function
+
+    def can_run(self, now_ns: int) -> bool:
+        """Return whether the next slice need not wait."""
+        return self.start_ns <= now_ns and (self.lua is not None or self.is_ready())
 
     def end_slice(self) -> bytes:
         """Suspend the script until its next slice. Return the error with which it must abort, or b""."""
@@ -143,7 +149,7 @@ class LongScripts:
     def _on_timer(self) -> None:
         now_ns = self.context.now_ns
         admitted = self._scripts[:MAX_RUNNING_SCRIPTS]
-        if ready := [script for script in admitted if script.start_ns <= now_ns]:
+        if ready := [script for script in admitted if script.can_run(now_ns)]:
             self._slice_count += 1
             aborted = [script for script in ready if script.interruption]
             self._run_slice(aborted[0] if aborted else ready[self._slice_count % len(ready)])

@@ -3,17 +3,22 @@
 A script that keeps conflicting with other writes asks all nodes to stop admitting writes to its group. Safety
 does not depend on that hold, because the log still validates the script's reads. A status is a lease, so the
 hold of a node that has failed ends by itself.
+
+A status also asks the group's leader to stop the time (see `groups.log.clock_stop`). The leader says so in
+its own status, because a follower that it can reach may be unable to hear the script's node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from functools import partial
 
 from msgspec.structs import replace
 
 from comity.formats.versions import WITH_LONG_SCRIPTS
 from comity.node.clients.manager import ClientManager
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
@@ -21,6 +26,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD
 from comity.node.runtime.messages import ScriptStatus
 from comity.node.runtime.timers import TimerId
+from comity.node.txn.transaction import Transaction
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
 
@@ -54,6 +60,11 @@ class ScriptStatuses:
     """The groups that this node holds for their own scripts."""
     _transaction_holds: set[int] = field(default_factory=set)
     """The groups that this node holds for cross-shard transactions."""
+    _stops: dict[Transaction, tuple[int, Collection[int]]] = field(default_factory=dict)
+    """This node's runs that stop the time, each with its number and its groups."""
+    _stop_count: int = 0
+    _guarded: set[int] = field(default_factory=set)
+    """The groups whose local replica `guards_expiry`."""
     _watchers: list[Callable[[int], None]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -72,11 +83,42 @@ class ScriptStatuses:
         changed, self._transaction_holds = numbers ^ self._transaction_holds, numbers
         for number in sorted(changed):
             self.update(number)
+        self._resume_for_finished()
+
+    def stop_clocks(self, txn: Transaction, numbers: Collection[int]) -> None:
+        """Ask for the time of some groups to be stopped, and their writes held, for a transaction's run."""
+        self._stop_count += 1
+        self._stops[txn] = self._stop_count, numbers
+        for number in numbers:
+            self.update(number)
+
+    def resume_clocks(self, txn: Transaction) -> None:
+        """Withdraw a transaction's request to stop the time, if it has one."""
+        for number in self._stops.pop(txn, (0, ()))[1]:
+            self.update(number)
+
+    def _resume_for_finished(self) -> None:
+        for txn in [txn for txn in self._stops if txn.request.done]:
+            self.resume_clocks(txn)
+
+    def stops_clocks(self, txn: Transaction) -> bool:
+        """Return whether a transaction's current run has asked for the time to be stopped."""
+        return txn in self._stops
+
+    def is_clock_stopped(self, number: int) -> bool:
+        """Return whether a run on any node has asked for a group's time to be stopped."""
+        return any(status.clock_stop for status in self._statuses_in(number).values())
+
+    def _statuses_in(self, number: int) -> dict[int, ScriptStatus]:
+        remote = {peer: status for (group, peer), (status, _) in self._remote.items() if group == number}
+        return {self.context.node: self._own.get(number, IDLE), **remote}
 
     def must_wait(self, number: int) -> bool:
         """Return whether this node's scripts must wait for another's hold. Of two nodes that have asked for a
         hold at the same time, the one with the lower ID goes first.
         """
+        if number in self.context.script_rejections and self.is_clock_stopped(number):
+            return True
         if number in self._transaction_holds and not self.holds_writes(number):
             return True
         return any(
@@ -103,8 +145,11 @@ class ScriptStatuses:
             self._script_holds.add(number)
         elif "holds_writes" in changes:
             self._script_holds.discard(number)
-        changes["holds_writes"] = number in self._script_holds or number in self._transaction_holds
-        status = replace(before, **changes)
+        run = max([run for run, numbers in self._stops.values() if number in numbers], default=0)
+        changes["holds_writes"] = number in self._script_holds or number in self._transaction_holds or run > 0
+        replica = self.router.replicas.get(number)
+        changes["has_stopped_clock"] = isinstance(replica, LogReplica) and replica.clock_stop.is_stopped
+        status = replace(before, clock_stop=run, **changes)
         if status == before:
             return
         if status == IDLE:
@@ -135,8 +180,9 @@ class ScriptStatuses:
     def _on_changed(self, number: int) -> None:
         """Recompute the errors with which a group rejects reads and writes, and wake those who wait."""
         context, own = self.context, self._own.get(number, IDLE)
-        statuses = [own, *(status for (group, _), (status, _) in self._remote.items() if group == number)]
-        holds = [status for status in statuses if status.holds_writes]
+        holds = [
+            each for each in self._statuses_in(number).values() if each.holds_writes or each.has_stopped_clock
+        ]
         read = write = busy_error(own.is_function) if own.is_busy else None
         if holds and write is None:
             write = next((busy_error(status.is_function) for status in holds if status.is_busy), HELD)
@@ -149,6 +195,24 @@ class ScriptStatuses:
         self.clients.parked.retry_all()
         for changed in self._watchers:
             changed(number)
+        self._update_clock(number)
+
+    def _update_clock(self, number: int) -> None:
+        """Pass the requests to stop a group's time to its local replica, and announce what that does."""
+        self._guarded.discard(number)
+        if isinstance(replica := self.router.replicas.get(number), LogReplica):
+            statuses = self._statuses_in(number)
+            requests = [(node, status.clock_stop) for node, status in statuses.items() if status.clock_stop]
+            del statuses[self.context.node]
+            replica.clock_stop.announce = partial(self._repeat, number)
+            replica.clock_stop.update(requests, any(each.has_stopped_clock for each in statuses.values()))
+            if replica.guards_expiry:
+                self._guarded.add(number)
+        self.update(number)
+
+    def _repeat(self, number: int) -> None:
+        self.update(number)
+        self._announce(number, self._own.get(number, IDLE))
 
     def _on_timer(self) -> None:
         now_ns = self.context.now_ns
@@ -157,4 +221,7 @@ class ScriptStatuses:
         for key in [key for key, (_, until_ns) in self._remote.items() if until_ns <= now_ns]:
             del self._remote[key]
             self._on_changed(key[0])
-        self._timer.set(now_ns + RENEWAL_NS if self._own or self._remote else NEVER)
+        self._resume_for_finished()
+        for number in sorted({*self._guarded, *self._own, *(group for group, _ in self._remote)}):
+            self._update_clock(number)  # The log may have caught up, or the replica may be new.
+        self._timer.set(now_ns + RENEWAL_NS if self._own or self._remote or self._guarded else NEVER)

@@ -1,0 +1,127 @@
+"""The entries of one sweep, and the clients that use them beside its script."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from comity.replica import EVENTUAL, LINEARIZABLE, SeededRng
+from comity.simulator.errors import ViolationFound
+from comity.simulator.harness.request_client import Request, RequestClient
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.settings import Sweep
+from comity.simulator.sweeps.plan import DELETION, LISTINGS, NODES, SHARDED, SLICE_WORK
+
+EXPIRING, JUNK = 150, 5
+"""The number of entries that expire, and of those that the script deletes."""
+LEAD_MS = 100
+"""The time for storing them."""
+LAG_MS = 50
+"""How long a follower may return an expired entry: until the next log entry has reached it."""
+SKEW_MS = len(NODES)
+PROMPT_MS = 120
+"""The time for a read that has no reason to wait."""
+TTL_MS = 600_000
+
+
+class Cache:
+    """Makes the requests of one sweep, and checks their replies."""
+
+    def __init__(self, cluster: Cluster, sweep: Sweep, now_ms: Callable[[], int]) -> None:
+        self._sweep, self._now_ms = sweep, now_ms
+        self._stream = SeededRng(cluster.case.seed, "sweep clients")
+        self._home = SHARDED if sweep.is_sharded else ""
+        self._prefix, self._hash = f"{self._home}entry.", f"{self._home}hash"
+        self._first_ms, self._every_ms = now_ms() + LEAD_MS, 12 if sweep.run_ms else 5
+        self.end_ms = self._first_ms + EXPIRING * self._every_ms
+        """When all entries have expired."""
+        self.lagging: set[int] = set()
+        """The nodes that a fault may have left behind."""
+        self.silent: set[int] = set()
+        """The nodes whose clients send nothing for now."""
+        self.reply: Any = None
+        """The script's."""
+        self.readers, self._visitors, self._writers = (
+            [RequestClient(cluster, node, lambda *_: None) for node in NODES] for _ in range(3)
+        )
+        self.clients = [*self.readers, *self._visitors, *self._writers]
+
+    def contents(self) -> list[Request]:
+        """Return the commands that store the entries."""
+        entries = [(f"junk{at}", self._first_ms + TTL_MS) for at in range(JUNK)]
+        entries += [(str(at), self._first_ms + at * self._every_ms) for at in range(EXPIRING)]
+        if self._sweep.listing == "fields":
+            return [Request(("HSETEX", self._hash, "PXAT", ms, "FIELDS", 1, name, 1)) for name, ms in entries]
+        return [Request(("SET", self._prefix + name, 1, "PXAT", ms)) for name, ms in entries]
+
+    def script(self) -> Request:
+        """Return the script's call."""
+        sweep = self._sweep
+        keys = [self._hash] if sweep.listing == "fields" else []
+        source, rounds = LISTINGS[sweep.listing] + DELETION, sweep.run_ms * SLICE_WORK
+        words = ("EVAL", source, len(keys), *keys, self._prefix, rounds)
+        return Request(words, partial(self._on_swept, self._now_ms()))
+
+    def _expired_by(self, time_ms: int) -> int:
+        return min(max((time_ms - self._first_ms) // self._every_ms + 1, 0), EXPIRING)
+
+    def _on_swept(self, sent_ms: int, outcome: str, reply: Any) -> None:
+        self.reply = reply
+        if outcome != "ok":
+            return
+        possible = range(self._expired_by(sent_ms - SKEW_MS), self._expired_by(self._now_ms() + SKEW_MS) + 1)
+        if reply[0] != JUNK or EXPIRING - reply[1] not in possible:
+            raise ViolationFound("expiry", f"{self._sweep} returned {reply}, and {possible} had expired")
+
+    def use(self) -> None:
+        """Let some of the idle clients send a request."""
+        for clients, make in (
+            (self.readers, self._read_expired),
+            (self._visitors, self._read_lasting),
+            (self._writers, self._set_ttl),
+        ):
+            client = self._stream.pick(clients)
+            if client.node_is_listening and not client.unanswered and client.node not in self.silent:
+                client.send(make(client.node))
+
+    def _read_expired(self, node: int) -> list[Request]:
+        if not (count := self._expired_by(self._now_ms() - LAG_MS)):
+            return []
+        name = str(count - 1)
+        words: tuple[str, ...]
+        if self._sweep.listing == "fields":
+            words = self._stream.pick((("HGET", self._hash, name), ("HEXISTS", self._hash, name)))
+        else:
+            words = (self._stream.pick(("GET", "GET", "EXISTS", "KEYS")), self._prefix + name)
+        level = self._stream.pick((LINEARIZABLE, EVENTUAL))
+
+        def check(outcome: str, reply: Any) -> None:
+            if outcome == "ok" and reply and node not in self.lagging:
+                raise ViolationFound("expiry", f"{words} at {level} has found an expired entry", node)
+
+        return [Request(("COMITY.CONSISTENCY", level)), Request(words, check)]
+
+    def _read_lasting(self, node: int) -> list[Request]:
+        sent_ms = self._now_ms()
+
+        def check(outcome: str, reply: Any) -> None:
+            waited_ms = self._now_ms() - sent_ms
+            # A commit across shards locks them.
+            limit_ms = PROMPT_MS * (2 if self._sweep.is_sharded else 1)
+            if (outcome != "ok" or waited_ms > limit_ms) and not self.lagging:
+                raise ViolationFound(
+                    "bystander", f"a key without TTL gave {reply} after {waited_ms} ms", node
+                )
+
+        return [Request(("GET", f"{self._home}lasting"), check)]
+
+    def _set_ttl(self, node: int) -> list[Request]:
+        sent_ms = self._now_ms()
+        key = f"{self._home}written.{node}.{sent_ms}"
+
+        def check(outcome: str, reply: Any) -> None:
+            if outcome == "ok" and 0 < reply < sent_ms + TTL_MS - SKEW_MS:
+                raise ViolationFound("expiry", f"a TTL is {sent_ms + TTL_MS - reply} ms too short", node)
+
+        return [Request(("SET", key, 1, "PX", TTL_MS)), Request(("PEXPIRETIME", key), check)]

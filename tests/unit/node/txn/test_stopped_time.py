@@ -1,0 +1,87 @@
+"""The time of a log stands still for a script only where every node guards the expired keys."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import started
+
+from comity.formats.versions import FIRST, SUPPORTED, WITH_STOPPED_CLOCKS, Formats
+from comity.node.txn.lua import long_scripts
+from comity.store.scripts.lua import LONG_SCRIPT_LIMITS
+
+pytestmark = pytest.mark.slow
+
+COUNT = (
+    "local count = #redis.call('KEYS', 'k*') for _ = 1, 4e6 do end return redis.call('SET', 'count', count)"
+)
+
+
+@pytest.fixture(autouse=True)
+def _small_slices(monkeypatch):
+    limits = LONG_SCRIPT_LIMITS._replace(slice_work=50_000, slice_seconds=60)
+    monkeypatch.setattr(long_scripts, "LONG_SCRIPT_LIMITS", limits)
+
+
+def sweeping(formats=SUPPORTED, is_indexed=False):
+    """Return a cluster, a follower and its client, 50 ms into the second run of a script."""
+    cluster = started(formats=formats)
+    node = cluster.elect() % 3 + 1
+    if is_indexed:
+        cluster.call(node, ("FT.CREATE", "index", "PREFIX", 1, "h", "SCHEMA", "name", "TAG"))
+        cluster.run(500)
+    start_ms = cluster.wall_ms + 50
+    for number in range(40):
+        cluster.call(node, ("SET", f"k{number}", 1, "PXAT", start_ms + 10 * number))
+    cluster.call(node, ("HSET", "h", "name", "x"))
+    cluster.call(node, ("PEXPIRE", "h", 115))
+    client = cluster.connect(node)
+    cluster.send(node, client, ("EVAL", COUNT, 0))
+    for _ in range(300):
+        if cluster.hosts[node].context.script_rejections:
+            cluster.run(50)
+            return cluster, node, client
+        cluster.run(1)
+    raise AssertionError("the script holds no writes")
+
+
+def lag_ms(cluster, node):
+    return cluster.wall_ms - cluster.hosts[node].default.machine.stamp_ms
+
+
+def test_time_does_not_stop_before_the_upgrade_is_finalized():
+    cluster, node, _ = sweeping(Formats(FIRST, WITH_STOPPED_CLOCKS - 1))
+    assert lag_ms(cluster, node) < 25
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        ([("MGET", "other", "@")], b"*2\r\n$-1\r\n$-1\r\n"),
+        ([("PTTL", "@")], b":-2\r\n"),
+        ([("MULTI",), ("GET", "@"), ("EXEC",)], b"+OK\r\n+QUEUED\r\n*1\r\n$-1\r\n"),
+        ([("EVAL_RO", "return redis.call('GET', KEYS[1])", 1, "@")], b"$-1\r\n"),
+    ],
+)
+def test_read_of_a_key_that_expires_during_the_stop_waits_and_finds_nothing(commands, expected):
+    cluster, node, client = sweeping()
+    assert lag_ms(cluster, node) >= 45
+    state = cluster.hosts[node].default.machine.context
+    key = next(key for number in range(40) if state.cell(key := b"k%d" % number))
+    readers = {each: cluster.connect(each) for each in cluster.hosts}
+    for each, reader in readers.items():
+        cluster.send(each, reader, *[[key if word == "@" else word for word in words] for words in commands])
+    cluster.run(120)
+    assert cluster.received(node, client) == b"+OK\r\n"
+    assert {cluster.received(each, reader) for each, reader in readers.items()} == {expected}
+    assert lag_ms(cluster, node) < 25
+
+
+@pytest.mark.parametrize("level", ["linearizable", "eventual"])
+def test_search_waits_and_finds_no_document_that_expires_during_the_stop(level):
+    cluster, node, _ = sweeping(is_indexed=True)
+    _, _, expires_ms = cluster.hosts[node].default.machine.context.cell(b"h")
+    assert expires_ms < cluster.wall_ms
+    reader = cluster.connect(node)
+    cluster.send(node, reader, ("COMITY.CONSISTENCY", level), ("FT.SEARCH", "index", "*"))
+    cluster.run(120)
+    assert cluster.received(node, reader) == b"+OK\r\n*1\r\n:0\r\n"
