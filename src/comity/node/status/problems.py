@@ -38,6 +38,8 @@ _CONSEQUENCES = ("keyspace-unserved", KEYSPACE_UNAVAILABLE.name, "node-not-ready
 _ORDER = {
     name: place for place, name in enumerate(("clock-wrong", *_CAUSES, "backend-failing", *_CONSEQUENCES))
 }
+_SERVER_ABSENCES = ("node-away", "node-lost-data")
+"""Their remedies rebuild or replace a voter."""
 MAX_CLOCK_SKEW_MS = 500
 """The measured skew between two clocks above which there is a warning. The alert measures less exactly."""
 WRONG_CLOCK_S = 60
@@ -77,7 +79,7 @@ def find_problems(survey: Survey) -> list[Problem]:
     names = {each.name for each in found}
     # Without a majority, no node can be rebuilt or replaced.
     has_no_majority = not names.isdisjoint({"majority-lost", "quorum-lost"})
-    overruled = {*_CONSEQUENCES, *(("node-away", "node-lost-data") if has_no_majority else ())}
+    overruled = {*_CONSEQUENCES, *(_SERVER_ABSENCES if has_no_majority else ())}
     if conflict := key_conflicts.describe_key_conflict(survey):
         # Earlier releases add advice to their rejection that can lose the data.
         found = [each for each in found if not find_key_conflicts(each.text)]
@@ -146,6 +148,7 @@ def _rule_findings(survey: Survey) -> Iterator[Problem]:
         if name not in rules or rules[name].needs_leader:
             found[name, subject] = text
     numbers = survey.newest_answer.get("databases", {})
+    learners = {f"node {node}": node for node in survey.learners_without_role}
     for (name, subject), text in found.items():
         rule = rules.get(name)
         topic, is_warning = (rule.topic, rule.is_warning) if rule else ("alerts", False)
@@ -153,8 +156,19 @@ def _rule_findings(survey: Survey) -> Iterator[Problem]:
         is_pending = rule is not None and rule.warns_first and f"{name} {subject}" not in active
         level = WARNING if is_warning or is_silenced or is_pending else PROBLEM
         remedy = remedy_for(name, subject, view.get("remedies", {}))
+        if name in _SERVER_ABSENCES and subject in learners:
+            remedy = _remedy_for_learner(learners[subject])
         shown = shown_subject(with_database_number(subject, numbers))
         yield _problem(level, name, topic, shown, f"{text} (silenced)" if is_silenced else text, remedy)
+
+
+def _remedy_for_learner(node: int) -> str:
+    return (
+        "It does not vote. If it is being added or rebuilt as a server, repeat that task. If it is a "
+        "gateway, start it, or run `comity deploy add --gateway HOST` if its data is lost. Once any upgrade "
+        f"is finalized, record its role with `comity deploy configure --on {node} gateway=true`. If it is "
+        f"gone for good, run `comity deploy remove {node}`."
+    )
 
 
 def _are_all_replicas_known(survey: Survey) -> bool:

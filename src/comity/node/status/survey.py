@@ -189,6 +189,11 @@ class Survey:
         return set(self.newest_answer.get("gateways", ()))
 
     @property
+    def learners_without_role(self) -> set[int]:
+        """The members that neither vote nor are recorded as gateways."""
+        return self.reports.keys() - self.voters - self.gateways
+
+    @property
     def newest_answer(self) -> Json:
         """The reply to COMITY.STATUS of the node with the newest catalogue."""
         return max(self.answers.values(), key=lambda each: each["catalogue"].get("version", 0), default={})

@@ -283,6 +283,17 @@ def test_absent_gateway_is_a_warning_that_advises_no_new_server(reports, cause):
     assert [word in remedy for word in ("--gateway", "remove 3", "replace")] == [True, True, False]
 
 
+@pytest.mark.parametrize("cause", ["away", "lost-data"])
+def test_absent_learner_gets_the_step_that_records_a_gateway_instead_of_a_rebuild(reports, cause):
+    for each in reports[:2]:
+        isolate(each, 3)
+        each.status["groups"]["default"]["members"] |= {"voters": [1, 2], "learners": [3]}
+        each.cluster["absences"] = {"3": {"cause": cause, "text": "so"}}
+    reports[2] = Report(3, error="refused")
+    remedy = problems(reports)[f"node-{cause}", "node 3"].remedy
+    assert [words in remedy for words in ("configure --on 3 gateway=true", "deploy rebuild")] == [True, False]
+
+
 def test_gateway_needs_no_port_for_the_operator_or_the_backup(reports):
     for each in reports:
         for row in each.cluster["nodes"]:
