@@ -155,6 +155,7 @@ nav:
       - Alerts: reference/alerts.md
       - Monitoring details: reference/monitoring.md
       - Formats: reference/formats.md
+      - Upgrading from earlier releases: reference/earlier-releases.md
       - Public interfaces: reference/public-interfaces.md
       - Consistency models: reference/consistency-models.md
       - History files: reference/histories.md

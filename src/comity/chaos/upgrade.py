@@ -53,7 +53,7 @@ def unpack_release(source: str, directory: Path) -> Path:
         raise NoSuchVersion(
             f"--earlier {source} uses cluster format version 1 and cannot run alongside later "
             "versions; upgrading it requires stopping the whole cluster (see "
-            "`comity manual operating/upgrades#upgrade-from-8432aa1`)"
+            "`comity manual reference/earlier-releases#upgrade-from-8432aa1`)"
         )
     return target
 
